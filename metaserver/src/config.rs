@@ -1,6 +1,5 @@
 //! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
-use crate::raft::Timing;
 use crate::shards::commit::Protocol;
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
@@ -10,6 +9,7 @@ use quarry_common::limits::{
 use quarry_common::map::{FailureDomain, Pool, Redundancy};
 use quarry_common::wire::meta::User;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::Timing;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

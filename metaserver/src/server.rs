@@ -21,7 +21,6 @@ pub use directory::{check_directory, has_state};
 pub(crate) use lock::DirectoryLock;
 
 use crate::config::{ClusterSeed, MetaserverConfig};
-use crate::raft::Raft;
 use crate::serve::{LeaderStatus, accept_loop, report_workers};
 use audit_logs::AuditLogs;
 use directory::create_directory;
@@ -33,6 +32,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::meta::dashboard::LinkIssuer;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::Raft;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;

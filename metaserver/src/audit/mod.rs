@@ -1,8 +1,8 @@
 //! Writes the audit log: one line of JSON for each change of the namespace.
 //!
-//! The state machine formats the [records](crate::state::audit) and appends them to a bounded `queue`. The `writer`
-//! thread moves them into the `file`, and notes in a `progress` file up to which version that is complete. Commits never
-//! wait for it. Whenever records are missing, the log gets a `notice` that says which.
+//! The state machine formats the [records](quarry_metaserver_state::engine::audit) and appends them to a bounded
+//! `queue`. The `writer` thread moves them into the `file`, and notes in a `progress` file up to which version that is
+//! complete. Commits never wait for it. Whenever records are missing, the log gets a `notice` that says which.
 
 mod file;
 mod notice;

@@ -1,7 +1,7 @@
 //! The file beside the audit log that says up to which change the log is complete. It is also the log's lock.
 
-use crate::state::audit::Position;
 use quarry_common::ids::{ClusterId, Version};
+use quarry_metaserver_state::engine::audit::Position;
 use serde::{Deserialize, Serialize};
 use std::fs::{File, TryLockError};
 use std::io::{self, Read};

@@ -2,11 +2,11 @@
 
 use super::AuditStats;
 use super::notice::{Gap, Notice, Reason};
-use crate::state::audit::{Position, Records, Sink};
 use quarry_common::ids::Version;
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::audit::{Position, Records, Sink};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 

@@ -2,8 +2,8 @@
 
 use super::queue::QUEUE_LEN_MAX;
 use super::*;
-use crate::state::audit::{Position, Records, Sink};
 use quarry_common::ids::Version;
+use quarry_metaserver_state::engine::audit::{Position, Records, Sink};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::Write;

@@ -10,15 +10,15 @@ pub(crate) use guard::Poll;
 
 use self::ages::VersionAges;
 use self::guard::{Guard, Reading};
-use crate::kv::{Family, KvRead};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::NumberRecord;
-use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::Version;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::NumberRecord;
+use quarry_metaserver_store::{Family, KvRead};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,11 @@
 //! Counts placement groups by state.
 
-use crate::state::map_state::place::is_clean;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::backfill::{covers, may_backfill, predecessor};
 use quarry_common::map::{ClusterMap, DiskState, EpochRange, MemberState, Pool, Redundancy, Row};
 use quarry_common::wire::meta::admin::PgCounts;
+use quarry_metaserver_state::cluster::map_state::place::is_clean;
 use std::collections::{BTreeSet, HashMap};
 
 /// The row of a group that has not been placed.

@@ -6,12 +6,12 @@ mod pace;
 use super::balance::Space;
 use super::counts::row_of;
 use super::liveness::DiskLiveness;
-use crate::state::map_state::place::are_whole;
 use pace::Pace;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::placement::{fill_positions, target};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row, Topology};
 use quarry_common::wire::meta::balance::Delay;
+use quarry_metaserver_state::cluster::map_state::place::are_whole;
 use std::collections::BTreeMap;
 
 /// New members for some groups of a pool.

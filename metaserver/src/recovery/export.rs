@@ -1,17 +1,19 @@
 //! Turns a view of the state into the frames of a checkpoint, one bounded step at a time.
 
 use super::format::{Frame, Header};
-use crate::kv::{Family, KvRead};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::NumberRecord;
-use crate::state::txn::load;
-use crate::state::{level, map_state, recovery, shards};
 use bytes::Bytes;
 use quarry_common::identity::Authority;
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::{Result, codec};
+use quarry_metaserver_state::cluster::{map_state, recovery};
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::NumberRecord;
+use quarry_metaserver_store::{Family, KvRead};
 use std::ops::ControlFlow;
 
 /// A block ends before it would exceed this many bytes, unless it has only one record.
@@ -40,7 +42,7 @@ pub(crate) fn header(
         metaservers: map.topology.metaservers,
         settings,
         authority: authority.to_pem(),
-        shards: shards::count(state)?,
+        shards: shard_table::count(state)?,
     })
 }
 

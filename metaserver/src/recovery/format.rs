@@ -12,7 +12,6 @@
 //! The chained checksums detect frames that are damaged, missing, repeated or out of order.
 
 use super::failed;
-use crate::kv::Family;
 use bytes::Bytes;
 use quarry_common::ids::{ClusterId, Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::{MESSAGE_LEN_MAX, SHARDS_MAX};
@@ -20,6 +19,7 @@ use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::recovery::Incarnation;
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;

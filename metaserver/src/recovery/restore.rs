@@ -3,14 +3,7 @@
 
 use super::export;
 use super::source::Source;
-use crate::kv::{Kv, Rocks, RocksOptions};
-use crate::raft::{Consensus, Raft, RaftOptions, blocking};
 use crate::server::shard_dir;
-use crate::state::apply::Machine;
-use crate::state::command::{Action, Answer, Command};
-use crate::state::map_state::users;
-use crate::state::recovery::{Change, Restore, unused_metaserver};
-use crate::state::{accounts, copies};
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::task::BoxFuture;
@@ -18,6 +11,14 @@ use quarry_common::time::{Nanos, rounded};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::recovery::Incarnation;
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_raft::{Consensus, Raft, RaftOptions};
+use quarry_metaserver_state::cluster::recovery::{Change, Restore, unused_metaserver};
+use quarry_metaserver_state::cluster::{accounts, copies};
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::format::reply::Answer;
+use quarry_metaserver_state::machine::apply::Machine;
+use quarry_metaserver_state::machine::command::{Action, Command};
+use quarry_metaserver_store::{Kv, Rocks, RocksOptions, blocking};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -140,7 +141,7 @@ async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> R
         let revoked = accounts::revoked_until(&*kv, name.role, name.id())?;
         authority.issue_after(&name, valid, SystemTime::now(), revoked)
     };
-    let admin = users::users(&*kv)?.into_iter().find(|user| user.admin);
+    let admin = callers::users(&*kv)?.into_iter().find(|user| user.admin);
     let admin = admin.map(|user| issue(PeerName::user(header.cluster, &user.name)?, USER_VALID));
     Ok(Restored {
         incarnation,

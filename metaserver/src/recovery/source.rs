@@ -2,17 +2,18 @@
 
 use super::format::{Header, Reader};
 use super::{export, failed, markers};
-use crate::kv::{Batch, Family, Kv, Rocks, RocksOptions};
-use crate::raft::{self, Replayed};
 use crate::server::{DirectoryLock, has_state, shard_dir};
-use crate::state::apply::Machine;
-use crate::state::level;
 use bytes::Bytes;
 use quarry_common::identity::Authority;
 use quarry_common::ids::{Epoch, ShardId};
 use quarry_common::time::Nanos;
 use quarry_common::version::Build;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft as raft;
+use quarry_metaserver_raft::Replayed;
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_state::machine::apply::Machine;
+use quarry_metaserver_store::{Batch, Family, Kv, Rocks, RocksOptions};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,11 @@
 //! Tests of checkpoint files and of the restore from them.
 
 use super::*;
-use crate::kv::{Batch, Family, Rocks, RocksOptions};
-use crate::state::testing::{World, dump};
+use crate::testing::{World, dump};
 use quarry_common::identity::Authority;
 use quarry_common::ids::{InodeId, ServerId};
 use quarry_common::time::Nanos;
+use quarry_metaserver_store::{Batch, Family, Rocks, RocksOptions};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::SystemTime;

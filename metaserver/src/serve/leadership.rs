@@ -13,15 +13,17 @@ use super::{
     ShardService, collect_garbage, expire_dead_clients, merge, run_maintenance, run_schedules,
 };
 use crate::config::ClusterSeed;
-use crate::raft::{OPENRAFT_LEASE, blocking, not_leader};
 use crate::session::Leases;
-use crate::state::map_state::downs;
-use crate::state::{delegation, session};
 use quarry_common::ids::ServerId;
 use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::no_leader_because;
 use quarry_common::{Error, Result};
+use quarry_metaserver_raft::{OPENRAFT_LEASE, not_leader};
+use quarry_metaserver_state::cluster::map_state::downs;
+use quarry_metaserver_state::engine::delegations;
+use quarry_metaserver_state::sessions::session;
+use quarry_metaserver_store::blocking;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -141,7 +143,7 @@ impl ShardService {
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
         *self.leases() = Leases::with_length(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
-        let load = || delegation::Table::load(&*self.kv);
+        let load = || delegations::Table::load(&*self.kv);
         self.invalidations.recalls.reset(load)?;
         self.update_admission()?;
         self.set_serving(true);

@@ -1,13 +1,14 @@
 //! Queries of the state for the metaserver's own use.
 
-use crate::kv::{Family, KvRead, after_prefix, try_scan};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::NumberRecord;
-use crate::state::txn::load;
-use crate::state::{purge, undelete};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::NumberRecord;
+use quarry_metaserver_state::namespace::undelete;
+use quarry_metaserver_state::ops::purge;
+use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
@@ -76,7 +77,7 @@ pub fn fragmented(state: &dyn KvRead, after: InodeId, max: usize) -> Result<Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::testing::{World, root};
+    use crate::testing::{World, root};
 
     #[test]
     fn orphans_that_are_held_keep_no_others_from_being_found() {

@@ -1,10 +1,10 @@
 //! A metaserver's Prometheus metrics: its own, and on the leader those of the whole cluster.
 
 use super::ShardService;
-use crate::kv::DiskSpace;
-use crate::raft::{Raft, blocking};
-use crate::state::schedules;
 use quarry_common::ids::{ServerId, ShardId};
+use quarry_metaserver_raft::Raft;
+use quarry_metaserver_state::ops::history::schedules;
+use quarry_metaserver_store::{DiskSpace, blocking};
 use quarry_monitor::{BoxFuture, Samples, Series, Source, catalog, collect_server};
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,12 +3,12 @@
 use super::ShardService;
 use super::requests::caller::Peer;
 use crate::controller::DiskLiveness;
-use crate::state::recovery::{self, RestoreRecord};
 use quarry_common::identity::Role;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::recovery::{self, RestoreRecord};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 

@@ -7,11 +7,7 @@ use super::shards::ShardState;
 use crate::audit::{AuditStats, Queue};
 use crate::clock::ClusterClock;
 use crate::controller::{DiskTimeouts, Health};
-use crate::kv::Kv;
-use crate::raft::Consensus;
 use crate::session::Leases;
-use crate::state::command::{Action, Answer, Command, Reply};
-use crate::state::{accounts, level, map_state};
 use quarry_common::identity::{Authority, Identity, PeerName};
 use quarry_common::ids::Version;
 use quarry_common::limits::CAPABILITY_LIFE;
@@ -23,6 +19,12 @@ use quarry_common::trace::{self, Phase};
 use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
+use quarry_metaserver_raft::Consensus;
+use quarry_metaserver_state::cluster::{accounts, map_state};
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_state::format::reply::{Answer, Reply};
+use quarry_metaserver_state::machine::command::{Action, Command};
+use quarry_metaserver_store::Kv;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -192,7 +194,8 @@ impl ShardService {
     pub(crate) fn load_map(&self) -> Result<()> {
         let view = self.kv.view();
         let map = map_state::load(&*view)?;
-        *write_lock(&self.capability_key) = crate::state::rotation::signing_key(&*view)?;
+        *write_lock(&self.capability_key) =
+            quarry_metaserver_state::cluster::rotation::signing_key(&*view)?;
         let mut current = write_lock(&self.map);
         if map.epoch >= current.epoch {
             *current = Arc::new(map);

@@ -1,7 +1,7 @@
 //! Collects the storage failures of a running metaserver for its supervisor.
 
-use crate::raft::Raft;
 use quarry_common::{Code, Error};
+use quarry_metaserver_raft::Raft;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio::sync::watch;
 

@@ -1,13 +1,13 @@
 //! The layout of a metaserver's directory. Shard 0 has its files at the top, and shard N the same files in `shards/N/`.
 
 use super::WARN_AGAIN_AFTER;
-use crate::kv::{io_error, warning};
-use crate::raft::{DAMAGED, SYNCED};
 use quarry_common::durable::sync_directory;
 use quarry_common::ids::ShardId;
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::worker::{Pace, Workers};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::{DAMAGED, SYNCED};
+use quarry_metaserver_store::{io_error, warning};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -5,15 +5,10 @@ use super::verifier::Verifier;
 use super::{Setup, WARN_AGAIN_AFTER, check_cluster};
 use crate::audit::Queue;
 use crate::clock::ClusterClock;
-use crate::kv::{Kv, Recent, Rocks, RocksOptions, Watched};
-use crate::raft::{Consensus, Network, Raft, RaftOptions};
 use crate::serve::{
     BootstrapOptions, Invalidations, LeaderStatus, Settings, ShardService, follow_admission,
     keep_time, lead, publish_metrics,
 };
-use crate::state::apply::Machine;
-use crate::state::audit::Sink;
-use crate::state::{level, map_state};
 use quarry_common::identity::Authority;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::Endpoint;
@@ -21,6 +16,12 @@ use quarry_common::task::Stop;
 use quarry_common::wire::Revision;
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::{Consensus, Network, Raft, RaftOptions};
+use quarry_metaserver_state::cluster::map_state;
+use quarry_metaserver_state::engine::audit::Sink;
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_state::machine::apply::Machine;
+use quarry_metaserver_store::{Kv, Recent, Rocks, RocksOptions, Watched};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Keeps a second metaserver out of a directory, also while no database in it is open.
 
-use crate::kv::io_error;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::io_error;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use std::fs::File;

@@ -3,17 +3,17 @@
 use super::group::Replica;
 use super::standby::Standby;
 use super::{Setup, check_cluster, has_state};
-use crate::kv::{DiskSpace, KvRead};
-use crate::raft::{
-    Decision, Finding, Inspection, Network, RESTORE, Rebuilder, SYNCED, blocking,
-    set_snapshots_aside,
-};
-use crate::state::{level, map_state};
 use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
 use quarry_common::wire::Revision;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::{
+    Decision, Finding, Inspection, Network, RESTORE, Rebuilder, SYNCED, set_snapshots_aside,
+};
+use quarry_metaserver_state::cluster::map_state;
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_store::{DiskSpace, KvRead, blocking};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

@@ -2,11 +2,11 @@
 //! the other members still have them.
 
 use super::alarm::Alarm;
-use crate::raft::{Finding, Inspection};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::task::{self, Stop};
 use quarry_common::worker::{Pace, Progress, Unit, Worker, Workers};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::{Finding, Inspection};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;

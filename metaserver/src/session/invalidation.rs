@@ -5,12 +5,11 @@
 //! read it again. A mutation is answered only after every interested client has acknowledged it or lost its stream. A
 //! mutation also waits for invalidations of the same item that are still in flight.
 
-use crate::state::apply::AppliedCommand;
-use crate::state::keys;
-use crate::state::txn::Touched;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
 use quarry_common::limits::{INVALIDATION_TIMEOUT, WATCHED_IN_ALL_MAX, WATCHED_MAX};
 use quarry_common::wire::meta::{Changes, FileKind, Push, PushReply, Shown, Watched};
+use quarry_metaserver_state::engine::txn::{AppliedCommand, Touched};
+use quarry_metaserver_state::format::keys;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::mem::take;

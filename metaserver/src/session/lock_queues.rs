@@ -1,12 +1,13 @@
 //! Queues of lock waiters, in order of arrival. This is soft state of the leader: waiters repeat their requests every
 //! second, so a new leader soon knows them all.
 
-use crate::state::locks::{HeldBy, Holder, blocker};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::locks::LockKind;
 use quarry_common::wire::meta::Lock;
+use quarry_metaserver_state::format::held_lock::{HeldBy, Holder};
+use quarry_metaserver_state::sessions::locks::blocker;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,11 +1,11 @@
 //! The recalls in progress. This is soft state of the leader: after a failover, the waiting requests are resent and
 //! start their recalls again.
 
-use crate::state::delegation::Table;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::delegation::RECALL_READ_WAIT;
+use quarry_metaserver_state::engine::delegations::Table;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

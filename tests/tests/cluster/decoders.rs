@@ -114,8 +114,8 @@ const SOURCES: [&str; 6] = [
     "common/src/map",
     "common/src/token",
     "common/src/error.rs",
-    "metaserver/src/state",
-    "metaserver/src/raft/entry.rs",
+    "metaserver/state/src",
+    "metaserver/store/src/entry.rs",
 ];
 
 /// Types that serde never hears the name of, since they are written as the number they hold.

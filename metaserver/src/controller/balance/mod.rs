@@ -13,12 +13,12 @@ mod tests;
 pub use space::{FULL_PERCENT, Space};
 pub(crate) use survey::survey;
 
-use crate::state::command::Action;
-use crate::state::map_state::balance::Change;
-use crate::state::map_state::split::{Split, pg_count_max};
 use layout::Layout;
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::map::{ClusterMap, DiskState, Pool, Topology};
+use quarry_metaserver_state::cluster::map_state::balance::Change;
+use quarry_metaserver_state::cluster::map_state::split::{Split, pg_count_max};
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeSet;
 
 /// A pool splits when its disks would be in at most this many groups afterwards, so each is in half as many or more.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::controller::counts::tests::cluster;
-use crate::state::data_testing::{POOL, new_disk};
+use crate::testing::data::{POOL, new_disk};
 use quarry_common::wire::meta::DiskReport;
 
 #[test]

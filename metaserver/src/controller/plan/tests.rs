@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::controller::counts::tests::cluster;
-use crate::state::map_state::place::{complete, forget_holders, place};
+use quarry_metaserver_state::cluster::map_state::place::{complete, forget_holders, place};
 use std::collections::BTreeSet;
 
 const POOL: PoolId = PoolId(1);

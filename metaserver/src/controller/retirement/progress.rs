@@ -4,13 +4,13 @@
 //! the disk reports itself empty, having seen each of its chunks on all members, or no other disk misses a chunk.
 
 use super::{Outlook, check_hosts};
-use crate::state::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::limits::HEARTBEAT_EVERY;
 use quarry_common::map::placement::target;
 use quarry_common::map::{MemberState, Topology};
 use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

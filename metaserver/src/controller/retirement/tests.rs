@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::controller::counts::tests::cluster;
-use crate::state::data_testing::{POOL, new_disk};
-use crate::state::map_state::retirement::{Drain, Goal, Load, PlansRecord};
+use crate::testing::data::{POOL, new_disk};
 use quarry_common::ids::ServerId;
 use quarry_common::map::placement::target;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
+use quarry_metaserver_state::cluster::map_state::retirement::{Drain, Goal, Load, PlansRecord};
 use std::time::Duration;
 
 const CAPACITY: u64 = 1_000;

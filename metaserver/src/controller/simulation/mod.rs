@@ -15,12 +15,14 @@ mod walks;
 mod writing;
 
 use super::{DiskLiveness, Placement, Planner};
-use crate::state::command::{Action, Bootstrap, Reply};
-use crate::state::data_testing::{new_disk, registration};
-use crate::state::testing::{World, beginning, root};
+use crate::testing::data::{new_disk, registration};
+use crate::testing::{World, beginning, root};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, InodeId, PgId, PoolId};
 use quarry_common::map::{ClusterMap, EpochRange, MemberState, Pool, Redundancy, Row};
 use quarry_common::wire::meta::{Op, OpReply};
+use quarry_metaserver_state::cluster::map_state::bootstrap::Bootstrap;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
 
 const POOL: PoolId = PoolId(1);
@@ -155,7 +157,7 @@ fn at(disk: DiskId) -> usize {
 
 impl Group {
     fn new(bounds: Bounds) -> Group {
-        let mut world = World::over(Box::new(crate::kv::Memory::new()), None);
+        let mut world = World::over(Box::new(quarry_metaserver_store::Memory::new()), None);
         for action in beginning() {
             let action = match action {
                 Action::Bootstrap(begin) => Action::Bootstrap(Bootstrap {

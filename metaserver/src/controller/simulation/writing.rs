@@ -1,12 +1,12 @@
 //! Simulated writes: a chunk passes down its pipeline, and its receipt is checked and committed.
 
 use super::*;
-use crate::state::data_testing::commit;
-use crate::state::map_state::keys::keys_of;
+use crate::testing::data::commit;
 use quarry_common::checksum::Crc;
 use quarry_common::token::Receipt;
 use quarry_common::token::receipt::Durable;
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::cluster::map_state::keys::keys_of;
 
 impl Group {
     /// Whether a hop may take part in a write of that epoch.

@@ -3,11 +3,12 @@
 use super::ClusterService;
 use crate::config::ClusterSeed;
 use crate::serve::leadership::BootstrapOptions;
-use crate::state::command::{Action, Bootstrap};
 use quarry_common::Result;
 use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
+use quarry_metaserver_state::cluster::map_state::bootstrap::Bootstrap;
+use quarry_metaserver_state::machine::command::Action;
 
 /// The undelete period of a new cluster in seconds: one day.
 const UNDELETE_FOR: u32 = 24 * 3600;

@@ -5,9 +5,6 @@ use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::serve::workers::admission::generation;
 use crate::shards::map_copy;
-use crate::state::accounts;
-use crate::state::command::{Action, Reply};
-use crate::state::map_state::keys::keys_of;
 use quarry_common::config::values;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
 use quarry_common::sync::lock;
@@ -16,6 +13,10 @@ use quarry_common::wire::meta::{
     Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
 };
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::cluster::map_state::keys::keys_of;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

@@ -7,12 +7,12 @@ use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request, ShardCursor};
-use crate::state::gc::{self, ChunkPage};
-use crate::state::shards;
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::wire::meta::MetaReply;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::contents::gc::{self, ChunkPage};
+use quarry_metaserver_state::engine::sharding::shard_table;
 use serde::de::DeserializeOwned;
 
 /// Chunks with their pools.
@@ -43,7 +43,7 @@ impl ClusterService {
         request: impl Fn(Chunks) -> Request,
     ) -> Result<Vec<Result<R>>> {
         let mut calls = Vec::new();
-        for (shard, own) in map_copy::by_shard(chunks, shards::count(&*self.kv)?) {
+        for (shard, own) in map_copy::by_shard(chunks, shard_table::count(&*self.kv)?) {
             calls.push(map_copy::call::<R>(&*self.shard, shard, request(own)));
         }
         let replies = join_all(calls).await.into_iter();
@@ -62,7 +62,7 @@ impl ClusterService {
         self.check_disk(peer, disk, 0)?;
         let cursor = ShardCursor::of(from.map(|(_, chunk)| chunk));
         let from = from.filter(|_| cursor.from.is_some());
-        let count = shards::count(&*self.kv)?;
+        let count = shard_table::count(&*self.kv)?;
         let page = if cursor.shard == ShardId::FIRST {
             self.own_due(disk, from).await?
         } else if cursor.shard.0 < count && !self.is_held()? {

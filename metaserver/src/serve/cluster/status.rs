@@ -2,10 +2,10 @@
 
 use super::ClusterService;
 use crate::controller::MapSummary;
-use crate::raft::blocking;
-use crate::state::read::usage::Totals;
 use quarry_common::Result;
 use quarry_common::wire::meta::admin::Status;
+use quarry_metaserver_state::read::usage::Totals;
+use quarry_metaserver_store::blocking;
 use std::time::Instant;
 
 impl ClusterService {

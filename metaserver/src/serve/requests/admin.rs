@@ -1,11 +1,11 @@
 //! Handles the admin requests about one shard, and passes the others on to the cluster service.
 
 use super::caller::Peer;
-use crate::raft::GroupMember;
 use crate::serve::ShardService;
 use quarry_common::Result;
 use quarry_common::wire::meta::MetaserverStatus;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, Members, Settings};
+use quarry_metaserver_raft::GroupMember;
 use std::sync::Arc;
 
 impl ShardService {

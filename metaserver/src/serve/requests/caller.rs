@@ -3,8 +3,6 @@
 use super::protected::Protected;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
-use crate::state::accounts;
-use crate::state::map_state::users;
 use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::{PeerName, Revocations, Role};
 use quarry_common::ids::{InodeId, ServerId, SessionId};
@@ -14,6 +12,8 @@ use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::engine::callers;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 
@@ -162,7 +162,7 @@ impl ShardService {
         drop(cached);
         let name = peer.user()?;
         let view = self.kv.view();
-        let user = users::user(&*view, name)?;
+        let user = callers::user(&*view, name)?;
         // After the read, so that a user who was just removed is told of the revocation.
         self.check_not_revoked(peer)?;
         let user = user.ok_or_else(|| {

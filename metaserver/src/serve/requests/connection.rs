@@ -1,7 +1,6 @@
 //! Accepts connections, and passes their streams and requests to the shards, with one task per connection and per stream.
 
 use super::caller::Peer;
-use crate::raft::Raft;
 use crate::serve::ShardService;
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
@@ -12,6 +11,7 @@ use quarry_common::net::{
 use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result, trace};
+use quarry_metaserver_raft::Raft;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 

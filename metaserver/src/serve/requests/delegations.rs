@@ -1,11 +1,8 @@
 //! Recalls delegations for the reads, snapshots and mutations that wait for them, and serves the holders' polls.
 
 use super::caller::Peer;
-use crate::kv::KvRead;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
-use crate::state::delegation::Tracked;
-use crate::state::session;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::delegation::{
@@ -13,6 +10,9 @@ use quarry_common::wire::meta::delegation::{
 };
 use quarry_common::wire::meta::{MetaReply, Op, Read, View};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::engine::tracked::Tracked;
+use quarry_metaserver_store::KvRead;
 use std::time::{Duration, Instant};
 
 /// How long one attempt of a mutation waits for recalls. A client's attempt lasts five seconds.
@@ -91,7 +91,7 @@ impl ShardService {
         let mut held = roots.iter().map(|root| (root, recalls.holder(*root)));
         let text = match held.find(|(_, holder)| holder.is_some()) {
             Some((root, Some(session))) => {
-                let record = session::find(&*self.kv, session)?;
+                let record = callers::find(&*self.kv, session)?;
                 let user = record.map(|record| record.user).unwrap_or_default();
                 format!(
                     "directory {root} has changes that a write-back mount of user '{user}' \
@@ -127,7 +127,7 @@ impl ShardService {
         if !self.leases().is_of(session, peer.certificate) {
             // A former leader has forgotten all leases.
             self.consensus.read_barrier().await?;
-            if session::find(&*self.kv, session)?.is_none() {
+            if callers::find(&*self.kv, session)?.is_none() {
                 let text = format!("session {session} has ended, and its delegations with it");
                 return Err(Error::new(Code::SessionLost, text));
             }

@@ -4,8 +4,6 @@ use super::caller::Peer;
 use super::publishing::Mutation;
 use super::{locks, overload};
 use crate::serve::{ShardService, lookup};
-use crate::state::command::{Action, Reply};
-use crate::state::keys::SystemKey;
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::Version;
@@ -17,6 +15,9 @@ use quarry_common::wire::meta::{
     AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, Watched,
 };
 use quarry_common::{Code, Error, Result, codec, trace};
+use quarry_metaserver_state::format::keys::SystemKey;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -2,22 +2,21 @@
 //! out.
 
 use super::caller::Peer;
-use crate::kv::{Family, KvRead};
-use crate::raft::blocking;
 use crate::serve::ShardService;
 use crate::shards::map_copy::{group_chunks, listed};
 use crate::shards::reads;
-use crate::state::command::Action;
-use crate::state::fsck::{self, Findings, Limits, Recount};
-use crate::state::keys;
-use crate::state::records::ChunkRecord;
-use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::token::{Access, Capability};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::CodedChunk;
 use quarry_common::wire::meta::fsck::{ChunkPage, FsckOp, FsckReply, LOOKUP_LEN_MAX, WrongCounts};
 use quarry_common::{Code, Error, Result, task};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::ChunkRecord;
+use quarry_metaserver_state::fsck::{self, Findings, Limits, Recount};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::{Family, KvRead, blocking};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,13 +3,14 @@
 use super::caller::Peer;
 use crate::serve::ShardService;
 use crate::session::{InvalidationStreamId, InvalidationTable, Recalls};
-use crate::state::apply::{AppliedCommand, Listener};
-use crate::state::delegation::Table;
 use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::PushReply;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::delegations::Table;
+use quarry_metaserver_state::engine::txn::AppliedCommand;
+use quarry_metaserver_state::machine::apply::Listener;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};

@@ -2,16 +2,11 @@
 //! that hold locks.
 //!
 //! Lock ownership is part of the replicated state, and is decided when the command is applied
-//! ([`crate::state::ops::lock`]).
+//! ([`quarry_metaserver_state::ops::lock`]).
 
 use super::caller::Peer;
-use crate::raft::not_leader;
 use crate::serve::ShardService;
 use crate::session::{ClientLiveness, LockQueueId, LockQueues, LockRequest};
-use crate::state::command::Action;
-use crate::state::locks::{blocker, has_any, held};
-use crate::state::ops::lock::refused;
-use crate::state::session;
 use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::net::{Connection, nobody_there};
@@ -19,6 +14,11 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::{LockWait, MetaReply, Op};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::not_leader;
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::ops::lock::refused;
+use quarry_metaserver_state::sessions::locks::{blocker, has_any, held};
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -214,7 +214,7 @@ impl ShardService {
         }
         self.consensus.read_barrier().await?;
         if !self.leases().is_of(session, peer.certificate) {
-            if session::find(&*self.kv, session)?.is_some() {
+            if callers::find(&*self.kv, session)?.is_some() {
                 // As with a renewal.
                 return Err(not_leader(None));
             }

@@ -3,15 +3,15 @@
 use super::caller::Peer;
 use super::publishing::Mutation;
 use crate::serve::{ShardService, lookup};
-use crate::state::command::Reply;
-use crate::state::keys::SystemKey;
-use crate::state::ops::grant_range;
-use crate::state::read;
 use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::{OpReply, RangeGrant, Shown, Watched, shown_by_op};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::map_state::pools;
+use quarry_metaserver_state::format::keys::SystemKey;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::read;
 use std::sync::Arc;
 
 impl ShardService {
@@ -112,11 +112,12 @@ impl ShardService {
             let least = pool.redundancy.min_members();
             let rows = map.rows.get(&id).map_or(&[][..], Vec::as_slice);
             return match rows.iter().any(|row| row.present() < least) {
-                true => Err(grant_range::too_few(&map.topology, pool)),
+                true => Err(pools::too_few(&map.topology, pool)),
                 false => Ok(false),
             };
         }
-        let removed = crate::state::map_state::retirement::removed_servers(&*self.kv)?;
+        let removed =
+            quarry_metaserver_state::cluster::map_state::retirement::removed_servers(&*self.kv)?;
         let here = map.topology.servers.len() + removed.len();
         if here >= self.settings.dataservers_wanted {
             return Ok(true);

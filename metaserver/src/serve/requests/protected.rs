@@ -57,7 +57,7 @@ impl Protected {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::testing::user as caller;
+    use crate::testing::user as caller;
     use quarry_common::time::Nanos;
     use quarry_common::wire::meta::User;
     use quarry_common::wire::meta::account::RemovedUser;

@@ -4,8 +4,6 @@
 
 use super::delegations::MUTATION_WAIT;
 use crate::serve::ShardService;
-use crate::state::command::{Action, Reply};
-use crate::state::receipts;
 use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, RequestNumber, SessionId, Version};
@@ -18,6 +16,9 @@ use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::{Caller, Op};
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_state::contents::receipts;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

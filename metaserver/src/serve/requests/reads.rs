@@ -1,16 +1,16 @@
 //! Answers the reads of clients, and tracks what the answers show them.
 
 use super::caller::Peer;
-use crate::kv::KvRead;
 use crate::serve::ShardService;
 use crate::shards::reads::{self, LockWait};
-use crate::state::read;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::token::{Access, Capability, OpenFileToken};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::{Caller, Read, ReadReply, Watched, shown_by_read};
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::read;
+use quarry_metaserver_store::KvRead;
 
 impl ShardService {
     /// Answers a read. For a client with an invalidation stream, `watched` receives the concurrent changes.

@@ -1,15 +1,19 @@
 //! Handles requests to open, renew and close sessions.
 
 use super::caller::Peer;
-use crate::raft::{blocking, not_leader};
 use crate::serve::ShardService;
-use crate::state::command::{Action, Reply};
-use crate::state::{accounts, session};
 use quarry_common::identity::Role;
 use quarry_common::ids::{SessionId, Version};
 use quarry_common::limits::OPEN_INODES_MAX;
 use quarry_common::wire::meta::{MetaReply, Renewal};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::not_leader;
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::sessions::session;
+use quarry_metaserver_store::blocking;
 use std::time::Instant;
 
 impl ShardService {
@@ -19,7 +23,7 @@ impl ShardService {
         if self.leases().is_of(session, peer.certificate) {
             return Ok(());
         }
-        let certificate = match session::find(&*self.kv, session)? {
+        let certificate = match callers::find(&*self.kv, session)? {
             Some(record) => Some(record.certificate),
             None => session::lost_certificate(&*self.kv, session)?,
         };
@@ -85,7 +89,7 @@ impl ShardService {
         let announced = self.leases().handle_renewal(session, open, Instant::now());
         // Too many open files must not hold back the marks, or the session would run out of chunk id ranges.
         let renewed = !matches!(announced, Ok(false));
-        if !renewed && session::find(&*self.kv, session)?.is_some() {
+        if !renewed && callers::find(&*self.kv, session)?.is_some() {
             // This metaserver did not lead for a moment, and has forgotten all leases: the client asks again.
             return Err(not_leader(None));
         }

@@ -4,18 +4,19 @@
 //! encoded value that each variant names. A call may arrive more than once.
 
 use super::exports::ExportCall;
-use crate::raft::{GroupMember, blocking};
 use crate::serve::ShardService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::link::{self, BoxFuture};
-use crate::state::command::Action;
-use crate::state::shards::{self, Change};
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_raft::GroupMember;
+use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -89,7 +90,7 @@ impl ShardService {
         call: Call,
         limit: Duration,
     ) -> Result<Vec<(ShardId, Result<R>)>> {
-        let count = shards::count(&*self.kv)?;
+        let count = shard_table::count(&*self.kv)?;
         let mut calls = Vec::new();
         for shard in 1..count {
             calls.push(self.exchange(ShardId(shard), call.clone(), limit));
@@ -151,7 +152,7 @@ impl ShardService {
         self.consensus.read_barrier().await?;
         match call {
             Call::Table if self.is_first() => {
-                encoded((shards::table(&*self.kv)?, self.consensus.members()))
+                encoded((shard_table::table(&*self.kv)?, self.consensus.members()))
             }
             Call::Change(change) if self.is_first() => {
                 self.propose(Version::default(), Action::Shards(change))

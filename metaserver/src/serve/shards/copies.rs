@@ -1,15 +1,10 @@
 //! Keeps the other shards' copies of shard 0's records current, and answers the leaders' requests about chunks.
 
-use crate::kv::Family;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::link::{join_all, timeout};
 use crate::shards::map_copy::{self, Copier, Request, reply};
-use crate::state::command::Action;
-use crate::state::copies::{self, Change, Stamp};
-use crate::state::keys::{self, SystemKey};
-use crate::state::{shards, undelete};
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{PoolId, ShardId};
@@ -17,6 +12,12 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::Op;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::copies::{self, Change, Stamp};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::namespace::undelete;
+use quarry_metaserver_store::Family;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -161,7 +162,7 @@ impl ClusterService {
 
     /// Like [`ClusterService::announce_copies`]. The shards also end the sessions of the user `revoked`.
     pub(in crate::serve) async fn announce(&self, revoked: Option<&str>) {
-        let count = shards::count(&*self.kv).unwrap_or_else(|error| {
+        let count = shard_table::count(&*self.kv).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the shard table");
             1
         });

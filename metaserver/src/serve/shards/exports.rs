@@ -2,8 +2,6 @@
 //! other shards' frames from their leaders.
 
 use super::{Call, LONG_CALL, SHORT_CALL};
-use crate::kv::KvRead;
-use crate::raft::blocking;
 use crate::recovery::export;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
@@ -13,6 +11,7 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_store::{KvRead, blocking};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};

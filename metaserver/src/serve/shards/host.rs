@@ -1,14 +1,15 @@
 //! Connects the code that works across shards to this leader's log, state, network and clock.
 
-use crate::kv::KvRead;
 use crate::serve::ShardService;
 use crate::shards::commit;
 use crate::shards::link::{BoxFuture, Host};
-use crate::state::command::{Action, Reply};
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
 use quarry_common::wire::meta::txn::InDoubt;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::KvRead;
 use std::sync::Arc;
 use std::time::Duration;
 

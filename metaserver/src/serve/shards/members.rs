@@ -2,14 +2,14 @@
 //! the leadership to the preferred one.
 
 use super::placement::{preferred_leaders, targets};
-use crate::raft::GroupMember;
 use crate::serve::ShardService;
-use crate::state::copies;
-use crate::state::shards::Change;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, task};
+use quarry_metaserver_raft::GroupMember;
+use quarry_metaserver_state::cluster::copies;
+use quarry_metaserver_state::engine::sharding::shard_table::Change;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -3,14 +3,14 @@
 //! The entries are weak, because each of those services refers to that of shard 0. A cycle would keep the databases open
 //! when the metaserver restarts within its process.
 
-use crate::raft::{GroupMember, Raft, not_leader};
 use crate::serve::ShardService;
-use crate::state::shards;
 use quarry_common::ids::ShardId;
 use quarry_common::sync::write_lock;
 use quarry_common::wire::meta::no_leader_because;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::{GroupMember, Raft, not_leader};
+use quarry_metaserver_state::engine::sharding::shard_table;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, Weak};
 use tokio::sync::watch;
@@ -122,7 +122,7 @@ impl ShardService {
 
     /// The shard table in this process's replica of shard 0, which may be outdated.
     pub(crate) fn local_shard_table(&self) -> Result<ShardTable> {
-        shards::table(&*self.first().kv)
+        shard_table::table(&*self.first().kv)
     }
 
     /// All metaservers, as this process's member of shard 0 knows them.

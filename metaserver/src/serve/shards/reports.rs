@@ -1,13 +1,13 @@
 //! A shard's reports on itself, for the leader of shard 0.
 
-use crate::kv;
 use crate::serve::ShardService;
-use crate::state::read::{self, PathEnd};
-use crate::state::schedules::schedules;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::dashboard::{DashboardReply, ListedSchedule, SCHEDULES_MAX};
 use quarry_common::wire::meta::shards::{ShardReport, ShardTotals};
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::ops::history::schedules::schedules;
+use quarry_metaserver_state::read::{self, PathEnd};
+use quarry_metaserver_store as store;
 
 /// A list of schedules ends after this many bytes of paths and messages.
 pub(in crate::serve) const SCHEDULES_LEN_MAX: usize = 1 << 20;
@@ -29,7 +29,7 @@ impl ShardService {
 
     /// The warnings about this shard's leader, members and schedules.
     pub(in crate::serve) fn shard_warnings(&self) -> Result<Vec<String>> {
-        let mut warnings = Vec::from_iter(kv::warning(&self.settings.dir));
+        let mut warnings = Vec::from_iter(store::warning(&self.settings.dir));
         warnings.extend(self.consensus.warnings());
         warnings.extend(self.failed_schedules()?);
         Ok(warnings)

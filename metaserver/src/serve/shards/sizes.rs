@@ -3,16 +3,17 @@
 //! A disk's own usage is no measure, because its file system may hold other data.
 
 use super::copies::if_silent;
-use crate::kv::{Family, KvRead, blocking, try_scan};
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request};
-use crate::state::records::{ChunkRecord, Record};
-use crate::state::{keys, shards};
 use quarry_common::ids::{PgId, PoolId, ShardId};
 use quarry_common::map::{Topology, hash_of, pg_of};
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{ChunkRecord, Record};
+use quarry_metaserver_store::{Family, KvRead, blocking, try_scan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -98,7 +99,7 @@ impl ClusterService {
     pub(in crate::serve) async fn group_sizes(&self) -> Result<GroupSizes> {
         let mut sizes = self.own_group_sizes()?;
         let mut calls = Vec::new();
-        for shard in (1..shards::count(&*self.kv)?).map(ShardId) {
+        for shard in (1..shard_table::count(&*self.kv)?).map(ShardId) {
             calls.push(map_copy::call::<GroupSizes>(
                 &*self.shard,
                 shard,
@@ -115,10 +116,10 @@ impl ClusterService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Batch;
-    use crate::state::testing::World;
+    use crate::testing::World;
     use quarry_common::checksum::Crc;
     use quarry_common::ids::ChunkId;
+    use quarry_metaserver_store::Batch;
 
     #[test]
     fn the_sizes_of_shards_add_up_also_across_a_split() {

@@ -1,10 +1,9 @@
 //! Counts a shard's files, bytes and sessions for status requests.
 
-use crate::kv::KvRead;
-use crate::raft::blocking;
 use crate::serve::ShardService;
-use crate::state::read::usage::{self, Totals};
 use quarry_common::Result;
+use quarry_metaserver_state::read::usage::{self, Totals};
+use quarry_metaserver_store::{KvRead, blocking};
 use std::time::{Duration, Instant};
 
 /// Sessions and orphans have no stored counter. Up to this many are counted for every request.
@@ -58,7 +57,7 @@ impl ShardService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::testing::World;
+    use crate::testing::World;
     use quarry_common::ids::InodeId;
 
     #[test]

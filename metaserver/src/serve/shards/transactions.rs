@@ -6,11 +6,13 @@ use crate::serve::requests::publishing::Mutation;
 use crate::shards::link::BoxFuture;
 use crate::shards::planner::{self, Leader};
 use crate::shards::reads;
-use crate::state::command::Reply;
-use crate::state::{border, prepared, shards};
 use quarry_common::Result;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::Op;
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::namespace::placement;
+use quarry_metaserver_state::shards::prepared;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +41,7 @@ impl ShardService {
     }
 
     fn is_sharded(&self) -> Result<bool> {
-        Ok(!self.is_first() || shards::count(&*self.kv)? > 1)
+        Ok(!self.is_first() || shard_table::count(&*self.kv)? > 1)
     }
 
     /// Applies a mutation in the shards that it needs.
@@ -61,7 +63,7 @@ impl ShardService {
                 {
                     return Err(reads::upgrade());
                 }
-                border::keep_local(&*self.kv, &mut mutation.op)?;
+                placement::keep_local(&*self.kv, &mut mutation.op)?;
             }
             return Box::pin(self.mutate_in_shards(mutation)).await;
         }
@@ -74,7 +76,7 @@ impl ShardService {
 
     async fn mutate_in_shards(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         if let Op::MkdirInShard { shard, .. } = &mutation.op
-            && shard.0 >= shards::count(&*self.kv)?
+            && shard.0 >= shard_table::count(&*self.kv)?
         {
             // This shard's copy of the table may be older than that shard.
             Box::pin(self.catch_up()).await?;

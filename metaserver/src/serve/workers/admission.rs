@@ -1,12 +1,13 @@
 //! Applies the revocations and the feature level to the connections of this metaserver, leader or not.
 
-use crate::kv::KvRead;
 use crate::serve::ShardService;
-use crate::state::{accounts, level};
 use quarry_common::Result;
 use quarry_common::net::Admission;
 use quarry_common::version::FeatureLevel;
 use quarry_common::worker::Pace;
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::engine::level;
+use quarry_metaserver_store::KvRead;
 use std::sync::Arc;
 use std::time::Duration;
 

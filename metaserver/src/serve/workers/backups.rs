@@ -1,12 +1,11 @@
 //! Runs scheduled backups on the leader, each in its own process and a few at a time.
 
 use crate::serve::ShardService;
-use crate::state::history;
-use crate::state::map_state::users;
-use crate::state::schedules::ScheduleRecord;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::{callers, history};
+use quarry_metaserver_state::ops::history::schedules::ScheduleRecord;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Permissions};
@@ -256,7 +255,9 @@ impl Job {
 impl ShardService {
     /// What lets a process speak for an admin: the text of a client file.
     fn client_file(&self) -> Result<String> {
-        let admin = users::users(&*self.kv)?.into_iter().find(|user| user.admin);
+        let admin = callers::users(&*self.kv)?
+            .into_iter()
+            .find(|user| user.admin);
         let admin = admin.ok_or_else(|| {
             Error::new(
                 Code::NotFound,

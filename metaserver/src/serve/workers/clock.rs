@@ -1,16 +1,16 @@
 //! Keeps the [`ClusterClock`] in step with the other servers.
 
 use crate::clock::{ClusterClock, Poll};
-use crate::kv::Family;
 use crate::serve::{ShardService, lookup};
-use crate::state::data_records::TopologyRecord;
-use crate::state::keys::{self, MapKey, SystemKey};
-use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::Version;
 use quarry_common::time::rounded;
 use quarry_common::worker::Pace;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::data_records::TopologyRecord;
+use quarry_metaserver_state::format::keys::{self, MapKey, SystemKey};
+use quarry_metaserver_store::Family;
 use rand::seq::IteratorRandom;
 use std::sync::Arc;
 use std::time::Duration;

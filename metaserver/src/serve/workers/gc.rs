@@ -3,18 +3,18 @@
 //! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
 //! index of that in memory, a [`DeleteQueue`].
 
-use crate::kv::Family;
-use crate::raft::blocking;
 use crate::serve::{ShardService, lookup};
-use crate::state::command::{Action, Reply};
-use crate::state::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::ChunkRecord;
-use crate::state::session::OpenRanges;
-use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
 use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::contents::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::ChunkRecord;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::sessions::session::OpenRanges;
+use quarry_metaserver_store::{Family, blocking};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -2,11 +2,12 @@
 
 use crate::controller::PendingReclaim;
 use crate::serve::{ShardService, lookup};
-use crate::state::command::{Action, Reply};
-use crate::state::keys;
 use quarry_common::ids::InodeId;
 use quarry_common::worker::Pace;
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;

@@ -6,14 +6,7 @@
 //! pauses.
 
 use super::own_session::Ids;
-use crate::kv::Family;
-use crate::raft::blocking;
 use crate::serve::{ShardService, lookup};
-use crate::state::command::{Action, Merged};
-use crate::state::extents::{Found, Job, QUIET, find};
-use crate::state::keys;
-use crate::state::records::InodeRecord;
-use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, DiskId, FileOffset, InodeId, PoolId, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
@@ -22,6 +15,13 @@ use quarry_common::token::{Access, Capability, MemberMac};
 use quarry_common::wire::data::{DataReply, DataRequest, MergeChunk, MergePart};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::contents::extents::{Found, Job, QUIET, find};
+use quarry_metaserver_state::contents::merge::Merged;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::InodeRecord;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::{Family, blocking};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,10 +1,11 @@
 //! The sessions in which a leader writes chunks itself, for extent merging and for conversion.
 
 use crate::serve::ShardService;
-use crate::state::command::{Action, Reply};
 use quarry_common::ids::{ChunkId, PoolId, RequestNumber, SessionId, Version};
 use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

@@ -8,14 +8,7 @@
 //! schedule's zone runs it in UTC, deletes none of its snapshots, and reports this.
 
 use super::backups::Backups;
-use crate::kv::Family;
 use crate::serve::ShardService;
-use crate::state::command::Action;
-use crate::state::records::InodeRecord;
-use crate::state::schedules::{Run, ScheduleRecord, schedules};
-use crate::state::text::quoted;
-use crate::state::txn::load;
-use crate::state::{history, keys};
 use croner::parser::{CronParser, FixedTimeRule};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -25,6 +18,15 @@ use quarry_common::time::{LOCAL_ZONE, Nanos};
 use quarry_common::wire::meta::{Op, Plan, When};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::history;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::InodeRecord;
+use quarry_metaserver_state::format::step::Run;
+use quarry_metaserver_state::format::text::quoted;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::ops::history::schedules::{ScheduleRecord, schedules};
+use quarry_metaserver_store::Family;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

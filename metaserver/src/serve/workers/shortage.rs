@@ -7,10 +7,10 @@ use crate::controller::PendingReclaim;
 use crate::serve::ShardService;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request};
-use crate::state::shards;
 use quarry_common::ids::ShardId;
 use quarry_common::time::Nanos;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::shard_table;
 use std::time::{Duration, Instant};
 
 /// Time for the passes of garbage collection. Released data leaves the disks within a lease, the grace period and this.
@@ -62,7 +62,7 @@ impl ShardService {
 
     /// The shard whose next undelete period ends first, of those that answer.
     async fn first_to_expire(&self) -> Result<Option<ShardId>> {
-        let count = shards::count(&*self.kv)?;
+        let count = shard_table::count(&*self.kv)?;
         let mut calls = Vec::new();
         for shard in (0..count).map(ShardId) {
             calls.push(map_copy::call::<Option<Nanos>>(

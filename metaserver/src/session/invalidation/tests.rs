@@ -1,9 +1,9 @@
 //! Tests of which clients are notified of a change, and when the mutation is answered.
 
 use super::*;
-use crate::state::records::InodeRecord;
 use quarry_common::ids::{Gid, Uid, Version};
 use quarry_common::time::Nanos;
+use quarry_metaserver_state::format::records::InodeRecord;
 use std::time::Duration;
 
 const DIR: InodeId = InodeId(1);

@@ -2,15 +2,17 @@
 
 use super::exchange::{Exchange, Sender, call};
 use super::participant::{Request, log, unexpected};
-use super::protocol::{Header, Outcome, Round, State, TxnId};
 use super::{Driver, FaultPoint};
 use crate::shards::link::{Host, join_all, timeout};
-use crate::state::commit::{self, Command, Prepare, Response};
-use crate::state::prepared::{Part, Veto};
 use bytes::Bytes;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::commit_records;
+use quarry_metaserver_state::format::reply::{Response, Veto};
+use quarry_metaserver_state::protocol::{Header, Outcome, Round, State, TxnId};
+use quarry_metaserver_state::shards::commit::{Command, Prepare};
+use quarry_metaserver_state::shards::prepared::Part;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -175,7 +177,7 @@ fn aborted(host: &dyn Host, id: TxnId, votes: Votes) -> Result<Completion> {
     }
     // With all votes in favour, a deposed leader may have presumed the abort of a forgotten commit.
     if votes.versions.iter().all(Option::is_some) {
-        let state = commit::load(&*host.view(), id)?.state;
+        let state = commit_records::load(&*host.view(), id)?.state;
         if state != State::Decided(Outcome::Abort) {
             return Err(unfinished(id, "a recovery has taken over"));
         }

@@ -1,12 +1,13 @@
 //! A leader's memory of the transactions that it coordinates.
 
 use super::participant::{log, unexpected};
-use super::protocol::{Horizon, Protocol, TxnId};
 use crate::shards::link::Host;
-use crate::state::commit::{Command, RESERVED_AT_ONCE, Response};
 use quarry_common::ids::Version;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::format::reply::Response;
+use quarry_metaserver_state::protocol::{Horizon, Protocol, TxnId};
+use quarry_metaserver_state::shards::commit::{Command, RESERVED_AT_ONCE};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard};

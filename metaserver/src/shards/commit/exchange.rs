@@ -2,12 +2,13 @@
 
 use super::FaultPoint;
 use super::participant::{Request, log, unexpected};
-use super::protocol::{Header, Outcome, Round, Stage, State, Status, Step};
 use crate::shards::link::{self, Host, Unordered, join_all};
-use crate::state::commit::{Command, Response};
 use bytes::Bytes;
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::format::reply::Response;
+use quarry_metaserver_state::protocol::{Header, Outcome, Round, Stage, State, Status, Step};
+use quarry_metaserver_state::shards::commit::Command;
 
 /// The task that sends the messages.
 #[derive(Clone, Copy, PartialEq, Eq)]

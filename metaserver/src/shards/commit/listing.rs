@@ -2,14 +2,14 @@
 
 use super::exchange::call;
 use super::participant::Request;
-use super::protocol::{Outcome, Protocol, State, TxnId};
-use crate::kv::KvRead;
 use crate::shards::link::{Host, join_all, timeout};
-use crate::state::commit::{self, Participation};
 use quarry_common::Result;
 use quarry_common::ids::ShardId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::txn::{IN_DOUBT_MAX, InDoubt, Phase};
+use quarry_metaserver_state::engine::sharding::commit_records::{self, Participation};
+use quarry_metaserver_state::protocol::{Outcome, Protocol, State, TxnId};
+use quarry_metaserver_store::KvRead;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The transactions that hold locks in a shard.
 pub fn in_doubt(state: &dyn KvRead) -> Result<Vec<TxnId>> {
-    let records = commit::unforgotten(state)?.into_iter();
+    let records = commit_records::unforgotten(state)?.into_iter();
     let in_doubt = records.filter(|(_, record)| record.is_in_doubt());
     Ok(in_doubt.map(|(id, _)| id).collect())
 }
@@ -50,7 +50,7 @@ pub async fn list(host: &dyn Host, now: Nanos) -> Result<Vec<InDoubt>> {
 
 fn unfinished(state: &dyn KvRead) -> Result<Vec<(Participation, Phase)>> {
     let mut unfinished = Vec::new();
-    for (_, record) in commit::unforgotten(state)? {
+    for (_, record) in commit_records::unforgotten(state)? {
         let phase = match record.state {
             State::InDoubt { attempt, .. } => match attempt.map(|attempt| attempt.outcome) {
                 None => Phase::Prepared,

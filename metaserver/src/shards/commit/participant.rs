@@ -1,11 +1,13 @@
 //! A leader's side as a participant: it logs the steps that coordinators and recoveries send.
 
-use super::protocol::{Outcome, Step, TxnId};
 use crate::shards::link::Host;
-use crate::state::command::{Action, Reply};
-use crate::state::commit::{self, Command, Prepare, Response};
 use quarry_common::ids::Version;
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::engine::sharding::commit_records;
+use quarry_metaserver_state::format::reply::{Reply, Response};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::protocol::{Outcome, Step, TxnId};
+use quarry_metaserver_state::shards::commit::{Command, Prepare};
 use serde::{Deserialize, Serialize};
 
 /// A message of the commit protocols. The reply is a [`Response`].
@@ -36,8 +38,8 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
             "the vote in transaction {id} needs a prepare"
         ))),
         Request::Step(id, step @ Step::Decide(Outcome::Commit(_))) => {
-            let record = commit::load(&*host.view(), id)?;
-            let key = commit::invalidation_key(id, &record);
+            let record = commit_records::load(&*host.view(), id)?;
+            let key = commit_records::invalidation_key(id, &record);
             let action = Action::Commit(Command::Step(id, step));
             let reply = host.propose_and_invalidate(key, Version::default(), action);
             response(reply.await?)
@@ -45,11 +47,11 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
         Request::Step(id, step) => log(host, Version::default(), Command::Step(id, step)).await,
         Request::Query(id) => {
             let state = host.read().await?;
-            Ok(commit::load(&*state, id)?.state.status().into())
+            Ok(commit_records::load(&*state, id)?.state.status().into())
         }
         Request::Horizon => {
             let state = host.read().await?;
-            commit::horizon(&*state, host.shard()).map(Response::Horizon)
+            commit_records::horizon(&*state, host.shard()).map(Response::Horizon)
         }
     }
 }

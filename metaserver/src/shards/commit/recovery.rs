@@ -3,11 +3,13 @@
 use super::Driver;
 use super::exchange::{Exchange, Sender, call};
 use super::participant::{Request, log, unexpected};
-use super::protocol::{Header, Horizon, Outcome, Round, State, TxnId};
 use crate::shards::link::{BoxFuture, Host, join_all};
-use crate::state::commit::{self, Command, Response};
 use quarry_common::Result;
 use quarry_common::ids::{ShardId, Version};
+use quarry_metaserver_state::engine::sharding::commit_records;
+use quarry_metaserver_state::format::reply::Response;
+use quarry_metaserver_state::protocol::{Header, Horizon, Outcome, Round, State, TxnId};
+use quarry_metaserver_state::shards::commit::Command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -74,7 +76,7 @@ impl Driver {
         host: &dyn Host,
         first_seen: &mut FirstSeen,
     ) -> Result<Vec<(Header, State)>> {
-        let records = commit::unforgotten(&*host.view())?;
+        let records = commit_records::unforgotten(&*host.view())?;
         let (now, earlier) = (host.now(), std::mem::take(first_seen));
         let (numbers, mut due) = (self.numbers(), Vec::new());
         for (id, record) in records {
@@ -114,7 +116,7 @@ impl Driver {
 
     /// Advances the horizon of the transactions that this shard coordinates.
     async fn forget_own(&self, host: &dyn Host) -> Result<()> {
-        if commit::reserved(&*host.view())? == 0 {
+        if commit_records::reserved(&*host.view())? == 0 {
             return Ok(());
         }
         // A new block lies above all numbers of earlier leaders, whose transactions the horizon then passes.
@@ -135,7 +137,7 @@ impl Driver {
 
 /// Fetches the horizons of the other coordinators of which this shard has records.
 async fn forget_foreign(host: &dyn Host) -> Result<()> {
-    let records = commit::unforgotten(&*host.view())?;
+    let records = commit_records::unforgotten(&*host.view())?;
     let mut coordinators = BTreeSet::from_iter(records.iter().map(|(id, _)| id.coordinator));
     coordinators.remove(&host.shard());
     let mut fetches = Vec::with_capacity(coordinators.len());
@@ -163,8 +165,9 @@ async fn forget(
 ) -> Result<Horizon> {
     {
         let view = host.view();
-        let (advanced, _) = commit::advance_horizon(&*view, coordinator, &horizon, &confirmed)?;
-        if advanced == commit::horizon(&*view, coordinator)? {
+        let (advanced, _) =
+            commit_records::advance_horizon(&*view, coordinator, &horizon, &confirmed)?;
+        if advanced == commit_records::horizon(&*view, coordinator)? {
             return Ok(advanced);
         }
     }

@@ -1,15 +1,8 @@
 //! Runs the drivers of three shards against their real state machines, on a virtual clock.
 
-use super::protocol::{Header, Horizon, Outcome, State, Step};
 use super::{Completion, Driver, FaultPoint, Plan, Protocol, Request, TxnId};
-use crate::kv::{Batch, Family, KvRead};
 use crate::shards::link::{self, BoxFuture, Host};
-use crate::state::command::{Action, Answer, Reply};
-use crate::state::commit::{self, Command, Prepare, Response};
-use crate::state::keys::{self, SystemKey};
-use crate::state::prepared::{self, PART_LEN_MAX, Part, Veto};
-use crate::state::records::{NumberRecord, Record};
-use crate::state::testing::{World, root};
+use crate::testing::{World, root};
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, RequestNumber, ShardId, Version};
 use quarry_common::task::poll_once;
@@ -17,6 +10,16 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::txn::Phase;
 use quarry_common::wire::meta::{Op, OpReply};
 use quarry_common::{Code, Result, codec};
+use quarry_metaserver_state::engine::sharding::commit_records;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::{NumberRecord, Record};
+use quarry_metaserver_state::format::reply::{Answer, Reply, Response, Veto};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::protocol::{Header, Horizon, Outcome, State, Step};
+use quarry_metaserver_state::sessions::session;
+use quarry_metaserver_state::shards::commit::{Command, Prepare};
+use quarry_metaserver_state::shards::prepared::{self, PART_LEN_MAX, Part};
+use quarry_metaserver_store::{Batch, Family, KvRead};
 use std::collections::BTreeSet;
 use std::future::{pending, poll_fn, ready};
 use std::pin::pin;
@@ -151,13 +154,13 @@ impl Cluster {
         self.leaders[0].shared.lock().unwrap()
     }
 
-    fn request(&self) -> prepared::Request {
+    fn request(&self) -> session::Request {
         let session = self.shared().worlds[0].session;
         let op = Op::Unlink {
             parent: InodeId::ROOT,
             name: b"a".to_vec(),
         };
-        prepared::Request::new(session, RequestNumber(1), RequestNumber(0), &op)
+        session::Request::new(session, RequestNumber(1), RequestNumber(0), &op)
     }
 
     /// A transaction among the first `count` shards that only answers its request.
@@ -227,14 +230,18 @@ impl Cluster {
 
     fn assert_all_is_forgotten(&self) {
         for leader in &self.leaders {
-            assert!(commit::unforgotten(&*leader.view()).unwrap().is_empty());
+            assert!(
+                commit_records::unforgotten(&*leader.view())
+                    .unwrap()
+                    .is_empty()
+            );
         }
         assert_eq!(self.locked(), [false; 3]);
     }
 
     fn is_unconfirmed(&self) -> bool {
         let (request, view) = (self.request(), self.leaders[0].view());
-        commit::is_unconfirmed(&*view, (request.session, request.number)).unwrap()
+        commit_records::is_unconfirmed(&*view, (request.session, request.number)).unwrap()
     }
 
     fn waits(&self, shard: usize) -> Vec<(Phase, Vec<ShardId>)> {

@@ -9,12 +9,13 @@ mod message;
 pub use concurrent::{Unordered, back_off, join_all, timeout};
 pub use message::{CALL_TIMEOUT, Request, call, handle};
 
-use crate::kv::KvRead;
 use crate::shards::commit::FaultPoint;
-use crate::state::command::{Action, Reply};
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::KvRead;
 use std::pin::Pin;
 use std::time::Duration;
 

@@ -1,14 +1,14 @@
 //! Transfers the records that shard 0 owns to the other shards.
 
 use super::{Request, call};
-use crate::kv::blocking;
 use crate::shards::link::Host;
-use crate::state::command::Action;
-use crate::state::copies::{self, Change, Page, Stamp, Update};
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::copies::{self, Change, Page, Stamp, Update};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};

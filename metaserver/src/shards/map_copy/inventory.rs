@@ -4,14 +4,15 @@
 //! merges one page of each shard.
 
 use super::{Request, call, listed};
-use crate::kv::{Family, KvRead, after_prefix, blocking, try_scan};
 use crate::shards::link::{Host, join_all};
-use crate::state::records::{ChunkRecord, Record};
-use crate::state::{keys, shards};
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, PoolId, ShardId};
 use quarry_common::map::hash_of;
 use quarry_common::wire::meta::CodedChunk;
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{ChunkRecord, Record};
+use quarry_metaserver_store::{Family, KvRead, after_prefix, blocking, try_scan};
 use serde::{Deserialize, Serialize};
 use std::ops::{ControlFlow, RangeInclusive};
 
@@ -44,7 +45,7 @@ pub async fn list_inventory(
     orders: RangeInclusive<u64>,
 ) -> Result<InventoryPage> {
     let view = host.view();
-    let count = shards::count(&*view)?;
+    let count = shard_table::count(&*view)?;
     let query = InventoryQuery {
         pool,
         first: *orders.start(),
@@ -117,8 +118,8 @@ fn scan_page(state: &dyn KvRead, query: InventoryQuery) -> Result<InventoryPage>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::data_testing::{POOL, commit};
-    use crate::state::testing::{World, root};
+    use crate::testing::data::{POOL, commit};
+    use crate::testing::{World, root};
     use quarry_common::ids::InodeId;
 
     /// A state that refers to `count` chunks of its first grant, from the position `skipped` on.

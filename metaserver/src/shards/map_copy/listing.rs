@@ -5,25 +5,20 @@
 //! skipped that chunk as unreferenced.
 
 use super::{Copier, Request, call};
-use crate::kv::{Family, KvRead, blocking, try_scan};
 use crate::shards::link::Host;
-use crate::state::data_records::RowRecord;
-use crate::state::keys::{self, MapKey};
-use crate::state::records::{ChunkRecord, Record};
-use crate::state::txn::load;
-use crate::state::{map_state, shards};
 use quarry_common::ids::{ChunkId, Epoch, PgId, PoolId, ShardId};
 use quarry_common::map::ClusterMap;
-use quarry_common::wire::meta::CodedChunk;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::map_state;
+pub use quarry_metaserver_state::contents::group_listing::GroupPage;
+pub use quarry_metaserver_state::contents::group_listing::group_chunks;
+pub use quarry_metaserver_state::contents::group_listing::listed;
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::data_records::RowRecord;
+use quarry_metaserver_state::format::keys::{self, MapKey};
+use quarry_metaserver_store::{Family, blocking};
 use serde::{Deserialize, Serialize};
-use std::ops::ControlFlow;
-
-/// The limit on the records scanned for one page, which takes a few milliseconds. Each fragment counts as a record.
-const GROUP_PAGE: usize = 8_192;
-
-/// The referenced chunks of one page in the order of the state, and the chunk at which the next page begins.
-pub type GroupPage = (Vec<CodedChunk>, Option<ChunkId>);
 
 /// Where a listing over all shards stands.
 ///
@@ -85,7 +80,7 @@ pub async fn list_group(
         return Err(Error::malformed(text));
     }
     let view = host.read().await?;
-    let (cursor, count) = (ShardCursor::of(from), shards::count(&*view)?);
+    let (cursor, count) = (ShardCursor::of(from), shard_table::count(&*view)?);
     let (chunks, next) = if cursor.shard == ShardId::FIRST {
         blocking(|| group_chunks(&*view, pool, (pg, pg_count), cursor.from))?
     } else if cursor.shard.0 < count {
@@ -130,60 +125,11 @@ pub async fn list_own_chunks(
     blocking(|| group_chunks(&*view, query.pool, group, query.from))
 }
 
-/// The entry of a chunk in a listing, unless its members need not have it: it is unreferenced or was converted.
-pub fn listed(chunk: ChunkId, record: &ChunkRecord) -> Option<CodedChunk> {
-    record.is_stored().then(|| CodedChunk {
-        chunk,
-        len: record.len,
-        crc: record.crc,
-        fragment_crcs: record.fragment_crcs().to_vec(),
-    })
-}
-
-/// One page of the chunks that one state refers to in a group, from `from` on.
-///
-/// # Errors
-/// `Invalid` for a chunk of another group.
-pub fn group_chunks(
-    state: &dyn KvRead,
-    pool: PoolId,
-    (pg, pg_count): (PgId, u32),
-    from: Option<ChunkId>,
-) -> Result<GroupPage> {
-    let (first, end) = keys::chunks_of_pg(pool, pg, pg_count);
-    let start = from.map_or(first.clone(), |chunk| keys::chunk(pool, chunk));
-    if start < first || end.as_ref().is_some_and(|end| start >= *end) {
-        let text = format!(
-            "a page of placement group {pool}.{pg} cannot start at a chunk of another group"
-        );
-        return Err(Error::new(Code::Invalid, text));
-    }
-    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
-    try_scan(
-        state,
-        Family::Chunks,
-        &start,
-        end.as_deref(),
-        |key, value| {
-            let (_, chunk) = keys::parse_chunk(key)?;
-            if seen >= GROUP_PAGE {
-                next = Some(chunk);
-                return Ok(ControlFlow::Break(()));
-            }
-            let record = ChunkRecord::from_bytes(value)?;
-            seen += 1 + record.fragment_crcs().len();
-            chunks.extend(listed(chunk, &record));
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
-    Ok((chunks, next))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::data_testing::{POOL, commit};
-    use crate::state::testing::{World, root};
+    use crate::testing::data::{POOL, commit};
+    use crate::testing::{World, root};
     use quarry_common::ids::{InodeId, Slot};
     use quarry_common::map::pg_of;
     use std::collections::BTreeSet;

@@ -15,10 +15,10 @@ pub use listing::{
 };
 
 use crate::shards::link::{self, Host};
-use crate::state::copies::Stamp;
 use bytes::Bytes;
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::{Result, codec};
+use quarry_metaserver_state::cluster::copies::Stamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ pub enum Request {
     /// From shard 0: disks are full, so purge up to this many bytes of deleted files. Reply: the bytes purged, as `u64`.
     MakeRoom(u64),
     /// A question about redundancy policies or conversion, which names its reply.
-    Conversion(crate::state::policies::Query),
+    Conversion(quarry_metaserver_state::contents::policies::Query),
     /// From shard 0: the referenced chunks in a range of orders. Reply: [`InventoryPage`].
     Inventory(InventoryQuery),
 }

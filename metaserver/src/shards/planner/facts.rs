@@ -4,15 +4,15 @@
 //! need not take part. Otherwise the first shard, which owns `/`, would be in every transaction.
 
 use super::view::Reads;
-use crate::kv::Family;
-use crate::state::keys;
-use crate::state::planning::Recorder;
-use crate::state::prepared::Fact;
-use crate::state::records::{DentryRecord, Record, XattrRecord};
-use crate::state::undelete::RemovedRecord;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::Expectation;
+use quarry_metaserver_state::engine::sharding::recorder::Recorder;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{DentryRecord, Record, XattrRecord};
+use quarry_metaserver_state::format::removed_record::RemovedRecord;
+use quarry_metaserver_state::shards::prepared::Fact;
+use quarry_metaserver_store::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Facts by the shard that can check them.

@@ -3,18 +3,20 @@
 //! The owner adds the records that the planner is likely to want next, so that most plans need one round trip.
 
 use super::message::{self, Request, Response, unexpected};
-use crate::kv::{Family, KvRead, after_prefix, blocking};
 use crate::shards::link::Host;
-use crate::state::keys::{self, SessionKey, SystemKey};
-use crate::state::records::{DentryRecord, Flags, InodeRecord, NumberRecord, Record};
-use crate::state::session;
-use crate::state::txn::load;
 use bytes::Bytes;
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::ids::{InodeId, SessionId, ShardId, Version};
 use quarry_common::wire::meta::PLACEMENT_XATTR;
 use quarry_common::wire::meta::object::OBJECT_XATTR;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SessionKey, SystemKey};
+use quarry_metaserver_state::format::records::{
+    DentryRecord, Flags, InodeRecord, NumberRecord, Record,
+};
+use quarry_metaserver_state::sessions::session;
+use quarry_metaserver_store::{Family, KvRead, after_prefix, blocking};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

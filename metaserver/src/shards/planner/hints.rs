@@ -2,15 +2,15 @@
 
 use super::fetch::{Want, Wants};
 use super::view::is_possible;
-use crate::kv::{Family, KvRead};
-use crate::state::keys;
-use crate::state::records::{DentryRecord, InodeRecord};
-use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Contents, Expectation, Op, Staged, Step};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{DentryRecord, InodeRecord};
+use quarry_metaserver_store::{Family, KvRead};
 use std::collections::BTreeSet;
 
 /// The wants before the first dry run. They include the holders of unnamed inodes, which the run cannot ask for.

@@ -7,13 +7,15 @@ use super::plan::{Job, Planned, plan};
 use super::reply;
 use crate::shards::commit::{Completion, Driver, Plan};
 use crate::shards::link::{BoxFuture, Host, back_off};
-use crate::state::border::shadowing_shards;
-use crate::state::command::{Action, Answer, Reply};
-use crate::state::prepared::{self, Veto};
-use crate::state::schedules;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId, ShardId, Version};
 use quarry_common::wire::meta::{Caller, Op, OpReply};
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_state::engine::sharding::crossing::shadowing_shards;
+use quarry_metaserver_state::format::reply::{Answer, Reply, Veto};
+use quarry_metaserver_state::format::step;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::sessions::session;
+use quarry_metaserver_state::shards::prepared;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -57,8 +59,8 @@ pub struct Mutation<'a> {
 }
 
 impl Mutation<'_> {
-    pub(super) fn request(&self) -> prepared::Request {
-        prepared::Request::new(self.session, self.number, self.answered_below, self.op)
+    pub(super) fn request(&self) -> session::Request {
+        session::Request::new(self.session, self.number, self.answered_below, self.op)
     }
 
     fn action(&self) -> Action {
@@ -210,12 +212,7 @@ impl Leader<'_> {
     ///
     /// # Errors
     /// It has not run, or may not have. The schedule is then still due, or no longer.
-    pub async fn run_schedule(
-        self,
-        dir: InodeId,
-        number: Version,
-        run: schedules::Run,
-    ) -> Result<()> {
+    pub async fn run_schedule(self, dir: InodeId, number: Version, run: step::Run) -> Result<()> {
         let action = Action::RunSchedule {
             dir,
             number,

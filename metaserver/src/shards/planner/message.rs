@@ -1,16 +1,18 @@
 //! The requests that a planning leader sends to the other shards, and their handlers.
 
 use super::fetch::{self, Fetched, Want};
-use crate::kv::KvRead;
 use crate::shards::link::{self, Host};
-use crate::state::command::{Action, Reply};
-use crate::state::delegation::{Table, Tracked};
-use crate::state::op_error::OpError;
-use crate::state::prepared::{self, Fact, facts};
-use crate::state::shards;
-use crate::state::txn::Txn;
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::delegations::Table;
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::engine::tracked::Tracked;
+use quarry_metaserver_state::engine::txn::Txn;
+use quarry_metaserver_state::format::op_error::OpError;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::shards::prepared::{self, Fact, facts};
+use quarry_metaserver_store::KvRead;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -112,7 +114,7 @@ pub(super) async fn call(host: &dyn Host, to: ShardId, request: Request) -> Resu
             Err(Error::new(Code::Changed, text))
         }
         // The metaserver that was asked has not learned of a new shard yet.
-        Err(error) if error.code == Code::Stale && to.0 < shards::count(&*host.view())? => {
+        Err(error) if error.code == Code::Stale && to.0 < shard_table::count(&*host.view())? => {
             Err(Error::new(Code::Unreachable, error.text))
         }
         result => result,

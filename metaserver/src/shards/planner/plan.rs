@@ -7,19 +7,19 @@ use super::ids::{Blocks, Pool};
 use super::leader::Mutation;
 use super::message::{self, Request};
 use super::view::{Reads, View};
-use crate::kv::{KvRead, blocking};
 use crate::shards::link::Host;
-use crate::state::border::{self, Step};
-use crate::state::keys::SystemKey;
-use crate::state::op_error::{OpError, OpResult};
-use crate::state::planning::{self, Recorder};
-use crate::state::prepared::{self, Fact, Part};
-use crate::state::transaction::Update;
-use crate::state::txn::{Actor, Txn};
-use crate::state::{ops, schedules, session};
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::wire::meta::{Caller, Op, OpReply, Outcome};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::dispatch::{self, lowering};
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::engine::sharding::recorder::{self, Recorder};
+use quarry_metaserver_state::engine::txn::{Actor, Txn};
+use quarry_metaserver_state::format::keys::SystemKey;
+use quarry_metaserver_state::format::op_error::{OpError, OpResult};
+use quarry_metaserver_state::format::step::{self, Step, Update};
+use quarry_metaserver_state::shards::prepared::{self, Fact, Part};
+use quarry_metaserver_store::{KvRead, blocking};
 use std::collections::BTreeMap;
 
 /// The limit on the dry runs of one plan. A path needs one for each of its names in another shard.
@@ -34,7 +34,7 @@ pub(super) enum Job<'a> {
     /// A client's request.
     Request(&'a Mutation<'a>),
     /// The run of a directory's schedule.
-    Schedule(InodeId, Version, &'a schedules::Run),
+    Schedule(InodeId, Version, &'a step::Run),
 }
 
 /// The result of planning.
@@ -62,7 +62,7 @@ pub(super) async fn plan(host: &dyn Host, pool: &Pool, job: Job<'_>) -> Result<P
     let (shard, local) = (host.shard(), host.view());
     let (user, mut wants) = match job {
         Job::Request(mutation) => {
-            let record = session::find(&*local, mutation.session)?;
+            let record = callers::find(&*local, mutation.session)?;
             let user = record.map(|record| record.user).unwrap_or_default();
             let wants = hints(&*local, shard, &user, mutation.op)?;
             (user, wants)
@@ -224,11 +224,11 @@ impl Job<'_> {
                     session: mutation.session,
                     confirmed: &[],
                 };
-                ops::run(txn, &actor, mutation.op)
+                dispatch::run(txn, &actor, mutation.op)
             }
             Job::Schedule(dir, number, run) => {
-                let steps = border::lower_schedule(txn, (dir, number), run)?;
-                planning::record(txn, |recorder| recorder.steps = steps);
+                let steps = lowering::lower_schedule(txn, (dir, number), run)?;
+                recorder::record(txn, |recorder| recorder.steps = steps);
                 Ok(OpReply::Nothing)
             }
         }

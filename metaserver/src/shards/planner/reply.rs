@@ -5,16 +5,16 @@
 use super::fetch::{Copies, Want, Wants};
 use super::ids::Blocks;
 use super::view::View;
-use crate::kv::{Family, KvRead};
 use crate::shards::link::Host;
-use crate::state::border::shadowing_shards;
-use crate::state::history::SnapshotRecord;
-use crate::state::keys;
-use crate::state::planning::{attr_in, single_replies};
-use crate::state::records::{InodeRecord, Record};
-use crate::state::txn::{attr, load};
 use quarry_common::Result;
 use quarry_common::wire::meta::{Attr, OpReply, Snapshot};
+use quarry_metaserver_state::dispatch::planning::{attr_in, single_replies};
+use quarry_metaserver_state::engine::sharding::crossing::shadowing_shards;
+use quarry_metaserver_state::engine::txn::{attr, load};
+use quarry_metaserver_state::format::history_records::SnapshotRecord;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{InodeRecord, Record};
+use quarry_metaserver_store::{Family, KvRead};
 
 /// Updates a reply. Most replies show nothing of other shards, and then this reads nothing.
 pub(super) async fn complete(host: &dyn Host, reply: &mut OpReply) -> Result<()> {

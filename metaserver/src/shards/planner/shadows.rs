@@ -4,9 +4,11 @@ use super::facts::Facts;
 use super::leader::Leader;
 use super::plan::{distribute, system_part};
 use crate::shards::commit::{Completion, Plan};
-use crate::state::border::{self, ShardSet};
 use quarry_common::Result;
 use quarry_common::ids::Version;
+use quarry_metaserver_state::format::shard_set::ShardSet;
+use quarry_metaserver_state::format::step;
+use quarry_metaserver_state::namespace::retired_directories;
 
 /// The directories that are read from the state at once.
 const PAGE_LEN: usize = 64;
@@ -22,8 +24,8 @@ impl Leader<'_> {
         // Each transaction with a shard that is down would lock the others until it times out.
         let mut suspects: Vec<ShardSet> = Vec::new();
         loop {
-            let steps = border::retired(&*self.host.view(), after, PAGE_LEN)?;
-            let Some(last) = steps.last().and_then(border::Step::dropped_directory) else {
+            let steps = retired_directories::retired(&*self.host.view(), after, PAGE_LEN)?;
+            let Some(last) = steps.last().and_then(step::Step::dropped_directory) else {
                 return Ok(dropped);
             };
             after = Some(last);

@@ -3,20 +3,22 @@
 //! Time is virtual. A message takes one tick, so operations that run together interleave.
 
 use super::{Leader, Mutation, Planner};
-use crate::kv::{Family, KvRead, Memory};
 use crate::shards::commit::{Driver, FaultPoint, Protocol};
 use crate::shards::link::{self, BoxFuture, Host};
-use crate::state::command::{Action, Reply};
-use crate::state::consistency::faults_of_shards;
-use crate::state::copies::{self, Stamp, Update};
-use crate::state::records::{DentryRecord, InodeRecord};
-use crate::state::testing::{World, root};
-use crate::state::txn::load;
-use crate::state::{keys, prepared, shards};
+use crate::testing::consistency::faults_of_shards;
+use crate::testing::{World, root};
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, ServerId, ShardId, Version};
 use quarry_common::wire::meta::{Attr, Caller, Op, OpReply};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::copies::{self, Stamp, Update};
+use quarry_metaserver_state::engine::sharding::{locks, shard_table};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{DentryRecord, InodeRecord};
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::{Family, KvRead, Memory};
 use std::future::{poll_fn, ready};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -131,8 +133,8 @@ impl Cluster {
         for shard in (1..count).map(ShardId) {
             let on = vec![ServerId(1)];
             for change in [
-                shards::Change::Add { shard, on },
-                shards::Change::Activate(shard),
+                shard_table::Change::Add { shard, on },
+                shard_table::Change::Activate(shard),
             ] {
                 first.act(Action::Shards(change)).unwrap();
             }
@@ -301,7 +303,7 @@ impl Cluster {
     pub fn check(&self) {
         let views = self.views();
         let states: Vec<&dyn KvRead> = views.iter().map(|view| &**view).collect();
-        assert!(states.iter().all(|state| !prepared::any(*state).unwrap()));
+        assert!(states.iter().all(|state| !locks::any(*state).unwrap()));
         assert_eq!(faults_of_shards(&states), Vec::<String>::new());
     }
 }

@@ -5,15 +5,15 @@
 
 use super::fetch::{Copies, Page, Want, Wants};
 use super::ids::Blocks;
-use crate::kv::{Family, KvRead, Visit};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::{InodeRecord, NumberRecord, Record};
-use crate::state::txn::load;
 use bytes::Bytes;
 use quarry_common::ids::{ChunkId, InodeId, SessionId, ShardId};
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::{InodeRecord, NumberRecord, Record};
+use quarry_metaserver_store::{Family, KvRead, Visit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,7 +77,7 @@ impl<'a> View<'a> {
     }
 
     fn owner(&self, family: Family, key: &[u8]) -> Owner {
-        use Family::{
+        use quarry_metaserver_store::Family::{
             Atimes, Dentries, Extents, Inodes, Names, Removed, Schedules, Snapshots, Xattrs,
         };
         let number = |bytes: Option<&[u8; 8]>| bytes.map(|bytes| u64::from_be_bytes(*bytes));

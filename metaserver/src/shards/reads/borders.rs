@@ -2,10 +2,10 @@
 
 use super::{Reply, Request, call, merge};
 use crate::shards::link::Host;
-use crate::state::fsck::borders::{self, Half, Shared};
 use quarry_common::Result;
 use quarry_common::ids::ShardId;
 use quarry_common::wire::meta::fsck::FsckReply;
+use quarry_metaserver_state::fsck::borders::{self, Half, Shared};
 use std::collections::BTreeMap;
 
 /// Checks the page of records that begins at `from`. Records that are changing meanwhile are left out.

@@ -1,9 +1,9 @@
 //! Merges the parts of a read.
 
-use crate::state::read::part::{REMOVED_PAGE, check_settled};
 use quarry_common::wire::meta::quota::QUOTAS_PER_REPLY_MAX;
 use quarry_common::wire::meta::{GatewayAnswer, ReadReply, Settled};
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::read::part::{REMOVED_PAGE, check_settled};
 use std::collections::BTreeMap;
 
 /// The error for a reply that does not fit its request.

@@ -13,15 +13,15 @@ mod tests;
 pub use borders::check_borders;
 pub use older_clients::{for_older_client, upgrade};
 
-use crate::kv::KvRead;
 use crate::shards::link::{self, Host, back_off, join_all};
-use crate::state::fsck::borders::{self as shared, Half, Shared};
-use crate::state::read::part;
-use crate::state::{self, prepared};
 use quarry_common::ids::{ChunkId, PoolId, ShardId};
 use quarry_common::token::Capability;
 use quarry_common::wire::meta::{Caller, Read, ReadReply, View};
 use quarry_common::{Code, Error, Kind, Result};
+use quarry_metaserver_state::fsck::borders::{self as shared, Half, Shared};
+use quarry_metaserver_state::read::{self, part};
+use quarry_metaserver_state::shards::prepared;
+use quarry_metaserver_store::KvRead;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ pub async fn read(
 ) -> Result<ReadReply> {
     let own = when_unlocked(host, |state| {
         own_part(state, read, |state| {
-            state::read::read(state, caller, read, capability)
+            read::read(state, caller, read, capability)
         })
     });
     complete(host, caller, read, own.await?).await

@@ -1,16 +1,19 @@
 //! The shards here are separate namespaces, whose roots stand in for a directory and its shadows.
 
 use super::*;
-use crate::kv::{Batch, Family, Kv, Memory};
 use crate::shards::link::BoxFuture;
-use crate::state::command::{self, Action};
-use crate::state::keys::{self, SystemKey};
-use crate::state::records::{DentryRecord, Flags, InodeRecord, NumberRecord, Record};
-use crate::state::testing::{World, inline, no_capability, refusal, root, user};
+use crate::testing::{World, inline, no_capability, refusal, root, user};
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, Slot, Version};
 use quarry_common::wire::meta::fsck::{Count, FsckReply};
 use quarry_common::wire::meta::{Op, OpReply, SnapshotChange, Touched};
+use quarry_metaserver_state::format::keys::{self, SystemKey};
+use quarry_metaserver_state::format::records::{
+    DentryRecord, Flags, InodeRecord, NumberRecord, Record,
+};
+use quarry_metaserver_state::format::reply;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::{Batch, Family, Kv, Memory};
 use std::collections::BTreeSet;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -26,7 +29,7 @@ impl Host for Leader<'_> {
         self.shard
     }
 
-    fn propose(&self, _: Version, _: Action) -> BoxFuture<'_, Result<command::Reply>> {
+    fn propose(&self, _: Version, _: Action) -> BoxFuture<'_, Result<reply::Reply>> {
         panic!("a read has proposed a command")
     }
 
@@ -189,7 +192,8 @@ async fn the_pages_of_changes_cover_every_shard_that_has_the_snapshot() {
     worlds.swap(1, 2);
     let mut expected = BTreeSet::new();
     for shard in [0, 2] {
-        for number in 0..12 {
+        // More than one page in each shard.
+        for number in 0..4_200 {
             let name = format!("{shard}-{number}");
             worlds[shard].put(ROOT, &name, b"x");
             expected.insert(name.into_bytes());
@@ -386,6 +390,13 @@ async fn fsck_finds_a_lost_half_from_the_other_shard() {
         (1, Family::Inodes, keys::inode(ROOT), Count::Shadows, "/"),
     ] {
         let (first, second, _) = with_remote_entry();
+        // These names sort first, and push the remote entry to the second page.
+        let near = first.kv.get(Family::Dentries, &keys::dentry(ROOT, b"near"));
+        let near = DentryRecord::from_bytes(&near.unwrap().unwrap()).unwrap();
+        for number in 0..8_200 {
+            let key = keys::dentry(ROOT, number.to_string().as_bytes());
+            store(&*first.kv, Family::Dentries, key, &near);
+        }
         let states: [&dyn Kv; 2] = [&*first.kv, &second];
         let mut damage = Batch::new();
         damage.delete(family, key);

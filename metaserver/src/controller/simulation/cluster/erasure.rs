@@ -6,12 +6,12 @@
 use super::*;
 use crate::controller::count;
 use crate::controller::counts::copies;
-use crate::state::map_state::place::is_clean;
-use crate::state::map_state::pools::Create;
-use crate::state::testing::root;
+use crate::testing::root;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::PoolId;
 use quarry_common::wire::meta::Op;
+use quarry_metaserver_state::cluster::map_state::place::is_clean;
+use quarry_metaserver_state::cluster::map_state::pools::Create;
 
 const COLD: PoolId = PoolId(2);
 

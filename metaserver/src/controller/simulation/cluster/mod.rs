@@ -9,11 +9,8 @@ mod walks;
 
 use crate::controller::balance::{Conditions, Space, next_command, survey};
 use crate::controller::{DiskLiveness, Placement, Planner};
-use crate::state::command::{Action, Bootstrap, Reply};
-use crate::state::data_testing::{POOL, new_disk};
-use crate::state::map_state::balance::{self, is_paused};
-use crate::state::map_state::retirement::{self, Goal, Step};
-use crate::state::testing::{World, beginning};
+use crate::testing::data::{POOL, new_disk};
+use crate::testing::{World, beginning};
 use quarry_common::codec;
 use quarry_common::ids::{DiskId, PgId, ServerId};
 use quarry_common::map::backfill::may_backfill;
@@ -24,6 +21,11 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::balance::PoolBalance;
 use quarry_common::wire::meta::retirement::Device;
 use quarry_common::wire::meta::{Complete, DiskReport, Registration};
+use quarry_metaserver_state::cluster::map_state::balance::{self, is_paused};
+use quarry_metaserver_state::cluster::map_state::bootstrap::Bootstrap;
+use quarry_metaserver_state::cluster::map_state::retirement::{self, Goal, Step};
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeSet;
@@ -51,7 +53,7 @@ struct Cluster {
 impl Cluster {
     /// A cluster with data in `pg_count` groups. Each host is given as its rack and the TiB of its disks.
     fn new(seed: u64, pg_count: u32, hosts: &[(u32, &[u64])]) -> Cluster {
-        let mut world = World::over(Box::new(crate::kv::Memory::new()), None);
+        let mut world = World::over(Box::new(quarry_metaserver_store::Memory::new()), None);
         for action in beginning() {
             let action = match action {
                 Action::Bootstrap(begin) => {

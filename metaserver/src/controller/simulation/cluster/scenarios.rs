@@ -64,7 +64,7 @@ fn disks_of_different_sizes_fill_evenly() {
 #[test]
 fn a_split_moves_nothing() {
     let mut cluster = equal(1, 256, 8);
-    let split = crate::state::map_state::split::Split {
+    let split = quarry_metaserver_state::cluster::map_state::split::Split {
         pool: POOL,
         from: 256,
     };

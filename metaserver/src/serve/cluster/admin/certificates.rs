@@ -1,11 +1,7 @@
 //! Renews the certificates of dataservers and users, lists certificates, and warns before they expire.
 
-use crate::raft::blocking;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::certificates::{change_for, known};
-use crate::state::command::Action;
-use crate::state::map_state::users;
 use quarry_common::identity::{Credential, Role, Stage, Validity};
 use quarry_common::ids::Version;
 use quarry_common::time::Nanos;
@@ -16,6 +12,10 @@ use quarry_common::wire::meta::certificate::{
 };
 use quarry_common::wire::meta::servers::{ServerInfo, ServerRole, Servers};
 use quarry_common::{Code, Error, Result, task};
+use quarry_metaserver_state::cluster::certificates::{change_for, known};
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -113,7 +113,7 @@ impl ClusterService {
             Ok(UserCertificate { name, certificate })
         };
         let users = blocking(|| -> Result<Vec<UserCertificate>> {
-            let users = users::users(&*view)?.into_iter();
+            let users = callers::users(&*view)?.into_iter();
             users.map(|user| of_user(user.name)).collect()
         })?;
         let of_servers = servers.servers.iter().map(|one| self.certificate_of(one));

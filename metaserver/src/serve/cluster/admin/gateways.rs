@@ -5,8 +5,6 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::accounts;
-use crate::state::map_state::users;
 use quarry_common::identity::Role;
 use quarry_common::ids::{KeyNumber, Uid};
 use quarry_common::sync::lock;
@@ -14,6 +12,8 @@ use quarry_common::token::Key;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::engine::callers;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -130,7 +130,7 @@ impl ClusterService {
 
     fn sign_for(&self, peer: &Peer, name: &str, message: &[u8]) -> Result<[u8; 32]> {
         let view = self.kv.view();
-        let Some(user) = users::user(&*view, name)? else {
+        let Some(user) = callers::user(&*view, name)? else {
             return Err(Error::new(
                 Code::NotFound,
                 format!("there is no user {name:?}"),

@@ -2,8 +2,6 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::join::{self, Change};
 use quarry_common::config::values;
 use quarry_common::identity::{JoinToken, PeerName, Role, SERVER_VALID};
 use quarry_common::ids::Version;
@@ -11,6 +9,8 @@ use quarry_common::version::Feature;
 use quarry_common::wire::meta::join::{Enrolment, JoinOp, JoinReply, NewServer};
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::join::{self, Change};
+use quarry_metaserver_state::machine::command::Action;
 use std::time::SystemTime;
 
 impl ClusterService {
@@ -65,7 +65,7 @@ impl ClusterService {
         let id = id.ok_or_else(|| Error::bug("a redeemed join token has no record"))?;
         let name = PeerName::new(self.authority.cluster(), role.into(), id.to_string())?;
         // A token must not bring back a server that was enrolled with it and then revoked.
-        let revocations = crate::state::accounts::revocations(&*self.kv)?;
+        let revocations = quarry_metaserver_state::cluster::accounts::revocations(&*self.kv)?;
         if revocations.get(name.role, name.id()).is_some() {
             let text = format!("the join token was used for {role} {id}, which is revoked");
             return Err(Error::new(Code::NotPermitted, text));

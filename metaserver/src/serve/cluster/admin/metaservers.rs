@@ -1,12 +1,13 @@
 //! Adds metaservers to the cluster, and removes them.
 
 use crate::serve::cluster::ClusterService;
-use crate::state::command::{Action, Reply};
 use quarry_common::identity::{PeerName, SERVER_VALID};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::NewMetaserver;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::machine::command::Action;
 use std::time::SystemTime;
 
 impl ClusterService {

@@ -17,12 +17,12 @@ mod upgrade;
 
 use super::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::map_state::place::is_clean;
-use crate::state::map_state::users;
 use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::map_state::place::is_clean;
+use quarry_metaserver_state::engine::callers;
 use std::time::Instant;
 
 impl ClusterService {
@@ -89,7 +89,7 @@ impl ClusterService {
             }
             AdminOp::Users => {
                 self.consensus.read_barrier().await?;
-                Ok(AdminReply::Users(users::users(&*self.kv)?))
+                Ok(AdminReply::Users(callers::users(&*self.kv)?))
             }
             AdminOp::AddMetaserver(address) => {
                 self.check_admin(peer)?;

@@ -5,16 +5,16 @@ use crate::serve::requests::caller::Peer;
 use crate::serve::workers::conversion::{has_erasure_pool, pool_of};
 use crate::serve::workers::merging::replicated_pool;
 use crate::shards::link::join_all;
-use crate::state::command::Action;
-use crate::state::conversion::Totals;
-use crate::state::policies::{self, Change, PassRecord, Query};
-use crate::state::shards;
 use quarry_common::ids::{InodeId, ShardId, Uid, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::convert::{
     ConvertOp, ConvertReply, ConvertState, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
 };
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::contents::conversion::Totals;
+use quarry_metaserver_state::contents::policies::{self, Change, PassRecord, Query};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
 
 impl ClusterService {
@@ -68,7 +68,7 @@ impl ClusterService {
     /// The owner of a directory, and the directories from it up to the root.
     async fn find_directory(&self, dir: InodeId) -> Result<(Uid, Vec<InodeId>)> {
         let mut found = None;
-        if dir.shard().0 < shards::count(&*self.kv)? {
+        if dir.shard().0 < shard_table::count(&*self.kv)? {
             found = self.query_shard(dir.shard(), Query::Directory(dir)).await?;
         }
         found.ok_or_else(|| Error::new(Code::Stale, "the directory has been removed"))
@@ -110,7 +110,7 @@ impl ClusterService {
         };
         let mut calls = Vec::new();
         if has_erasure_pool(&map) {
-            for shard in (0..shards::count(&*self.kv)?).map(ShardId) {
+            for shard in (0..shard_table::count(&*self.kv)?).map(ShardId) {
                 calls.push(self.query_shard::<(PassRecord, Totals)>(shard, Query::Progress));
             }
         }

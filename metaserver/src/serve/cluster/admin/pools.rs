@@ -3,12 +3,12 @@
 use crate::controller::balance::wanted_pg_count;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::map_state::pools::Create;
 use quarry_common::ids::PoolId;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::pools::{NewPool, check_pool_name};
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::cluster::map_state::pools::Create;
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     /// Answers `AdminOp::CreatePool`.

@@ -2,11 +2,11 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::accounts;
-use crate::state::command::Action;
 use quarry_common::Result;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::read_encryption::ReadEncryptionOp;
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     /// Applies a request, and returns whether reads are encrypted.

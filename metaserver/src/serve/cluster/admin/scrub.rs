@@ -5,8 +5,6 @@ use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::list_inventory;
-use crate::state::command::Action;
-use crate::state::scrub;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Version};
 use quarry_common::map::DiskState;
@@ -19,6 +17,8 @@ use quarry_common::wire::meta::scrub::{
 };
 use quarry_common::wire::meta::{CodedChunk, Liveness};
 use quarry_common::{Code, Result, codec, task};
+use quarry_metaserver_state::cluster::scrub;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};

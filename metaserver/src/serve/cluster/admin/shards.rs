@@ -3,12 +3,12 @@
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::placement::{choose_members, preferred_leaders, targets};
-use crate::state::command::Action;
-use crate::state::shards::{self, Change};
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable, ShardsOp, ShardsReply};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     pub(super) async fn shards_op(&self, peer: &Peer, op: ShardsOp) -> Result<ShardsReply> {
@@ -32,7 +32,7 @@ impl ClusterService {
 
     /// The shard table, with the metaservers as the members of shard 0.
     pub(in crate::serve::cluster) fn shard_table(&self) -> Result<ShardTable> {
-        let mut table = shards::table(&*self.kv)?;
+        let mut table = shard_table::table(&*self.kv)?;
         let all = self.consensus.members().into_iter();
         if let Some(first) = table.shards.first_mut() {
             *first = ShardInfo {
@@ -45,7 +45,7 @@ impl ClusterService {
 
     async fn add_shard(&self, shard: ShardId, mut on: Vec<ServerId>) -> Result<()> {
         self.require(Feature::Shards, "a second shard")?;
-        let table = shards::table(&*self.kv)?;
+        let table = shard_table::table(&*self.kv)?;
         if table.with_pending().any(|(id, _)| id == shard) {
             if !on.is_empty() {
                 self.change_shards(Change::Add { shard, on }).await?;
@@ -98,7 +98,7 @@ impl ClusterService {
 
     /// Refuses to remove a metaserver from the cluster while it hosts a shard other than shard 0.
     pub(super) fn check_hosts_no_shard(&self, server: ServerId) -> Result<()> {
-        let table = shards::table(&*self.kv)?;
+        let table = shard_table::table(&*self.kv)?;
         let Some((shard, _)) = table.with_pending().find(|(_, info)| info.is_on(server)) else {
             return Ok(());
         };

@@ -2,12 +2,12 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::map_state::split::Split;
 use quarry_common::Result;
 use quarry_common::ids::PoolId;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_metaserver_state::cluster::map_state::split::Split;
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     /// Answers `AdminOp::Split`.

@@ -2,11 +2,11 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
 use quarry_common::Result;
 use quarry_common::ids::{ServerId, Version};
 use quarry_common::upgrade::Upgrade;
 use quarry_common::wire::meta::upgrade::{Finalized, UpgradeOp, UpgradeReply};
+use quarry_metaserver_state::machine::command::Action;
 use std::time::{Duration, Instant};
 
 /// How long finalizing waits for handshakes. A client resends its request after five seconds.

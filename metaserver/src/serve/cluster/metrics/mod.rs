@@ -3,12 +3,12 @@
 mod status;
 
 use super::ClusterService;
-use crate::raft::blocking;
 use crate::serve::metrics::collect_schedules;
-use crate::state::map_state::retirement;
-use crate::state::recovery;
 use quarry_common::Result;
 use quarry_common::wire::meta::MetaserverStatus;
+use quarry_metaserver_state::cluster::map_state::retirement;
+use quarry_metaserver_state::cluster::recovery;
+use quarry_metaserver_store::blocking;
 use quarry_monitor::{Samples, Series, catalog};
 use std::time::{Duration, Instant};
 

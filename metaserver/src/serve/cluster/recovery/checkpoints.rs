@@ -3,7 +3,6 @@
 use crate::recovery::{NewCheckpoint, Summary, prune};
 use crate::serve::cluster::ClusterService;
 use crate::serve::shards::exports::EXPORTS_MAX;
-use crate::state::recovery::{self, Change};
 use bytes::Bytes;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::retention::Retention;
@@ -12,6 +11,7 @@ use quarry_common::wire::meta::recovery::{
     Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
 };
 use quarry_common::{Code, Error, Result, task};
+use quarry_metaserver_state::cluster::recovery::{self, Change};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;

@@ -3,12 +3,12 @@
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::map_copy::Request;
-use crate::state::command::Action;
-use crate::state::recovery::Change;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, REFERENCED_CHUNKS_MAX};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::recovery::Change;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 

@@ -3,11 +3,9 @@
 //! They cannot join the new Raft group, and the dataservers ignore them. But two of them could still elect a leader, and
 //! show an outdated namespace to clients that have their addresses.
 
-use crate::raft::end_process;
 use crate::recovery::{check_not_superseded, mark_superseded};
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::recovery;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::{Dial, MetaCall};
@@ -16,6 +14,8 @@ use quarry_common::wire::meta::recovery::{Incarnation, RecoveryOp};
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::end_process;
+use quarry_metaserver_state::cluster::recovery;
 use std::time::Duration;
 use tokio::task::JoinSet;
 

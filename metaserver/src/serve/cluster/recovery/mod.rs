@@ -6,14 +6,14 @@ pub(super) mod fencing;
 
 use super::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::recovery::{self, Change};
 use quarry_common::ids::Version;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, RecoveryOp, RecoveryReply, RecoveryStatus, RestoreStatus,
 };
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::recovery::{self, Change};
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     pub(super) async fn recovery(&self, peer: &Peer, op: RecoveryOp) -> Result<RecoveryReply> {

@@ -2,11 +2,8 @@
 
 use crate::controller::Planner;
 use crate::controller::balance::{Conditions, Space, next_command, survey};
-use crate::raft::blocking;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::map_state::balance::{Change, is_paused, pace};
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::map::{ClusterMap, DiskState};
 use quarry_common::sync::lock;
@@ -17,6 +14,9 @@ use quarry_common::wire::meta::balance::{
 };
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::cluster::map_state::balance::{Change, is_paused, pace};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};

@@ -3,9 +3,9 @@
 
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
-use crate::state::command::Action;
 use quarry_common::Result;
 use quarry_common::worker::Pace;
+use quarry_metaserver_state::machine::command::Action;
 use std::sync::Arc;
 use std::time::Duration;
 

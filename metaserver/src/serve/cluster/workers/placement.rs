@@ -1,16 +1,16 @@
 //! The placement controller: tracks which disks are up, and updates the placement groups.
 
 use crate::controller::{DiskLiveness, Placement, Planner};
-use crate::raft::blocking;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
-use crate::state::command::Action;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, ServerId};
 use quarry_common::map::DiskState;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Result, codec};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

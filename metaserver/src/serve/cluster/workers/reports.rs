@@ -3,7 +3,6 @@
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::map_state::balance;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::MetaCall;
@@ -15,6 +14,7 @@ use quarry_common::wire::meta::workers::{
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Error, Result};
+use quarry_metaserver_state::cluster::map_state::balance;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, MutexGuard};

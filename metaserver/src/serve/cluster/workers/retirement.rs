@@ -2,13 +2,9 @@
 //! removals. The planner moves the data.
 
 use crate::controller::retirement::{Outlook, due_removal, share_of};
-use crate::raft::blocking;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::sizes::GroupSizes;
-use crate::state::command::Action;
-use crate::state::map_state;
-use crate::state::map_state::retirement::{self, Change, Goal, Load, PlansRecord, Step, disks_of};
 use quarry_common::ids::{DiskId, PgId, ServerId};
 use quarry_common::map::{ClusterMap, Topology};
 use quarry_common::time::Nanos;
@@ -19,6 +15,12 @@ use quarry_common::wire::meta::retirement::{
 };
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::map_state::retirement::{
+    self, Change, Goal, Load, PlansRecord, Step, disks_of,
+};
+use quarry_metaserver_state::cluster::map_state::{self};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

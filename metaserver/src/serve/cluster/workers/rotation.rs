@@ -2,8 +2,6 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::command::Action;
-use crate::state::rotation::{self, Change, RotationRecord};
 use quarry_common::Result;
 use quarry_common::ids::KeyNumber;
 use quarry_common::limits::WRITE_LEASE;
@@ -12,6 +10,8 @@ use quarry_common::token::Key;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::keys::{KeyStatus, KeysOp};
 use quarry_common::worker::Pace;
+use quarry_metaserver_state::cluster::rotation::{self, Change, RotationRecord};
+use quarry_metaserver_state::machine::command::Action;
 use std::time::Duration;
 
 /// The interval between checks.
@@ -97,7 +97,7 @@ impl ClusterService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::rotation::Retired;
+    use quarry_metaserver_state::cluster::rotation::Retired;
 
     fn hours(count: i64) -> Nanos {
         Nanos::from_parts(3_600 * count, 0)

@@ -8,17 +8,17 @@ mod pass;
 
 pub(in crate::serve) use pass::convert;
 
-use crate::raft::blocking;
 use crate::serve::ShardService;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::{self, Request, reply};
-use crate::state::conversion::{self, Totals};
-use crate::state::policies::{self, Query};
 use bytes::Bytes;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{PoolId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::contents::conversion::{self, Totals};
+use quarry_metaserver_state::contents::policies::{self, Query};
+use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
 
 fn erasure_pools(map: &ClusterMap) -> impl Iterator<Item = (PoolId, Scheme)> {

@@ -4,17 +4,17 @@
 //! leader continues there. A pass that finds nothing new writes nothing.
 
 use super::has_erasure_pool;
-use crate::raft::blocking;
 use crate::serve::ShardService;
-use crate::state::command::Action;
-use crate::state::policies::{
-    self, Change, Page, PassRecord, PoliciesRecord, Position, Query, Selector,
-};
-use crate::state::shards;
 use quarry_common::Result;
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::wire::meta::workers::TEXT_LEN_MAX;
 use quarry_common::worker::Pace;
+use quarry_metaserver_state::contents::policies::{
+    self, Change, Page, PassRecord, PoliciesRecord, Position, Query, Selector,
+};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -202,7 +202,7 @@ impl Converter {
 
     /// Rests after a batch that took `took`. The rest ends early when the clients stop or the pace is raised.
     async fn yield_to_clients(&self, took: Duration) -> Result<()> {
-        let (shards, begun) = (shards::count(&*self.service.kv)?, Instant::now());
+        let (shards, begun) = (shard_table::count(&*self.service.kv)?, Instant::now());
         loop {
             let (policies, has_clients) = self.orders().await?;
             let left = rest(took, policies.pace_percent, shards).saturating_sub(begun.elapsed());

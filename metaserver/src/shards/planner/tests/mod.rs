@@ -1,24 +1,27 @@
 //! Tests of what only a transaction across shards has: round trips, races, retries and shards that are down.
 
 mod oracle;
+mod snapshots;
 
 use super::testing::Cluster;
-use crate::state::command::{Action, Reply};
-use crate::state::gateway::leases;
-use crate::state::history;
-use crate::state::read::object::xattr_or_empty;
-use crate::state::schedules::Run;
-use crate::state::testing::{inline, publish, refusal, root, user};
+use crate::testing::{inline, publish, refusal, root, user};
 use quarry_common::Code;
 use quarry_common::ids::{Gid, InodeId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::object::{
     OBJECT_XATTR, ObjectOp, ObjectPath, ObjectPut, stamped_digest,
 };
+use quarry_common::wire::meta::quota::{LimitChange, QuotaChange};
 use quarry_common::wire::meta::{
     CallKey, Contents, Destination, Expectation, LeaseOp, Op, OpReply, Outcome, Plan, Removal,
     RenameMode, SetAttr, Staged, Step, Transaction, When,
 };
+use quarry_metaserver_state::engine::history;
+use quarry_metaserver_state::format::reply::Reply;
+use quarry_metaserver_state::format::step::Run;
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::ops::gateway::leases;
+use quarry_metaserver_state::read::object::xattr_or_empty;
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -428,5 +431,36 @@ fn the_shadows_of_a_removed_directory_are_dropped() {
     let drop_shadows = || cluster.block_on(Box::pin(cluster.leader(ShardId(1)).drop_shadows()));
     assert_eq!((drop_shadows(), drop_shadows()), (Ok(1), Ok(0)));
     assert!(cluster.record(dir).shadowed_by().is_empty());
+    cluster.check();
+}
+
+#[test]
+fn every_shard_enforces_the_quota_on_its_own_part() {
+    let cluster = Cluster::new(3);
+    let run = |op| cluster.op(&root(), op);
+    let dir = cluster.mkdir(ROOT, "q", 0);
+    let older = cluster.mkdir(dir, "older", 1);
+    let (bytes, files) = (LimitChange::Set(5), LimitChange::Set(100));
+    let change = QuotaChange { bytes, files };
+    run(Op::SetQuota { dir, change }).unwrap();
+    let outside = cluster.mkdir(ROOT, "outside", 2);
+    run(publish(outside, b"large", b"123456")).unwrap();
+    // This would create the shadow of the directory in shard 2.
+    let moved = run(rename((outside, "large"), (dir, "large")));
+    assert_eq!(refusal(moved), Code::QuotaExceeded);
+    let newer = cluster.mkdir(dir, "newer", 2);
+    for parent in [dir, older, newer] {
+        run(publish(parent, b"f", b"12345")).unwrap();
+        assert_eq!(
+            refusal(run(publish(parent, b"g", b"1"))),
+            Code::QuotaExceeded
+        );
+    }
+    let change = QuotaChange::REMOVE;
+    run(Op::SetQuota { dir, change }).unwrap();
+    for parent in [dir, older, newer] {
+        run(publish(parent, b"g", b"1")).unwrap();
+    }
+    cluster.settle();
     cluster.check();
 }

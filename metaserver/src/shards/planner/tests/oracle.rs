@@ -1,18 +1,18 @@
 //! Applies random operations to three shards and to a single one. Both must answer alike and end with the same tree.
 
 use super::{Cluster, ROOT, chmod, delete_object, put_object, to};
-use crate::kv::{Family, KvRead, read_all};
-use crate::state::command::Action;
-use crate::state::keys;
-use crate::state::records::{DentryRecord, InodeRecord, Record, UsageRecord};
-use crate::state::testing::{World, publish, root, user};
-use crate::state::txn::load;
+use crate::testing::{World, publish, root, user};
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::wire::meta::{
     Condition, Expectation, Expected, FileKind, Op, OpReply, Outcome, PLACEMENT_SPREAD,
     PLACEMENT_XATTR, Removal, RenameMode, Staged, Step, Transaction, XattrMode,
 };
 use quarry_common::{Code, Result};
+use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::records::{DentryRecord, InodeRecord, Record, UsageRecord};
+use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::{Family, KvRead, read_all};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;

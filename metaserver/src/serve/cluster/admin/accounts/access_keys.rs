@@ -3,14 +3,15 @@
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::requests::protected::Protected;
-use crate::state::accounts::{self, AccessKeyRecord};
-use crate::state::map_state::users;
 use quarry_common::ids::KeyNumber;
 use quarry_common::token::Key;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::account::{AccessKey, Keyring, SecretKey};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Result, codec};
+use quarry_metaserver_state::cluster::accounts::{self, AccessKeyRecord};
+use quarry_metaserver_state::cluster::map_state::users;
+use quarry_metaserver_state::engine::callers;
 use std::collections::HashSet;
 
 /// A secret is this many bytes in hexadecimal, which gives it the 40 characters that S3 tools expect.
@@ -24,7 +25,7 @@ impl ClusterService {
         let view = self.kv.view();
         if let Some(other) = user.filter(|name| *name != own) {
             self.check_admin(peer)?;
-            users::user(&*view, other)?.ok_or_else(|| users::unknown(other))?;
+            callers::user(&*view, other)?.ok_or_else(|| users::unknown(other))?;
         }
         let user = user.or((!is_admin).then_some(own));
         let records = accounts::access_keys(&*view)?;

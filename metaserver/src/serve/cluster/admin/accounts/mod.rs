@@ -5,15 +5,16 @@ mod revocation;
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use crate::state::accounts;
-use crate::state::command::Action;
-use crate::state::map_state::users;
 use quarry_common::Result;
 use quarry_common::identity::{PeerName, USER_VALID};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::cluster::map_state::users;
+use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
     pub(super) async fn account(&self, peer: &Peer, op: AccountOp) -> Result<AccountReply> {
@@ -94,7 +95,7 @@ impl ClusterService {
 
     /// Issues a further certificate to a user. Earlier ones stay valid.
     pub(super) async fn renew_user(&self, name: &str) -> Result<AdminReply> {
-        let user = users::user(&*self.kv, name)?.ok_or_else(|| users::unknown(name))?;
+        let user = callers::user(&*self.kv, name)?.ok_or_else(|| users::unknown(name))?;
         let name = PeerName::user(self.map().topology.cluster, &user.name)?;
         tracing::info!(%name, "issuing a new certificate for a user");
         self.issue_client_file(&name).await

@@ -1,15 +1,15 @@
 //! The leader's part in a revocation: the checks before it, and its immediate effects.
 
 use crate::controller::count;
-use crate::raft::blocking;
 use crate::serve::cluster::ClusterService;
 use crate::serve::lookup;
-use crate::state::keys::SystemKey;
 use quarry_common::identity::Role;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::account::AccountChange;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::format::keys::SystemKey;
+use quarry_metaserver_store::blocking;
 use std::collections::HashSet;
 use std::time::Instant;
 

@@ -3,18 +3,18 @@
 mod clients;
 mod samples;
 
-use crate::raft::blocking;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::reports::SCHEDULES_LEN_MAX;
 use crate::serve::shards::{Call, SHORT_CALL};
-use crate::state::accounts;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::dashboard::{
     DashboardOp, DashboardReply, LinkIssuer, SCHEDULES_MAX,
 };
 use quarry_common::{Result, codec};
+use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_store::blocking;
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// Holds the dashboard of this process once it has started. It outlives a restart of the [`ClusterService`].

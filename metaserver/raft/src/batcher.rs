@@ -1,0 +1,467 @@
+//! Group commit: packs the waiting commands into one log entry.
+//!
+//! Raft waits for every entry to be synced, so throughput is the sync rate times the commands per entry. Up to two
+//! entries are in flight, so that one is applied while the next is synced.
+//!
+//! An entry also costs the group as much CPU time as a dozen commands do. So while commands arrive faster than entries
+//! commit, a small entry waits briefly for more, as in Nagle's algorithm. A lone command never waits.
+
+use crate::types::Pending;
+use bytes::Bytes;
+use quarry_common::task;
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::entry::{COMMAND_LEN_MAX, ENTRY_COMMANDS_MAX, Entry, decode_answers};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+/// The limit on entries that are proposed but not yet applied.
+const IN_FLIGHT_MAX: usize = 2;
+
+/// The limits on queued commands and their bytes. More are refused with `Overloaded`.
+const WAITING_MAX: usize = 16_384;
+const WAITING_LEN_MAX: usize = 64 << 20;
+
+/// Commands are packed into entries of up to this length, and a longer command gets its own entry. Followers must
+/// accept an entry within the timeout of an append.
+const PACKED_LEN_MAX: usize = 1 << 20;
+
+/// An entry does not wait for more commands if it has this many, or begins with one of this length.
+const ENOUGH_COMMANDS: usize = 128;
+const ENOUGH_LEN: usize = 16 << 10;
+
+/// The longest that a small entry waits for the one in flight. Where a commit takes longer, entries are too rare for
+/// their CPU time to matter, and overlapping them matters more.
+const HOLD_MAX: Duration = Duration::from_millis(50);
+
+/// How often a small entry lets other tasks run, as long as they add commands.
+const YIELDS_MAX: usize = 4;
+
+/// The time of the next entry in microseconds since 1970. It may go back: the state machine keeps versions in order.
+pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
+
+/// The destination of packed entries.
+pub(crate) trait Propose: Send + Sync + 'static {
+    /// Puts an entry behind all earlier ones; the inner future is its answer.
+    fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;
+}
+
+type Caller = oneshot::Sender<Result<Bytes>>;
+
+struct Waiting {
+    command: Bytes,
+    answer: Caller,
+    /// Its share of the limit on queued bytes.
+    _room: OwnedSemaphorePermit,
+}
+
+/// Accepts commands for group commit. When the last handle is dropped, the queued commands are proposed and the task
+/// ends.
+pub(crate) struct Batcher {
+    queue: mpsc::Sender<Waiting>,
+    room: Arc<Semaphore>,
+}
+
+impl Batcher {
+    /// Starts the task that packs.
+    pub(crate) fn start(log: Arc<dyn Propose>, clock: Clock) -> Batcher {
+        Batcher::holding_for(HOLD_MAX, log, clock)
+    }
+
+    fn holding_for(hold: Duration, log: Arc<dyn Propose>, clock: Clock) -> Batcher {
+        let (queue, waiting) = mpsc::channel(WAITING_MAX);
+        task::spawn(pack(waiting, hold, log, clock));
+        Batcher {
+            queue,
+            room: Arc::new(Semaphore::new(WAITING_LEN_MAX)),
+        }
+    }
+
+    /// Proposes a command and returns its answer. Commands of one caller that are proposed one
+    /// after the other, without waiting, are applied in that order. Not cancelled by dropping
+    /// the future once it was polled: the command may still be applied.
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<Bytes> {
+        if command.len() > COMMAND_LEN_MAX {
+            return Err(Error::new(
+                Code::TooBig,
+                format!(
+                    "a command of {} bytes exceeds the limit of {COMMAND_LEN_MAX} bytes",
+                    command.len()
+                ),
+            ));
+        }
+        let full = || {
+            let text = "too many commands are queued: try again later";
+            Error::new(Code::Overloaded, text)
+        };
+        let room = Arc::clone(&self.room);
+        let room = room.try_acquire_many_owned(command.len() as u32);
+        let (answer, answered) = oneshot::channel();
+        let waiting = Waiting {
+            command,
+            answer,
+            _room: room.map_err(|_| full())?,
+        };
+        self.queue.try_send(waiting).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => full(),
+            mpsc::error::TrySendError::Closed(_) => stopping(),
+        })?;
+        answered.await.map_err(|_| stopping())?
+    }
+}
+
+fn stopping() -> Error {
+    Error::new(
+        Code::Stopping,
+        "this metaserver is stopping: the command may or may not have been applied",
+    )
+}
+
+/// The entries that are proposed but not yet answered, oldest first. Raft answers them in that order.
+#[derive(Default)]
+struct InFlight(VecDeque<(Pending<'static, Bytes>, Vec<Caller>)>);
+
+impl InFlight {
+    /// Waits for the oldest entry and answers its callers. Returns `None` at once if there is none. Cancel-safe.
+    async fn finish_oldest(&mut self) -> Option<()> {
+        let answer = self.0.front_mut()?.0.as_mut().await;
+        deliver(answer, self.0.pop_front()?.1);
+        Some(())
+    }
+
+    /// Whether an entry in flight has several commands.
+    fn has_shared_entry(&self) -> bool {
+        self.0.iter().any(|(_, callers)| callers.len() > 1)
+    }
+}
+
+async fn pack(
+    mut waiting: mpsc::Receiver<Waiting>,
+    hold: Duration,
+    log: Arc<dyn Propose>,
+    clock: Clock,
+) {
+    let mut in_flight = InFlight::default();
+    // The command that did not fit into the last entry, and whether that entry or the one ahead of it had several.
+    let (mut left_over, mut is_busy) = (None, false);
+    loop {
+        if in_flight.0.len() >= IN_FLIGHT_MAX {
+            in_flight.finish_oldest().await;
+        }
+        let first = match left_over.take() {
+            Some(first) => first,
+            None => {
+                let first = tokio::select! {
+                    biased;
+                    Some(()) = in_flight.finish_oldest() => continue,
+                    first = waiting.recv() => first,
+                };
+                let Some(first) = first else { break };
+                if is_busy && first.command.len() < ENOUGH_LEN {
+                    linger(&waiting, &mut in_flight, hold).await;
+                }
+                first
+            }
+        };
+        let (commands, callers);
+        (commands, callers, left_over) = gather(first, &mut waiting);
+        let time_us = clock();
+        let entry = Entry { time_us, commands }.encode();
+        match log.propose(entry).await {
+            Ok(answer) => in_flight.0.push_back((answer, callers)),
+            Err(error) => deliver(Err(error), callers),
+        }
+        is_busy = in_flight.has_shared_entry();
+    }
+    while in_flight.finish_oldest().await.is_some() {}
+}
+
+/// Lets commands queue up: until the entry in flight is answered, and then while more keep arriving.
+async fn linger(waiting: &mpsc::Receiver<Waiting>, in_flight: &mut InFlight, hold: Duration) {
+    if waiting.len() < ENOUGH_COMMANDS {
+        let _either_way = tokio::time::timeout(hold, in_flight.finish_oldest()).await;
+    }
+    for _ in 0..YIELDS_MAX {
+        let before = waiting.len();
+        if before >= ENOUGH_COMMANDS {
+            return;
+        }
+        // The runtime polls its sockets before it resumes this task.
+        tokio::task::yield_now().await;
+        if waiting.len() == before {
+            return;
+        }
+    }
+}
+
+/// Takes the waiting commands that fit into the entry of `first`. Also returns the first one that does not fit.
+fn gather(
+    first: Waiting,
+    waiting: &mut mpsc::Receiver<Waiting>,
+) -> (Vec<Bytes>, Vec<Caller>, Option<Waiting>) {
+    let mut len = first.command.len();
+    let mut commands = vec![first.command];
+    let mut callers = vec![first.answer];
+    while commands.len() < ENTRY_COMMANDS_MAX
+        && let Ok(next) = waiting.try_recv()
+    {
+        if len + next.command.len() > PACKED_LEN_MAX {
+            return (commands, callers, Some(next));
+        }
+        len += next.command.len();
+        commands.push(next.command);
+        callers.push(next.answer);
+    }
+    (commands, callers, None)
+}
+
+fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
+    let answers = answer.and_then(|answer| {
+        let answers = decode_answers(&answer)?;
+        if answers.len() != callers.len() {
+            return Err(Error::bug(format!(
+                "{} commands of an entry produced {} replies",
+                callers.len(),
+                answers.len()
+            )));
+        }
+        Ok(answers)
+    });
+    // A caller that went away does not need its answer.
+    match answers {
+        Ok(answers) => {
+            for (caller, answer) in callers.into_iter().zip(answers) {
+                caller.send(Ok(answer)).ok();
+            }
+        }
+        Err(error) => {
+            for caller in callers {
+                caller.send(Err(error.clone())).ok();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_metaserver_store::entry::encode_answers;
+    use std::sync::Mutex;
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use tokio::sync::Semaphore;
+
+    /// Records entries, answers each command with itself, and only when it is let.
+    struct Recorder {
+        entries: Mutex<Vec<Entry>>,
+        let_through: Arc<Semaphore>,
+    }
+
+    impl Propose for Recorder {
+        fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>> {
+            Box::pin(async move {
+                let entry = Entry::decode(&entry)?;
+                let answer = encode_answers(&entry.commands);
+                self.entries.lock().unwrap().push(entry);
+                let gate = Arc::clone(&self.let_through);
+                let answer: Pending<'static, Bytes> = Box::pin(async move {
+                    gate.acquire().await.unwrap().forget();
+                    Ok(answer)
+                });
+                Ok(answer)
+            })
+        }
+    }
+
+    fn recorder() -> (Arc<Recorder>, Batcher) {
+        recorder_holding_for(HOLD_MAX)
+    }
+
+    fn recorder_holding_for(hold: Duration) -> (Arc<Recorder>, Batcher) {
+        let let_through = Arc::new(Semaphore::new(0));
+        let log = Arc::new(Recorder {
+            entries: Mutex::default(),
+            let_through,
+        });
+        let ticks = AtomicU64::new(100);
+        // A clock that goes backwards.
+        let clock: Clock = Arc::new(move || ticks.fetch_sub(1, Ordering::Relaxed));
+        let batcher = Batcher::holding_for(hold, Arc::clone(&log) as Arc<dyn Propose>, clock);
+        (log, batcher)
+    }
+
+    fn number(i: u32) -> Bytes {
+        Bytes::copy_from_slice(&i.to_be_bytes())
+    }
+
+    #[tokio::test]
+    async fn commands_that_wait_share_entries_in_their_order_with_two_in_flight() {
+        let (log, batcher) = recorder();
+        let batcher = Arc::new(batcher);
+        let mut callers = Vec::new();
+        for i in 0..1_300u32 {
+            let batcher = Arc::clone(&batcher);
+            callers.push(tokio::spawn(
+                async move { batcher.propose(number(i)).await },
+            ));
+            if i < 2 {
+                // The first two fill the room in flight, alone.
+                while log.entries.lock().unwrap().len() as u32 <= i {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        for _ in 0..1_000 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(
+            log.entries.lock().unwrap().len(),
+            2,
+            "a third entry does not start"
+        );
+        log.let_through.add_permits(1_000);
+        for (i, caller) in callers.into_iter().enumerate() {
+            assert_eq!(caller.await.unwrap().unwrap(), number(i as u32));
+        }
+        let entries = log.entries.lock().unwrap();
+        let sizes: Vec<_> = entries.iter().map(|entry| entry.commands.len()).collect();
+        assert_eq!(sizes, [1, 1, 512, 512, 274]);
+        let all: Vec<_> = entries
+            .iter()
+            .flat_map(|entry| entry.commands.clone())
+            .collect();
+        assert_eq!(all, (0..1_300).map(number).collect::<Vec<_>>());
+        let times: Vec<_> = entries.iter().map(|entry| entry.time_us).collect();
+        assert_eq!(
+            times,
+            [100, 99, 98, 97, 96],
+            "a corrected clock is followed"
+        );
+    }
+
+    /// Proposes `count` commands at once, lets the batcher run, and returns the sizes of all entries so far.
+    async fn sizes_after(log: &Recorder, batcher: &Arc<Batcher>, count: u32) -> Vec<usize> {
+        let batcher = Arc::clone(batcher);
+        tokio::spawn(async move {
+            let proposals = (0..count).map(|i| batcher.propose(number(i)));
+            tokio::task::unconstrained(futures_in_order(proposals)).await
+        });
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        let entries = log.entries.lock().unwrap();
+        entries.iter().map(|entry| entry.commands.len()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_small_entry_waits_for_a_shared_one_in_flight_and_a_large_one_does_not() {
+        let (log, batcher) = recorder_holding_for(Duration::from_secs(3_600));
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        assert_eq!(sizes_after(&log, &batcher, 1).await, [3]);
+        assert_eq!(sizes_after(&log, &batcher, 4).await, [3]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 5]);
+        assert_eq!(sizes_after(&log, &batcher, 200).await, [3, 5, 200]);
+    }
+
+    #[tokio::test]
+    async fn a_slow_commit_holds_the_next_entry_only_briefly() {
+        let (log, batcher) = recorder();
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        sizes_after(&log, &batcher, 1).await;
+        tokio::time::sleep(2 * HOLD_MAX).await;
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
+    }
+
+    #[tokio::test]
+    async fn one_small_entry_behind_a_shared_one_does_not_end_the_waiting() {
+        let (log, batcher) = recorder_holding_for(Duration::from_secs(3_600));
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        // A long command is not held, so it gets its own entry.
+        let long = Arc::clone(&batcher);
+        tokio::spawn(async move { long.propose(vec![0; ENOUGH_LEN].into()).await });
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 1).await, [3, 1]);
+        assert_eq!(sizes_after(&log, &batcher, 2).await, [3, 1]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1, 3]);
+    }
+
+    #[tokio::test]
+    async fn an_entry_is_never_longer_than_its_limit() {
+        let (log, batcher) = recorder();
+        log.let_through.add_permits(1_000);
+        let large = Bytes::from(vec![7; COMMAND_LEN_MAX / 3]);
+        let proposals = (0..8).map(|_| batcher.propose(large.clone()));
+        for answer in futures_in_order(proposals).await {
+            assert_eq!(answer.unwrap().len(), large.len());
+        }
+        for entry in log.entries.lock().unwrap().iter() {
+            assert!(entry.encode().len() <= quarry_common::limits::RAFT_ENTRY_LEN_MAX);
+        }
+        log.entries.lock().unwrap().clear();
+        let middling = Bytes::from(vec![7; PACKED_LEN_MAX / 3]);
+        let proposals = (0..8).map(|_| batcher.propose(middling.clone()));
+        for answer in futures_in_order(proposals).await {
+            answer.unwrap();
+        }
+        for entry in log.entries.lock().unwrap().iter() {
+            assert!(entry.encode().len() <= PACKED_LEN_MAX + 1_024);
+        }
+        let error = batcher
+            .propose(Bytes::from(vec![0; COMMAND_LEN_MAX + 1]))
+            .await
+            .unwrap_err();
+        assert_eq!(error.code, Code::TooBig);
+    }
+
+    #[tokio::test]
+    async fn many_long_commands_do_not_wait_without_end() {
+        let (log, batcher) = recorder();
+        let large = Bytes::from(vec![7; COMMAND_LEN_MAX]);
+        let count = 2 * WAITING_LEN_MAX / COMMAND_LEN_MAX;
+        let batcher = Arc::new(batcher);
+        let proposals = (0..count).map(|_| {
+            let (batcher, large) = (Arc::clone(&batcher), large.clone());
+            tokio::spawn(async move { batcher.propose(large).await })
+        });
+        let proposals: Vec<_> = proposals.collect();
+        tokio::task::yield_now().await;
+        log.let_through.add_permits(1_000);
+        let mut refused = 0;
+        for proposal in proposals {
+            match proposal.await.unwrap() {
+                Ok(_) => {}
+                Err(error) => {
+                    assert_eq!(error.code, Code::Overloaded);
+                    refused += 1;
+                }
+            }
+        }
+        assert!((1..count).contains(&refused), "{refused} of {count}");
+    }
+
+    async fn futures_in_order<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
+        let mut pinned: Vec<_> = futures.map(Box::pin).collect();
+        let mut outputs: Vec<_> = pinned.iter().map(|_| None).collect();
+        std::future::poll_fn(|cx| {
+            for (future, output) in pinned.iter_mut().zip(&mut outputs) {
+                if output.is_none()
+                    && let std::task::Poll::Ready(value) = future.as_mut().poll(cx)
+                {
+                    *output = Some(value);
+                }
+            }
+            match outputs.iter().all(Option::is_some) {
+                true => std::task::Poll::Ready(()),
+                false => std::task::Poll::Pending,
+            }
+        })
+        .await;
+        outputs.into_iter().flatten().collect()
+    }
+}

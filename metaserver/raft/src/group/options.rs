@@ -1,0 +1,91 @@
+//! The options of a member, and the configuration of openraft that follows from them.
+
+use crate::Network;
+use crate::batcher::Clock;
+use crate::timing::Timing;
+use crate::types::{Fatal, end_process};
+use openraft::SnapshotPolicy;
+use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::time::Nanos;
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The options of this metaserver's member of a Raft group.
+#[derive(Clone)]
+pub struct RaftOptions {
+    /// Directory of the log and of the snapshots; the state is where its [`Kv`](quarry_metaserver_store::Kv) is, best
+    /// on the same file system, since snapshots link its files.
+    pub dir: PathBuf,
+    /// This metaserver.
+    pub server: ServerId,
+    /// The shard of this group.
+    pub shard: ShardId,
+    /// The way to the other members.
+    pub network: Network,
+    /// The peers that this metaserver accepts before it has joined a group, and their addresses.
+    pub told_of: BTreeMap<ServerId, String>,
+    /// A snapshot is made after this many entries: what a restart replays at most.
+    pub snapshot_entries: u64,
+    /// A snapshot is made after this many bytes of log, if that comes first.
+    pub snapshot_len: u64,
+    /// Entries kept in the log before a snapshot, for members that are a little behind.
+    pub kept_entries: u64,
+    /// The log may grow by this many bytes while it is kept for a member that is catching up.
+    pub kept_len_max: u64,
+    /// The heartbeat interval and the election timeout.
+    pub timing: Timing,
+    /// The time for new entries, in microseconds since 1970.
+    pub clock: Clock,
+    /// Called when the log cannot be written or an entry cannot be applied.
+    pub fatal: Fatal,
+}
+
+impl RaftOptions {
+    /// The usual way, alone: a snapshot every 20,000 entries or 256 MiB, so that a restart replays for a few
+    /// seconds at most; the system's clock; a failure of the log ends the process.
+    pub fn new(dir: &Path, server: ServerId, shard: ShardId) -> RaftOptions {
+        RaftOptions {
+            dir: dir.to_owned(),
+            server,
+            shard,
+            network: Network::none(),
+            told_of: BTreeMap::new(),
+            snapshot_entries: 20_000,
+            snapshot_len: 256 << 20,
+            kept_entries: 1_000,
+            kept_len_max: 16 << 30,
+            timing: Timing::default(),
+            clock: Arc::new(|| Nanos::now().micros()),
+            fatal: end_process(dir),
+        }
+    }
+}
+
+pub(super) fn openraft_config(options: &RaftOptions) -> Result<openraft::Config> {
+    let millis = |time: Duration| time.as_millis() as u64;
+    let timing = options.timing;
+    let config = openraft::Config {
+        cluster_name: format!("shard-{}", options.shard),
+        heartbeat_interval: millis(timing.heartbeat()),
+        // With its election timer off, openraft uses these two only as the vote timeout and the lease.
+        election_timeout_min: millis(timing.vote_timeout()),
+        election_timeout_max: millis(timing.vote_lease()),
+        enable_elect: false,
+        enable_heartbeat: false,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
+        // `Retention` purges instead.
+        max_in_snapshot_log_to_keep: u64::MAX,
+        ..openraft::Config::default()
+    };
+    let mut config = config.validate().map_err(|error| {
+        let text = format!("invalid Raft options: {error}");
+        Error::new(Code::Configuration, text)
+    })?;
+    // openraft also uses its heartbeat interval as the timeout of every append, which a distant member cannot meet.
+    // `ElectionTimer` triggers the heartbeats instead, so the validation's bound on the interval does not apply.
+    config.heartbeat_interval = millis(timing.append_timeout());
+    Ok(config)
+}

@@ -1,0 +1,398 @@
+//! Membership changes: adding learners, promoting them to voters, changing addresses and removing members.
+//!
+//! A change of voters passes through a joint configuration, which requires both the old and the new majority. If the
+//! leader dies halfway, the next one completes the change ([`Raft::settle`]).
+
+use crate::election::not_leader;
+use crate::group::failed;
+use crate::transport::wire::{RaftCall, RaftReply};
+use crate::types::{Membership, NodeId, node_id, server_id};
+use crate::{Consensus, GroupMember, Leader, Raft};
+use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::RaftProgress;
+use quarry_common::{Code, Error, Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long a member has to report its progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for announcing a new address.
+const MOVED_WAIT: Duration = Duration::from_secs(2);
+
+/// A learner that is at most this many entries behind has caught up. Newer entries reach it immediately.
+const LAG_MAX: u64 = 64;
+
+type Metrics = RaftMetrics<NodeId, BasicNode>;
+
+impl Raft {
+    /// The members as this metaserver knows them.
+    pub(crate) fn members_now(&self) -> Vec<GroupMember> {
+        members_of(&self.metrics_now().membership_config)
+    }
+
+    /// The index of the entry that says so.
+    pub(crate) fn members_at_now(&self) -> Option<u64> {
+        let metrics = self.metrics_now();
+        metrics.membership_config.log_id().map(|id| id.index)
+    }
+
+    /// The members at the start of a rebuild, until the log has reached them.
+    fn members_ahead(&self) -> Option<Vec<GroupMember>> {
+        let roster = self.eligibility.rebuild()?.roster;
+        (roster.at > self.members_at_now()).then_some(roster.members)
+    }
+
+    /// Whether the members in the log are outdated, because it has not reached this metaserver's invitation or the start
+    /// of its rebuild.
+    pub(crate) fn is_on_the_way(&self) -> bool {
+        if self.members_ahead().is_some() {
+            return true;
+        }
+        let metrics = self.inner.metrics();
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        let lacks_it = self.eligibility.is_new() && membership.get_node(&metrics.id).is_none();
+        !self.told_of.is_empty() && (membership.nodes().next().is_none() || lacks_it)
+    }
+
+    /// The members as far as they are known: those of whom this metaserver was told when it was made, as long as its log is
+    /// on the way to there. Members without it are from before it was invited, and may all be gone by now.
+    pub(crate) fn known(&self) -> Vec<GroupMember> {
+        if let Some(members) = self.members_ahead() {
+            return members;
+        }
+        if !self.is_on_the_way() {
+            return self.members_now();
+        }
+        let told_of = self.told_of.iter().map(|(id, address)| GroupMember {
+            id: *id,
+            address: address.clone(),
+            votes: true,
+        });
+        told_of.collect()
+    }
+
+    /// The others that are known, and where they are.
+    pub(crate) fn others(&self) -> BTreeMap<ServerId, String> {
+        self.others_that(|_| true)
+    }
+
+    /// As [`Raft::others`], without those who only listen.
+    pub(crate) fn other_voters(&self) -> BTreeMap<ServerId, String> {
+        self.others_that(|member| member.votes)
+    }
+
+    fn others_that(&self, counts: impl Fn(&GroupMember) -> bool) -> BTreeMap<ServerId, String> {
+        let known = self.known().into_iter();
+        known
+            .filter(|member| member.id != self.server && counts(member))
+            .map(|member| (member.id, member.address))
+            .collect()
+    }
+
+    /// Those who vote, if this metaserver is to vote no more: it was removed, is being removed, or the removal is not agreed
+    /// on and comes to nothing.
+    pub(crate) fn left_to(&self) -> Vec<Leader> {
+        let metrics = self.metrics_now();
+        let own = metrics.id;
+        let membership = metrics.membership_config.membership();
+        let configs = membership.get_joint_config();
+        let (Some(first), Some(goal)) = (configs.first(), configs.last()) else {
+            return Vec::new();
+        };
+        let is_leaving = first.contains(&own) && !goal.contains(&own);
+        let is_gone = membership.get_node(&own).is_none() && !self.eligibility.is_new();
+        if !is_leaving && !is_gone {
+            return Vec::new();
+        }
+        let others = goal.iter().filter_map(|id| {
+            Some(Leader {
+                id: server_id(*id),
+                address: membership.get_node(id)?.addr.clone(),
+            })
+        });
+        others.collect()
+    }
+
+    /// One of those who are left, if one of them says that this metaserver is no member any more. Who was removed gets no more
+    /// entries of the log, so it has to ask.
+    async fn removed_by(&self) -> Option<Leader> {
+        let ours = self.members_at_now();
+        for other in self.left_to() {
+            let call = RaftCall::Members;
+            let asked = self
+                .network
+                .call(self.shard, other.id, &other.address, call, MOVED_WAIT);
+            if let Ok(RaftReply::Members { at, members }) = asked.await
+                && at >= ours
+                && !members.contains(&self.server)
+            {
+                return Some(other);
+            }
+        }
+        None
+    }
+
+    /// How far this member is.
+    pub(crate) fn progress(&self) -> RaftProgress {
+        let metrics = self.metrics_now();
+        RaftProgress {
+            term: metrics.current_term,
+            last_log: metrics.last_log_index,
+            applied: metrics.last_applied.map(|id| id.index),
+            snapshot: metrics.snapshot.map(|id| id.index),
+            is_new: self.eligibility.is_new(),
+        }
+    }
+
+    /// Asks all members at once.
+    pub(crate) async fn ask_progress(&self) -> Vec<(ServerId, RaftProgress)> {
+        let mut asked = tokio::task::JoinSet::new();
+        for (id, address) in self.others() {
+            let (network, shard) = (self.network.clone(), self.shard);
+            asked.spawn(async move {
+                let call = network.call(shard, id, &address, RaftCall::Standing, PROGRESS_TIMEOUT);
+                match call.await {
+                    Ok(RaftReply::Standing(standing)) => Some((id, standing)),
+                    _ => None,
+                }
+            });
+        }
+        let mut standings = vec![(self.server, self.progress())];
+        while let Some(answer) = asked.join_next().await {
+            standings.extend(answer.ok().flatten());
+        }
+        standings.sort_by_key(|(id, _)| *id);
+        standings
+    }
+
+    /// Tells the group where this member is reached now, if that is not what the others know.
+    ///
+    /// # Errors
+    /// `Unreachable`: nobody who leads was reached; `WrongRole`: this metaserver was removed.
+    pub(crate) async fn tell_address(&self, address: &str) -> Result<()> {
+        if !self.is_leader()
+            && let Some(Leader { id, address }) = self.removed_by().await
+        {
+            let text = format!(
+                "this metaserver was removed from the cluster of metaserver {id} at {address}: \
+                 stop its process and remove its directory"
+            );
+            return Err(Error::new(Code::WrongRole, text));
+        }
+        let own = self
+            .members_now()
+            .into_iter()
+            .find(|member| member.id == self.server);
+        if own.is_none_or(|own| own.address == address) && self.is_known_at(address) {
+            return Ok(());
+        }
+        if self.is_leader() {
+            return self.move_member(self.server, address.to_owned()).await;
+        }
+        let mut last = Error::new(Code::Unreachable, "there is no other metaserver");
+        for (id, at) in self.others() {
+            let moved = RaftCall::Moved(address.to_owned());
+            match self
+                .network
+                .call(self.shard, id, &at, moved, MOVED_WAIT)
+                .await
+            {
+                Ok(_) => return Ok(()),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    /// False if the others knew this metaserver at another address when its rebuild began. Its empty log cannot tell.
+    fn is_known_at(&self, address: &str) -> bool {
+        let members = self.members_ahead().unwrap_or_default();
+        let own = members.iter().find(|member| member.id == self.server);
+        own.is_none_or(|own| own.address == address)
+    }
+
+    /// Asks those of whom this metaserver was told whether they are in a group; who is first to say so.
+    pub async fn find_group(&self) -> Option<ServerId> {
+        let mut asked = tokio::task::JoinSet::new();
+        for (id, address) in self.others() {
+            let (network, shard) = (self.network.clone(), self.shard);
+            asked.spawn(async move {
+                let call = network.call(shard, id, &address, RaftCall::Members, PROGRESS_TIMEOUT);
+                (id, call.await)
+            });
+        }
+        while let Some(answer) = asked.join_next().await {
+            if let Ok((id, Ok(RaftReply::Members { members, .. }))) = answer
+                && !members.is_empty()
+            {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    /// A member is reached elsewhere from now on.
+    pub(crate) async fn move_member(&self, id: ServerId, address: String) -> Result<()> {
+        let known = self
+            .members_now()
+            .into_iter()
+            .find(|member| member.id == id);
+        match known {
+            Some(member) if member.address == address => return Ok(()),
+            Some(_) => {}
+            None => return Err(unknown(id)),
+        }
+        tracing::info!(metaserver = %id, %address, "a metaserver changed its address");
+        let nodes = BTreeMap::from([(node_id(id), BasicNode::new(address))]);
+        self.change(ChangeMembers::SetNodes(nodes)).await
+    }
+
+    /// Invites a metaserver.
+    pub(crate) async fn add(&self, id: ServerId, address: String) -> Result<()> {
+        let nodes = BTreeMap::from([(node_id(id), BasicNode::new(address))]);
+        self.change(ChangeMembers::AddNodes(nodes)).await
+    }
+
+    /// Removes a member.
+    pub(crate) async fn remove(&self, id: ServerId) -> Result<()> {
+        let members = self.members_now();
+        let Some(member) = members.iter().find(|member| member.id == id) else {
+            return Err(unknown(id));
+        };
+        let ids = BTreeSet::from([node_id(id)]);
+        if !member.votes {
+            return self.change(ChangeMembers::RemoveNodes(ids)).await;
+        }
+        let rest: Vec<ServerId> = members
+            .iter()
+            .filter(|member| member.votes && member.id != id)
+            .map(|member| member.id)
+            .collect();
+        if rest.is_empty() {
+            let text = "cannot remove the last metaserver: add another one first";
+            return Err(Error::new(Code::Busy, text));
+        }
+        let running = self.ask_progress().await;
+        let is_running = |id: &ServerId| {
+            let standing = running.iter().find(|(running, _)| running == id);
+            standing.is_some_and(|(_, standing)| !standing.is_new)
+        };
+        let up = rest.iter().filter(|id| is_running(id)).count();
+        if up * 2 <= rest.len() {
+            let text = format!(
+                "without metaserver {id}, only {up} of {} metaservers would be running, which is \
+                 not a majority: start the others or add more first",
+                rest.len()
+            );
+            return Err(Error::new(Code::Busy, text));
+        }
+        self.change(ChangeMembers::RemoveVoters(ids)).await
+    }
+
+    /// Finishes what an earlier leader began, and lets those vote who have caught up.
+    pub(crate) async fn settle(&self) -> Result<()> {
+        let metrics = self.metrics_now();
+        let membership = metrics.membership_config.membership();
+        if let [_, .., goal] = membership.get_joint_config().as_slice() {
+            let named: Vec<String> = goal.iter().map(NodeId::to_string).collect();
+            let named = named.join(", ");
+            tracing::info!("completing a membership change: metaservers {named} will vote");
+            return self
+                .change(ChangeMembers::ReplaceAllVoters(goal.clone()))
+                .await;
+        }
+        let learners: Vec<NodeId> = membership.learner_ids().collect();
+        for learner in learners {
+            if has_caught_up(&metrics, learner) {
+                tracing::info!(
+                    metaserver = learner,
+                    "promoted a learner that has caught up to voter"
+                );
+                let ids = BTreeSet::from([learner]);
+                return self.change(ChangeMembers::AddVoterIds(ids)).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn change(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<()> {
+        let mut leading = self.leading();
+        let term = *leading.borrow_and_update();
+        // Whoever stops to vote has no business in the group any more: not even as one that listens.
+        let changed = async {
+            match self.inner.change_membership(changes, false).await {
+                Ok(_) => Ok(()),
+                Err(RaftError::Fatal(error)) => Err(failed(error)),
+                Err(RaftError::APIError(error)) => Err(refused(self, error)),
+            }
+        };
+        tokio::select! {
+            biased;
+            changed = changed => changed,
+            _ = leading.wait_for(|now| *now != term) => Err(Error::new(
+                Code::Disconnected,
+                "this metaserver is no longer the leader: run 'quarry metaserver status' to see \
+                 whether the change was applied",
+            )),
+        }
+    }
+}
+
+/// Converts a membership of openraft.
+pub(crate) fn members_of(stored: &Membership) -> Vec<GroupMember> {
+    let membership = stored.membership();
+    let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+    let member = |(id, node): (&NodeId, &BasicNode)| GroupMember {
+        id: server_id(*id),
+        address: node.addr.clone(),
+        votes: voters.contains(id),
+    };
+    membership.nodes().map(member).collect()
+}
+
+fn has_caught_up(metrics: &Metrics, learner: NodeId) -> bool {
+    let matching = metrics
+        .replication
+        .as_ref()
+        .and_then(|all| all.get(&learner));
+    let last = metrics.last_log_index.unwrap_or(0);
+    matching.is_some_and(|matching| {
+        matching.is_some_and(|matching| matching.index.saturating_add(LAG_MAX) >= last)
+    })
+}
+
+pub(crate) fn unknown(id: ServerId) -> Error {
+    Error::new(
+        Code::NotFound,
+        format!("there is no metaserver {id}: 'quarry metaserver status' lists them"),
+    )
+}
+
+fn refused(raft: &Raft, error: ClientWriteError<NodeId, BasicNode>) -> Error {
+    let error = match error {
+        ClientWriteError::ForwardToLeader(leader) => {
+            return not_leader(
+                node_id(raft.server),
+                leader.leader_id,
+                leader.leader_node.as_ref(),
+            );
+        }
+        ClientWriteError::ChangeMembershipError(error) => error,
+    };
+    let text = match error {
+        ChangeMembershipError::InProgress(_) => {
+            "another metaserver membership change is in progress: try again in a moment".to_owned()
+        }
+        ChangeMembershipError::EmptyMembership(_) => {
+            "cannot remove the last metaserver".to_owned()
+        }
+        ChangeMembershipError::LearnerNotFound(_) => {
+            "the metaserver is not a member, or is already a voter: 'quarry metaserver status' shows which".to_owned()
+        }
+    };
+    Error::new(Code::Busy, text)
+}

@@ -1,0 +1,216 @@
+//! Decides how much of the log to purge after a snapshot. openraft's own purging is disabled.
+//!
+//! openraft purges without regard to a member that is receiving an older snapshot. If the transfer takes longer than
+//! the interval between snapshots, that member needs another snapshot as soon as it has installed one, for ever. So the
+//! leader keeps the entries that a responsive member still needs, within a budget that protects its disk.
+
+use crate::acknowledged::Acknowledged;
+use crate::election::METRICS_PAUSE;
+use crate::group::{RaftOptions, failed};
+use crate::log::Growth;
+use crate::types::Types;
+use openraft::ServerState;
+use quarry_common::Result;
+use quarry_common::sync::lock;
+use quarry_metaserver_store::DiskSpace;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::sync::watch::error::RecvError;
+
+/// The interval at which a postponed purge is reconsidered. A new snapshot is acted on at once.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// A purge is a synced write, so fewer entries than this are left for the next one.
+const BATCH_ENTRIES: u64 = 64;
+
+/// The log at one moment. Positions are entry indexes.
+struct LogState {
+    /// The first entry that has not been purged.
+    first: u64,
+    /// The first entry that the newest snapshot does not hold.
+    snapshot_end: u64,
+    /// For each responsive member, the first entry that it lacks.
+    needed: Vec<u64>,
+    /// The bytes appended since startup.
+    appended_len: u64,
+    /// The free bytes on the log's disk.
+    free_len: u64,
+}
+
+/// The purge policy. It does no IO.
+struct Policy {
+    kept_entries: u64,
+    kept_len_max: u64,
+    batch_entries: u64,
+    /// [`LogState::appended_len`] when a member began to postpone the purge.
+    held_since: Option<u64>,
+}
+
+impl Policy {
+    /// The last entry to purge, if a purge is due.
+    fn purge_through(&mut self, log: &LogState) -> Option<u64> {
+        let mut end = log.snapshot_end.saturating_sub(self.kept_entries);
+        // A member that needs purged entries gets a snapshot anyway.
+        let needed = log
+            .needed
+            .iter()
+            .filter(|next| (log.first..end).contains(*next));
+        match needed.min().copied() {
+            None => self.held_since = None,
+            Some(needed) => {
+                let held_len = log.appended_len - *self.held_since.get_or_insert(log.appended_len);
+                // The second bound leaves at least half of the available space free.
+                if held_len <= self.kept_len_max.min(log.free_len) {
+                    end = needed;
+                } else if end >= log.first + self.batch_entries {
+                    tracing::warn!(
+                        "purging the Raft log although a metaserver is still catching up, because {} MiB were \
+                         written meanwhile and {} MiB are free: it needs a new snapshot; if this repeats, give \
+                         it a faster link or disk, reduce the load, or free some space here",
+                        held_len >> 20,
+                        log.free_len >> 20
+                    );
+                    self.held_since = None;
+                }
+            }
+        }
+        (end >= log.first + self.batch_entries).then(|| end - 1)
+    }
+}
+
+/// Purges the log of a running member.
+pub(crate) struct Retention {
+    inner: openraft::Raft<Types>,
+    acknowledged: Arc<Acknowledged>,
+    growth: Arc<Growth>,
+    dir: PathBuf,
+    policy: Mutex<Policy>,
+}
+
+impl Retention {
+    pub(crate) fn new(
+        inner: openraft::Raft<Types>,
+        acknowledged: Arc<Acknowledged>,
+        growth: Arc<Growth>,
+        options: &RaftOptions,
+    ) -> Retention {
+        Retention {
+            inner,
+            acknowledged,
+            growth,
+            dir: options.dir.clone(),
+            policy: Mutex::new(Policy {
+                kept_entries: options.kept_entries,
+                kept_len_max: options.kept_len_max,
+                batch_entries: options.snapshot_entries.clamp(1, BATCH_ENTRIES),
+                held_since: None,
+            }),
+        }
+    }
+
+    /// Purges whenever that is due, until Raft stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut metrics = self.inner.metrics();
+        loop {
+            let before = metrics.borrow().snapshot;
+            if self.purge().await.is_err() {
+                return;
+            }
+            let taken = async {
+                while metrics.borrow_and_update().snapshot == before {
+                    tokio::time::sleep(METRICS_PAUSE).await;
+                    metrics.changed().await?;
+                }
+                Ok::<(), RecvError>(())
+            };
+            if let Ok(Err(_)) = tokio::time::timeout(CHECK_EVERY, taken).await {
+                return;
+            }
+        }
+    }
+
+    /// Queues a purge in openraft, if one is due.
+    ///
+    /// # Errors
+    /// Raft has stopped.
+    pub(crate) async fn purge(&self) -> Result<()> {
+        let last = {
+            let mut policy = lock(&self.policy);
+            policy.purge_through(&self.log_state())
+        };
+        match last {
+            Some(last) => self.inner.trigger().purge_log(last).await.map_err(failed),
+            None => Ok(()),
+        }
+    }
+
+    fn log_state(&self) -> LogState {
+        let metrics = self.inner.metrics().borrow().clone();
+        let needed = match metrics.state {
+            ServerState::Leader => self.acknowledged.needed(metrics.vote, Instant::now()),
+            _ => Vec::new(),
+        };
+        LogState {
+            first: metrics.purged.map_or(0, |last| last.index + 1),
+            snapshot_end: metrics.snapshot.map_or(0, |last| last.index + 1),
+            needed,
+            appended_len: self.growth.total_len(),
+            free_len: DiskSpace::of(&self.dir).map_or(0, |space| space.free),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy() -> Policy {
+        Policy {
+            kept_entries: 100,
+            kept_len_max: 5_000,
+            batch_entries: 64,
+            held_since: None,
+        }
+    }
+
+    /// A log from entry 1,000 on, with a snapshot of the entries before 2,100.
+    fn log(needed: &[u64], appended_len: u64) -> LogState {
+        LogState {
+            first: 1_000,
+            snapshot_end: 2_100,
+            needed: needed.to_vec(),
+            appended_len,
+            free_len: u64::MAX,
+        }
+    }
+
+    #[test]
+    fn entries_that_a_member_needs_are_kept() {
+        let through = |needed: &[u64]| policy().purge_through(&log(needed, 0));
+        assert_eq!(through(&[]), Some(1_999));
+        assert_eq!(through(&[2_500]), Some(1_999));
+        assert_eq!(through(&[2_500, 1_500]), Some(1_499));
+        assert_eq!(through(&[1_000]), None);
+        assert_eq!(through(&[1_010]), None, "too few for a purge");
+        assert_eq!(through(&[999]), Some(1_999), "it needs a snapshot anyway");
+    }
+
+    #[test]
+    fn a_member_cannot_keep_more_than_the_budget() {
+        let mut policy = policy();
+        assert_eq!(policy.purge_through(&log(&[1_000], 10_000)), None);
+        assert_eq!(policy.purge_through(&log(&[1_000], 15_000)), None);
+        assert_eq!(policy.purge_through(&log(&[1_000], 15_001)), Some(1_999));
+        assert_eq!(
+            policy.purge_through(&log(&[1_000], 20_000)),
+            None,
+            "a new budget"
+        );
+        let nearly_full = LogState {
+            free_len: 999,
+            ..log(&[1_000], 21_000)
+        };
+        assert_eq!(policy.purge_through(&nearly_full), Some(1_999));
+    }
+}

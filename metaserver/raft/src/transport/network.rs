@@ -1,0 +1,451 @@
+//! Outbound connections to the other members of a Raft group. Small requests share one long-lived stream per member.
+//! Entries have another, and each snapshot has its own.
+
+use super::appender::Appender;
+use super::commit_pacer::{CommitPacer, Pace};
+use super::transfer;
+use super::wire::{RaftCall, RaftReply, RaftRequest};
+use crate::acknowledged::Acknowledged;
+use crate::timing::Timing;
+use crate::types::{LogId, NodeId, Types, server_id};
+use openraft::error::{
+    Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
+use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::{BasicNode, EntryPayload, OptionalSend, Vote};
+use quarry_common::identity::PeerName;
+use quarry_common::ids::{ClusterId, ServerId, ShardId};
+use quarry_common::net::{Dial, Endpoint, Peer, Peers, StreamType};
+use quarry_common::sync::lock;
+use quarry_common::{Code, Error, Result, codec};
+use std::collections::HashMap;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The limit on the bytes of one append request: enough to amortize a sync. A longer entry is sent alone.
+const APPEND_LEN_MAX: usize = 1 << 20;
+
+/// Pause before a member that could not be reached is tried again.
+const BACK_OFF: Duration = Duration::from_millis(100);
+
+/// The connections to the other members, shared by the whole group. Cheap to clone.
+#[derive(Clone)]
+pub struct Network {
+    /// `None` for a group of one.
+    link: Option<Arc<Link>>,
+    timing: Timing,
+}
+
+struct Link {
+    dial: Dial,
+    cluster: ClusterId,
+    /// The members whose replies have been late.
+    late: Mutex<HashMap<ServerId, Late>>,
+}
+
+/// The number of datagrams received from a member when its reply was late, and since when that number has not changed.
+struct Late {
+    datagrams: u64,
+    since: Instant,
+}
+
+impl Network {
+    /// A network that reaches no other member, for a group of one.
+    pub fn none() -> Network {
+        Network {
+            link: None,
+            timing: Timing::default(),
+        }
+    }
+
+    /// Connects from a metaserver's endpoint, with its identity.
+    pub fn over(endpoint: Endpoint) -> Network {
+        let cluster = endpoint.identity().name().cluster;
+        Network {
+            link: Some(Arc::new(Link {
+                dial: Peers::with_stream(endpoint, StreamType::Raft).into(),
+                cluster,
+                late: Mutex::default(),
+            })),
+            timing: Timing::default(),
+        }
+    }
+
+    /// The same connections with other timeouts.
+    pub(crate) fn with_timing(&self, timing: Timing) -> Network {
+        Network {
+            link: self.link.clone(),
+            timing,
+        }
+    }
+
+    pub(crate) fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// The member, connected. Cancel-safe: the lookup and the handshake continue.
+    pub(crate) async fn peer(&self, to: ServerId, address: &str) -> Result<Peer> {
+        let Some(link) = &self.link else {
+            let text = format!("cannot reach metaserver {to}: this metaserver has no network");
+            return Err(Error::new(Code::Unreachable, text));
+        };
+        link.dial.get(&link.name(to), address).await
+    }
+
+    /// Connects in the background to a member that has never been reached. Followers do not talk to each other until an
+    /// election, which must not depend on DNS.
+    pub(crate) fn introduce(&self, to: ServerId, address: &str) {
+        if let (Some(link), None) = (&self.link, self.last_address(to)) {
+            link.dial.preconnect(&link.name(to), address);
+        }
+    }
+
+    /// The address at which a member was last reached.
+    pub(crate) fn last_address(&self, to: ServerId) -> Option<SocketAddr> {
+        let link = self.link.as_ref()?;
+        link.dial.last_address(&link.name(to))
+    }
+
+    /// The round trip to a member, if it is connected.
+    pub(crate) fn round_trip(&self, to: ServerId) -> Option<Duration> {
+        let link = self.link.as_ref()?;
+        Some(link.dial.connected(&link.name(to))?.round_trip())
+    }
+
+    /// Sends a request to a member. It has `timeout` to answer, plus an allowance for its distance. Cancel-safe; the
+    /// member may act on the request.
+    pub(crate) async fn call(
+        &self,
+        shard: ShardId,
+        to: ServerId,
+        address: &str,
+        call: RaftCall,
+        timeout: Duration,
+    ) -> Result<RaftReply> {
+        let Ok(peer) = tokio::time::timeout(timeout, self.peer(to, address)).await else {
+            let text = format!("metaserver {to} at {address} did not answer within {timeout:?}");
+            return Err(Error::new(Code::Disconnected, text));
+        };
+        let peer = peer?;
+        if peer.connection.revision() < call.revision() {
+            let text = format!(
+                "metaserver {to} runs quarry {}, which does not support this request: upgrade it first",
+                peer.connection.peer_build().version
+            );
+            return Err(Error::new(Code::NotSupported, text));
+        }
+        let timeout = timeout + self.timing.allowance(peer.round_trip());
+        let request = codec::encode(&RaftRequest { shard, call });
+        let answer = peer.requests.call(request.into(), timeout).await;
+        if let (Err(error), Some(link)) = (&answer, &self.link)
+            && error.code == Code::Disconnected
+        {
+            link.handle_late(to, &peer, self.timing.quorum_timeout());
+        }
+        codec::decode::<Result<RaftReply>>("a metaserver's reply", &answer?)?
+    }
+}
+
+impl Link {
+    fn name(&self, member: ServerId) -> PeerName {
+        PeerName::metaserver(self.cluster, member)
+    }
+
+    /// Detects a one-way partition. If a member sends no datagram for `deaf_after` after a late reply, not even an
+    /// acknowledgement, its packets do not reach this metaserver. It may still receive ours, and would then follow a
+    /// leader that cannot commit anything until the connection times out, many election timeouts later. So the
+    /// connection is closed, and a new one needs both directions to work.
+    fn handle_late(&self, to: ServerId, peer: &Peer, deaf_after: Duration) {
+        let mut late = lock(&self.late);
+        if peer.is_closed() {
+            late.remove(&to);
+            return;
+        }
+        let datagrams = peer.connection.stats().udp_rx.datagrams;
+        match late.get(&to).filter(|late| late.datagrams == datagrams) {
+            Some(Late { since, .. }) if since.elapsed() >= deaf_after => {
+                tracing::warn!(metaserver = %to, "the metaserver has stopped sending packets: closing the connection");
+                peer.connection.close("no packets received from you");
+                late.remove(&to);
+            }
+            Some(_) => {}
+            None => {
+                let since = Instant::now();
+                late.insert(to, Late { datagrams, since });
+            }
+        }
+    }
+}
+
+/// Makes [`Member`]s for openraft.
+pub(crate) struct Members {
+    network: Network,
+    shard: ShardId,
+    /// Who asks.
+    own: NodeId,
+    acknowledged: Arc<Acknowledged>,
+}
+
+impl Members {
+    /// Creates the clients of member `own`, which record the others' progress in `acknowledged`.
+    pub(crate) fn new(
+        network: Network,
+        shard: ShardId,
+        own: NodeId,
+        acknowledged: Arc<Acknowledged>,
+    ) -> Members {
+        Members {
+            network,
+            shard,
+            own,
+            acknowledged,
+        }
+    }
+}
+
+/// The RPC client for one other member.
+pub(crate) struct Member {
+    network: Network,
+    shard: ShardId,
+    own: NodeId,
+    node: NodeId,
+    address: String,
+    appender: Appender,
+    pacer: CommitPacer,
+    acknowledged: Arc<Acknowledged>,
+}
+
+impl RaftNetworkFactory<Types> for Members {
+    type Network = Member;
+
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Member {
+        Member {
+            network: self.network.clone(),
+            shard: self.shard,
+            own: self.own,
+            node: target,
+            address: node.addr.clone(),
+            appender: Appender::new(
+                self.network.clone(),
+                self.shard,
+                server_id(target),
+                node.addr.clone(),
+            ),
+            pacer: CommitPacer::new(self.network.timing().commit_interval()),
+            acknowledged: Arc::clone(&self.acknowledged),
+        }
+    }
+}
+
+impl Member {
+    async fn call(&self, call: RaftCall, timeout: Duration) -> Result<RaftReply> {
+        let to = server_id(self.node);
+        self.network
+            .call(self.shard, to, &self.address, call, timeout)
+            .await
+    }
+
+    /// Converts an error. openraft retries a timeout at once, and backs off after the others.
+    fn failed(
+        &self,
+        error: Error,
+        action: RPCTypes,
+        timeout: Duration,
+    ) -> RPCError<NodeId, BasicNode, RaftError<NodeId>> {
+        match error.code {
+            Code::Disconnected => RPCError::Timeout(Timeout {
+                action,
+                id: self.own,
+                target: self.node,
+                timeout,
+            }),
+            _ => RPCError::Unreachable(Unreachable::new(&error)),
+        }
+    }
+}
+
+pub(crate) fn unexpected_reply() -> Error {
+    Error::malformed("a metaserver sent an unexpected reply")
+}
+
+/// Cuts entries so that they fit one request; the last one that is left, if others are not.
+fn cut(request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
+    let mut len = 0;
+    let fitting = request.entries.iter().take_while(|entry| {
+        len += match &entry.payload {
+            EntryPayload::Normal(bytes) => bytes.len(),
+            EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+        };
+        len <= APPEND_LEN_MAX
+    });
+    let count = fitting.count().max(1);
+    if count >= request.entries.len() {
+        return None;
+    }
+    request.entries.truncate(count);
+    request.entries.last().map(|last| last.log_id)
+}
+
+impl RaftNetwork<Types> for Member {
+    async fn append_entries(
+        &mut self,
+        mut request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>> {
+        let cut_after = cut(&mut request);
+        let (leader, before) = (request.vote, request.prev_log_id);
+        let last = request.entries.last().map(|entry| entry.log_id).or(before);
+        let (timeout, commit) = (option.hard_ttl(), request.leader_commit);
+        let now = Instant::now();
+        let pace = self.pacer.pace(&request, now);
+        match pace {
+            Pace::Skip => {
+                self.acknowledged.note_commit(self.node, leader, commit);
+                return Ok(AppendEntriesResponse::Success);
+            }
+            // Not an older index, which a follower with a new log would take for proof that it has caught up.
+            Pace::Withhold => request.leader_commit = None,
+            Pace::Announce | Pace::CatchUp => {}
+        }
+        let reply = self.appender.append(request).await;
+        let is_success = matches!(reply, Ok(AppendEntriesResponse::Success));
+        self.pacer.handle_reply(pace, now, is_success);
+        let matched = match &reply {
+            Ok(AppendEntriesResponse::Success) => last,
+            Ok(AppendEntriesResponse::PartialSuccess(matched)) => *matched,
+            _ => None,
+        };
+        self.acknowledged.note(self.node, leader, matched);
+        self.acknowledged.note_commit(self.node, leader, commit);
+        match (reply, cut_after) {
+            (Ok(AppendEntriesResponse::Success), Some(last)) => {
+                Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
+            }
+            // openraft takes it for impossible that an entry is lost after it was acknowledged, and ends the process.
+            // (Its feature `loosen-follower-log-revert` forgets the acknowledgement without sorting the members anew, and
+            // then may count the one that lost it, of five members, for what it never had.) The next leader begins with no
+            // acknowledgements: so this one stops to lead, as if the other had asked for its vote. (Which it does not: it
+            // stands for nothing before its log has caught up.)
+            (Ok(AppendEntriesResponse::Conflict), _)
+                if self.acknowledged.is_lost(self.node, leader, before) =>
+            {
+                tracing::warn!(
+                    metaserver = self.node,
+                    "a follower has lost part of its log: stepping down so that a new leader resends it"
+                );
+                let next = leader.leader_id.term.saturating_add(1);
+                Ok(AppendEntriesResponse::HigherVote(Vote::new(
+                    next, self.node,
+                )))
+            }
+            (Ok(reply), _) => Ok(reply),
+            (Err(error), _) => Err(self.failed(error, RPCTypes::AppendEntries, timeout)),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<NodeId>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>> {
+        let timeout = option.hard_ttl();
+        let reply = match self.call(RaftCall::Vote(request), timeout).await {
+            Ok(RaftReply::Vote(reply)) => Ok(reply),
+            Ok(_) => Err(unexpected_reply()),
+            Err(error) => Err(error),
+        };
+        reply.map_err(|error| self.failed(error, RPCTypes::Vote, timeout))
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote<NodeId>,
+        snapshot: openraft::Snapshot<Types>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
+        let to = server_id(self.node);
+        let _pin = self.acknowledged.pin_after(snapshot.meta.last_log_id);
+        let sent = async {
+            let peer = self.network.peer(to, &self.address).await?;
+            let streams = peer.connection.open(StreamType::RaftSnapshot).await?;
+            transfer::send(streams, self.shard, vote, &snapshot).await
+        };
+        let sent = tokio::select! {
+            sent = sent => sent,
+            closed = cancel => return Err(closed.into()),
+        };
+        match sent {
+            Ok(now) => {
+                if now == vote {
+                    let last = snapshot.meta.last_log_id;
+                    self.acknowledged.note(self.node, vote, last);
+                }
+                Ok(SnapshotResponse::new(now))
+            }
+            Err(error) => {
+                let error = error.context(format!("a snapshot for metaserver {to}"));
+                tracing::warn!(%error, "the snapshot was not installed; sending it again");
+                Err(Unreachable::new(&error).into())
+            }
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(BACK_OFF))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::LogEntry;
+    use bytes::Bytes;
+    use openraft::CommittedLeaderId;
+
+    fn request(lens: &[usize]) -> AppendEntriesRequest<Types> {
+        let entry = |(index, len): (usize, &usize)| LogEntry {
+            log_id: LogId::new(CommittedLeaderId::new(1, 1), index as u64),
+            payload: EntryPayload::Normal(Bytes::from(vec![0; *len])),
+        };
+        AppendEntriesRequest {
+            vote: Vote::new_committed(1, 1),
+            prev_log_id: None,
+            entries: lens.iter().enumerate().map(entry).collect(),
+            leader_commit: None,
+        }
+    }
+
+    #[test]
+    fn entries_are_cut_to_what_one_request_carries_and_one_always_goes() {
+        let large = APPEND_LEN_MAX / 2;
+        for (lens, left) in [
+            (vec![], 0),
+            (vec![1, 2, 3], 3),
+            (vec![large, large, 1], 2),
+            (vec![4 << 20, 1], 1),
+            (vec![4 << 20], 1),
+        ] {
+            let mut cut_request = request(&lens);
+            let last = cut(&mut cut_request);
+            assert_eq!(cut_request.entries.len(), left, "{lens:?}");
+            let expected = (left < lens.len()).then(|| left as u64 - 1);
+            assert_eq!(last.map(|last| last.index), expected, "{lens:?}");
+        }
+    }
+
+    #[test]
+    fn the_longest_entry_fits_a_message() {
+        use quarry_common::limits::{MESSAGE_LEN_MAX, RAFT_ENTRY_LEN_MAX};
+        let request = RaftRequest {
+            shard: ShardId::FIRST,
+            call: RaftCall::Append(request(&[RAFT_ENTRY_LEN_MAX])),
+        };
+        assert!(codec::encode(&request).len() <= MESSAGE_LEN_MAX);
+    }
+}

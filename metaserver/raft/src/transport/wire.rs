@@ -1,0 +1,119 @@
+//! The messages between metaservers, on `Raft` request streams and `RaftSnapshot` bulk streams.
+//!
+//! A request is an encoded [`RaftRequest`], and its reply an encoded `Result<RaftReply, Error>`. A snapshot is a
+//! [`SnapshotHead`] followed, for each file, by a [`FileHead`], the file's bytes and a [`FileEnd`]. After the last file
+//! the receiver replies with a [`SnapshotAnswer`]. All headers are bulk stream messages.
+
+use crate::election::Report;
+use crate::types::{LogId, NodeId, SnapshotMeta, Types};
+use openraft::Vote;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use quarry_common::Result;
+use quarry_common::checksum::Crc;
+use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::wire::Revision;
+use quarry_common::wire::meta::RaftProgress;
+use serde::{Deserialize, Serialize};
+
+/// A request to another member of a group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RaftRequest {
+    /// The group.
+    pub(crate) shard: ShardId,
+    /// What is asked.
+    pub(crate) call: RaftCall,
+}
+
+/// The requests between members.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RaftCall {
+    /// The leader's entries, or its sign of life. Reply: `Append`.
+    Append(AppendEntriesRequest<Types>),
+    /// A candidate asks for a vote. Reply: `Vote`.
+    Vote(VoteRequest<NodeId>),
+    /// Who is in the group, as far as the one who is asked knows. Reply: `Members`.
+    Members,
+    /// How far it is. Reply: `Standing`.
+    Standing,
+    /// To the leader: the asker is reached at this address now. Reply: `Done`.
+    Moved(String),
+    /// Whether it would vote for the asker: without that nobody asks for votes. Reply: `WouldVote`.
+    WouldVote {
+        /// Where the asker's log ends.
+        end: Option<LogId>,
+        /// A leader whose machine has told the asker that it does not run.
+        gone: Option<NodeId>,
+    },
+    /// Its condition, and what it knows about the caller's log. Reply: `Report`.
+    Report,
+    /// The caller led with this vote, and has stepped down in favour of the receiver. Reply: `Done`.
+    TakeOver(Vote<NodeId>),
+}
+
+impl RaftCall {
+    /// The oldest protocol revision whose metaservers can decode this request.
+    pub(crate) fn revision(&self) -> Revision {
+        match self {
+            RaftCall::Report | RaftCall::TakeOver(_) => Revision::V2,
+            _ => Revision::V1,
+        }
+    }
+}
+
+/// The replies between members.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum RaftReply {
+    /// To `Append`.
+    Append(AppendEntriesResponse<NodeId>),
+    /// To `Vote`.
+    Vote(VoteResponse<NodeId>),
+    /// To `Members`.
+    Members {
+        /// The index of the entry with these members.
+        at: Option<u64>,
+        /// All of them.
+        members: Vec<ServerId>,
+    },
+    /// To `Standing`.
+    Standing(RaftProgress),
+    /// To `Moved` and `TakeOver`.
+    Done,
+    /// To `WouldVote`.
+    WouldVote(bool),
+    /// To `Report`.
+    Report(Box<Report>),
+}
+
+/// The header that precedes the files of a snapshot.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotHead {
+    /// The group.
+    pub(crate) shard: ShardId,
+    /// The leader's vote.
+    pub(crate) vote: Vote<NodeId>,
+    /// What the snapshot holds.
+    pub(crate) meta: SnapshotMeta,
+    /// How many files follow.
+    pub(crate) files: u32,
+    /// Bytes in all of them.
+    pub(crate) len: u64,
+}
+
+/// The header that precedes the bytes of a file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FileHead {
+    /// Its name.
+    pub(crate) name: String,
+    /// Its bytes.
+    pub(crate) len: u64,
+}
+
+/// The trailer that follows the bytes of a file.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct FileEnd {
+    /// The CRC of the file.
+    pub(crate) crc: Crc,
+}
+
+/// The receiver's vote after it has installed the snapshot, or because it has seen a greater one.
+pub(crate) type SnapshotAnswer = Result<Vote<NodeId>>;

@@ -1,0 +1,110 @@
+//! Adds and removes the access keys of S3 clients.
+//!
+//! A key is the record `accounts/key/ID` in the family `system`. Its secret is not stored: the leader derives it from the
+//! record and the key of the certificate authority.
+
+use super::users;
+use crate::engine::txn::Txn;
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::records::Record;
+use quarry_common::ids::Version;
+use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::{Family, KvRead, read_all};
+use serde::{Deserialize, Serialize};
+
+const PREFIX: &[u8] = b"accounts/key/";
+
+/// An access key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessKeyRecord {
+    /// Its id, user and age.
+    pub key: AccessKey,
+    /// The version of the command that added it. An id that is used again therefore has another secret.
+    pub added: Version,
+}
+
+impl Record for AccessKeyRecord {
+    const WHAT: &'static str = "an access key";
+}
+
+fn state_key(id: &str) -> Vec<u8> {
+    [PREFIX, id.as_bytes()].concat()
+}
+
+/// All access keys, sorted by id.
+pub fn access_keys(state: &dyn KvRead) -> Result<Vec<AccessKeyRecord>> {
+    read_all(state, Family::System, PREFIX, |_, value| {
+        AccessKeyRecord::from_bytes(value)
+    })
+}
+
+pub(super) fn add(txn: &mut Txn<'_>, user: String, id: String) -> OpResult<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_uppercase() || byte.is_ascii_digit();
+    if id.len() != ACCESS_KEY_ID_LEN || !id.bytes().all(is_allowed) {
+        let text =
+            format!("invalid access key: expected {ACCESS_KEY_ID_LEN} capital letters and digits");
+        return Err(Error::new(Code::Invalid, text).into());
+    }
+    users::find(txn, &user)?;
+    let existing = access_keys(txn.state()).map_err(OpError::Broken)?;
+    if existing.iter().any(|record| record.key.id == id) {
+        let text = format!("access key {id} already exists");
+        return Err(Error::new(Code::Exists, text).into());
+    }
+    if existing.len() >= ACCESS_KEYS_MAX {
+        let text = format!(
+            "a cluster is limited to {ACCESS_KEYS_MAX} access keys: remove some with 'quarry user key remove'"
+        );
+        return Err(Error::new(Code::TooBig, text).into());
+    }
+    let created = txn.time();
+    let record = AccessKeyRecord {
+        key: AccessKey { id, user, created },
+        added: txn.version(),
+    };
+    txn.put(Family::System, state_key(&record.key.id), &record);
+    Ok(())
+}
+
+pub(super) fn remove(txn: &mut Txn<'_>, user: &str, id: &str) -> OpResult<()> {
+    users::find(txn, user)?;
+    let record: Option<AccessKeyRecord> = txn.get(Family::System, &state_key(id))?;
+    if record.is_none_or(|record| record.key.user != user) {
+        let text = format!(
+            "user '{user}' has no access key '{}': 'quarry user key list' lists them",
+            id.escape_debug()
+        );
+        return Err(Error::new(Code::NotFound, text).into());
+    }
+    txn.delete(Family::System, state_key(id));
+    Ok(())
+}
+
+pub(super) fn remove_all(txn: &mut Txn<'_>, user: &str) -> OpResult<()> {
+    let records = access_keys(txn.state()).map_err(OpError::Broken)?;
+    for record in records.iter().filter(|record| record.key.user == user) {
+        txn.delete(Family::System, state_key(&record.key.id));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::time::Nanos;
+
+    /// These bytes are on every metaserver's disk: a change needs a new record version.
+    #[test]
+    fn the_format_is_pinned() {
+        let key = AccessKey {
+            id: "QK".to_owned(),
+            user: "ann".to_owned(),
+            created: Nanos(3),
+        };
+        let added = Version(4);
+        let record = AccessKeyRecord { key, added };
+        assert_eq!(record.to_bytes(), b"\x01\x02QK\x03ann\x06\x04");
+        assert_eq!(state_key("QK"), b"accounts/key/QK");
+    }
+}

@@ -1,0 +1,86 @@
+//! The directories that the cluster creates itself: `/`, the hidden directory, `/home` and the users' home directories.
+
+use crate::engine::audit::{Target, Value};
+use crate::engine::txn::Txn;
+use crate::format::op_error::OpResult;
+use crate::format::place;
+use crate::format::records::InodeRecord;
+use crate::namespace::{hidden_directories, names, undelete};
+use quarry_common::ids::{Gid, InodeId, ShardId, Uid};
+use quarry_common::wire::meta::FileKind;
+use quarry_common::{Code, Error};
+
+/// The parent of the users' home directories.
+const HOME: &[u8] = b"home";
+
+/// Makes `/`, `/home` and the directories of removed trees. What is removed is kept for so many seconds.
+pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
+    let (root, version, time) = (InodeId::ROOT, txn.version(), txn.time());
+    let mut record = InodeRecord::new(FileKind::Directory, 0o755, Uid(0), Gid(0), version, time);
+    (record.links, record.parent) = (1, root);
+    undelete::set_period(txn, root, &mut record, Some(period));
+    txn.put_inode(root, &mut record)?;
+    hidden_directories::make_hidden_directories(txn, ShardId::FIRST)?;
+    home(txn).map(|_| ())
+}
+
+/// `/home`, made if it is missing.
+fn home(txn: &mut Txn<'_>) -> OpResult<InodeId> {
+    directory(txn, InodeId::ROOT, HOME, Uid(0), Gid(0))
+}
+
+/// `/home/NAME`, made if it is missing. `Exists` if something else is there. A directory that an admin has placed in
+/// another shard is accepted as it is.
+pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<()> {
+    let home = home(txn)?;
+    if home.shard() != ShardId::FIRST {
+        let text = format!(
+            "cannot create /home/{name}, because /home is in shard {}: rename /home, and set \
+             placement=spread on a new one in shard 0",
+            home.shard()
+        );
+        return Err(Error::new(Code::NotSupported, text).into());
+    }
+    let inode = directory(txn, home, name.as_bytes(), uid, gid)?;
+    if inode.shard() != ShardId::FIRST {
+        return Ok(());
+    }
+    let owner = txn.inode(inode)?.uid;
+    if owner != uid {
+        let text = format!(
+            "/home/{name} exists and belongs to user {owner}: rename it or choose another name"
+        );
+        return Err(Error::new(Code::Exists, text).into());
+    }
+    Ok(())
+}
+
+/// The directory `name` in `parent`; a new one has mode 0755.
+fn directory(
+    txn: &mut Txn<'_>,
+    parent: InodeId,
+    name: &[u8],
+    uid: Uid,
+    gid: Gid,
+) -> OpResult<InodeId> {
+    if let Some(found) = txn.dentry(parent, name)? {
+        if found.kind != FileKind::Directory {
+            let text = format!(
+                "/home or the user's home directory is not a directory ({}): rename it",
+                found.inode
+            );
+            return Err(Error::new(Code::Exists, text).into());
+        }
+        return Ok(found.inode);
+    }
+    let (version, time) = (txn.version(), txn.time());
+    let inode = txn.new_inode_id(parent.slot())?;
+    let mut record = InodeRecord::new(FileKind::Directory, 0o755, uid, gid, version, time);
+    let mut above = txn.directory(parent)?;
+    names::insert(txn, parent, &mut above, name, inode, &mut record)?;
+    txn.put_inode(parent, &mut above)?;
+    txn.put_inode(inode, &mut record)?;
+    let target = Target::Name(place::Place { parent, name }, inode);
+    txn.audit("mkdir", target, &[("mode", Value::Mode(record.mode))]);
+    Ok(inode)
+}

@@ -1,0 +1,11 @@
+//! The state of the cluster as a whole: its map, accounts, certificates and keys. Shard 0 owns it, and the other
+//! shards keep [`copies`].
+
+pub mod accounts;
+pub mod certificates;
+pub mod copies;
+pub mod join;
+pub mod map_state;
+pub mod recovery;
+pub mod rotation;
+pub mod scrub;

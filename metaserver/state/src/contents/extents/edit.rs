@@ -1,0 +1,270 @@
+//! Applies one operation's changes to the extents of one file.
+
+use super::chunk_use::is_mostly_dead;
+use super::cut;
+use super::fragments::LISTED_EVERY;
+use crate::contents::chunks;
+use crate::engine::extent_scan::{dead_since, is_dead, span_of, stored};
+use crate::engine::history::{self, Holders, Old};
+use crate::engine::txn::Txn;
+use crate::engine::usage::{self, UsageChange};
+use crate::format::data_records::Present;
+use crate::format::keys::{self, SystemKey};
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::records::{ExtentRecord, ExtentSource, Flags, InodeRecord, Record};
+use crate::format::refusal::Refusal;
+use crate::format::span::Span;
+use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId, Version};
+use quarry_common::version::FeatureLevel;
+use quarry_metaserver_store::Family;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+/// Extents that one operation may overwrite, so that no command takes long.
+pub const OVERWRITTEN_MAX: usize = 65_536;
+
+/// An edit of a file's extents. The file's record is the caller's and is written by it;
+/// [`Edit::finish`] writes the counts of the chunks.
+pub struct Edit<'t, 'a> {
+    pub(super) txn: &'t mut Txn<'a>,
+    pub(crate) inode: InodeId,
+    pub(crate) file: &'t mut InodeRecord,
+    /// Per chunk: references and bytes that came (went, if negative).
+    references: BTreeMap<(PoolId, ChunkId), (i64, i64)>,
+    overwritten: usize,
+    /// How many extents the file had.
+    before: u64,
+    /// The snapshots that hold the file, once they were needed.
+    holders: Option<Holders>,
+}
+
+impl<'t, 'a> Edit<'t, 'a> {
+    /// Begins an edit of the file that `file` is the record of.
+    pub fn new(txn: &'t mut Txn<'a>, inode: InodeId, file: &'t mut InodeRecord) -> Edit<'t, 'a> {
+        Edit {
+            before: file.extents,
+            txn,
+            inode,
+            file,
+            references: BTreeMap::new(),
+            overwritten: 0,
+            holders: None,
+        }
+    }
+
+    /// The file's record.
+    pub fn file(&mut self) -> &mut InodeRecord {
+        self.file
+    }
+
+    /// Replaces what is at `span` by an extent, which crosses no multiple of 64 MiB.
+    ///
+    /// # Errors
+    /// `TooBig` if too many extents would be overwritten.
+    pub fn write(&mut self, span: Span, source: ExtentSource) -> OpResult<()> {
+        debug_assert!(!span.is_empty() && !span.crosses_window());
+        self.remove(span)?;
+        let extent = ExtentRecord {
+            len: span.len(),
+            source,
+            modified_at: self.txn.version(),
+        };
+        self.insert(span.start, &extent);
+        Ok(())
+    }
+
+    /// Makes `span` a hole.
+    ///
+    /// # Errors
+    /// `TooBig` if too many extents would be overwritten.
+    pub fn clear(&mut self, span: Span) -> OpResult<()> {
+        if self.remove(span)? {
+            self.file.holes_at = self.txn.version();
+        }
+        Ok(())
+    }
+
+    /// Removes the bytes of `span`, and whether there were any. Only these go: what an extent has
+    /// beside them becomes pieces that are as old as it was.
+    pub(super) fn remove(&mut self, span: Span) -> OpResult<bool> {
+        self.remove_as_of(span, self.txn.version())
+    }
+
+    /// The same; whatever snapshots show of it was replaced at a version before.
+    pub(super) fn remove_as_of(&mut self, span: Span, until: Version) -> OpResult<bool> {
+        // A new file, mostly: a scan that finds nothing costs as much as all else about a small one.
+        if self.file.extents == 0 {
+            return Ok(false);
+        }
+        let mut touched = Vec::new();
+        let room = OVERWRITTEN_MAX - self.overwritten;
+        let mut full = false;
+        stored(self.txn.state(), self.inode, span, |offset, extent| {
+            full = touched.len() == room;
+            if full {
+                return ControlFlow::Break(());
+            }
+            touched.push((offset, extent));
+            ControlFlow::Continue(())
+        })
+        .map_err(OpError::Broken)?;
+        if full {
+            let limit = OVERWRITTEN_MAX;
+            return Err(Refusal::OverwritesTooMany { limit }.into());
+        }
+        self.overwritten += touched.len();
+        let mut removed = false;
+        for (offset, extent) in touched {
+            if is_dead(&self.file.trims, offset, extent.modified_at) {
+                self.delete_dead(offset, &extent)?;
+                continue;
+            }
+            self.delete(offset, &extent);
+            removed = true;
+            let whole = span_of(offset, &extent);
+            for piece in whole.without(span).into_iter().flatten() {
+                self.insert(piece.start, &cut(offset, &extent, piece));
+            }
+            if let Some(piece) = whole.common(span) {
+                self.keep(piece.start, &cut(offset, &extent, piece), until)?;
+            }
+        }
+        Ok(removed)
+    }
+
+    pub(super) fn insert(&mut self, offset: u64, extent: &ExtentRecord) {
+        self.txn.put(
+            Family::Extents,
+            keys::extent(self.inode, FileOffset(offset)),
+            extent,
+        );
+        self.count(extent, 1);
+    }
+
+    pub(super) fn delete(&mut self, offset: u64, extent: &ExtentRecord) {
+        self.txn.delete(
+            Family::Extents,
+            keys::extent(self.inode, FileOffset(offset)),
+        );
+        self.count(extent, -1);
+    }
+
+    /// Removes an extent that a truncation cut off.
+    pub(super) fn delete_dead(&mut self, offset: u64, extent: &ExtentRecord) -> OpResult<()> {
+        let cut_at = dead_since(&self.file.trims, offset, extent.modified_at);
+        self.delete(offset, extent);
+        self.keep(offset, extent, cut_at.unwrap_or(self.txn.version()))
+    }
+
+    /// Keeps an extent that was there until a version, if a snapshot shows it.
+    pub(super) fn keep(
+        &mut self,
+        offset: u64,
+        extent: &ExtentRecord,
+        until: Version,
+    ) -> OpResult<()> {
+        let newest = self.txn.snapshots()?.newest();
+        if newest.is_none_or(|newest| newest < extent.modified_at) {
+            return Ok(());
+        }
+        let holders = match &self.holders {
+            Some(known) => known.clone(),
+            None => {
+                let found = Holders::of(self.txn, self.inode, self.file)?;
+                self.holders.insert(found).clone()
+            }
+        };
+        let old = Old {
+            family: Family::Extents,
+            key: &keys::extent(self.inode, FileOffset(offset)),
+            modified_at: extent.modified_at,
+            until,
+            value: extent.to_bytes_at(self.txn.level()).into(),
+            bytes: extent.len,
+        };
+        if history::keep(self.txn, &holders, old)? {
+            self.refer(extent, 1);
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, extent: &ExtentRecord, sign: i64) {
+        // No extent is longer than 64 MiB, and no file longer than 2^63.
+        let bytes = sign * extent.len as i64;
+        self.file.extents = self.file.extents.saturating_add_signed(sign);
+        self.file.stored = self.file.stored.saturating_add_signed(bytes);
+        self.refer(extent, sign);
+    }
+
+    fn refer(&mut self, extent: &ExtentRecord, sign: i64) {
+        let bytes = sign * extent.len as i64;
+        if let ExtentSource::Chunk { pool, chunk, .. } = extent.source {
+            let counts = self.references.entry((pool, chunk)).or_default();
+            counts.0 += sign;
+            counts.1 += bytes;
+        }
+    }
+
+    /// Sets the length of the file without touching extents.
+    pub(super) fn set_size(&mut self, size: u64) -> OpResult<()> {
+        let change = i128::from(size) - i128::from(self.file.size);
+        if self.file.links > 0 {
+            let parent = self.file.parent;
+            self.txn.usage().note(
+                parent,
+                UsageChange {
+                    bytes: change,
+                    ..UsageChange::default()
+                },
+            );
+        } else if let Some(key) = self.file.removed_name() {
+            usage::grow_and_note(self.txn, key, change)?;
+        }
+        self.file.size = size;
+        Ok(())
+    }
+
+    /// Makes the file at least `size` long; what is added reads as zeros.
+    pub fn extend(&mut self, size: u64) -> OpResult<()> {
+        if size > self.file.size {
+            self.set_size(size)?;
+        }
+        Ok(())
+    }
+
+    /// Marks the contents as changed by this operation.
+    pub fn touch(&mut self) {
+        let (version, time) = (self.txn.version(), self.txn.time());
+        self.file.data_version = version;
+        (self.file.mtime, self.file.ctime) = (time, time);
+    }
+
+    /// Lists the file for the leader to examine. Deciding here whether it needs merging would take a scan per write.
+    fn list_fragmented(&mut self) {
+        if !self.file.flags.has(Flags::FRAGMENTED) {
+            self.file.flags.set(Flags::FRAGMENTED, true);
+            let key = keys::system(SystemKey::Fragmented(self.inode));
+            self.txn.put(Family::System, key, &Present);
+        }
+    }
+
+    /// Writes the counts of the chunks, and lists the file for merging if it has gained many extents or has left a
+    /// chunk mostly dead.
+    pub fn finish(mut self) -> OpResult<()> {
+        if self.file.extents / LISTED_EVERY > self.before / LISTED_EVERY {
+            self.list_fragmented();
+        }
+        let lists_dead = self.txn.level() >= FeatureLevel::V2 && self.file.links > 0;
+        for ((pool, chunk), (references, bytes)) in std::mem::take(&mut self.references) {
+            chunks::refer(self.txn, pool, chunk, references, bytes)?;
+            if lists_dead
+                && bytes < 0
+                && !self.file.flags.has(Flags::FRAGMENTED)
+                && chunks::find(self.txn, pool, chunk)?.is_some_and(|it| is_mostly_dead(&it))
+            {
+                self.list_fragmented();
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,220 @@
+//! The leader's in-memory index of pending deletes, by placement group and age.
+//!
+//! The state orders them by chunk, so finding a disk's due chunks there means reading all that are pending in its groups.
+//! With this index a disk's request reads only the records that are due and that it has not been seen to confirm.
+//!
+//! The index only says where to look. Every chunk that is handed out is checked against its record in the state, so a wrong
+//! index can delay a deletion but never cause one.
+
+use super::query::{ChunkPage, LOOKED_AT_MAX, read};
+use crate::engine::txn::load;
+use crate::format::data_records::DoomedRecord;
+use crate::format::keys;
+use quarry_common::Result;
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, Version};
+use quarry_common::limits::GC_CHUNKS_MAX;
+use quarry_common::map::{ClusterMap, pg_of};
+use quarry_metaserver_store::{Family, KvRead, try_scan};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::{Bound, ControlFlow};
+
+type Group = (PoolId, PgId);
+
+/// When a chunk was marked for deletion, and the chunk.
+type Entry = (Version, ChunkId);
+
+/// The index of pending deletes. It must be told of every chunk that is marked after it was loaded.
+#[derive(Debug, Default)]
+pub struct DeleteQueue {
+    pg_counts: BTreeMap<PoolId, u32>,
+    /// Only groups that have entries.
+    groups: HashMap<Group, GroupQueue>,
+    len: usize,
+    /// The groups of which each disk is a member or a holder, ascending, as of `roles_at`.
+    roles: HashMap<DiskId, Vec<Group>>,
+    roles_at: Option<Epoch>,
+    /// The last entry of each disk's last full page. The protocol's cursor has the chunk but not its version.
+    page_ends: HashMap<DiskId, Entry>,
+}
+
+#[derive(Debug, Default)]
+struct GroupQueue {
+    /// An entry whose record is gone is removed when it is next read.
+    entries: BTreeSet<Entry>,
+    /// For each disk, the entry up to which it has confirmed all.
+    confirmed: BTreeMap<DiskId, Entry>,
+}
+
+impl DeleteQueue {
+    /// Reads all pending deletes from the state.
+    pub fn load(state: &dyn KvRead, map: &ClusterMap) -> Result<DeleteQueue> {
+        let mut queue = DeleteQueue {
+            pg_counts: pg_counts(map),
+            ..DeleteQueue::default()
+        };
+        try_scan(state, Family::Doomed, &[], None, |key, value| {
+            let (chunk, record) = read(key, value)?;
+            queue.insert(chunk, record.at);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(queue)
+    }
+
+    /// Whether `map` divides the pools into the same groups as when this was loaded.
+    pub fn matches(&self, map: &ClusterMap) -> bool {
+        self.pg_counts == pg_counts(map)
+    }
+
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether it has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Adds those of `chunks` that are pending delete in `state`.
+    pub fn handle_marked(
+        &mut self,
+        state: &dyn KvRead,
+        chunks: &[(PoolId, ChunkId)],
+    ) -> Result<()> {
+        for chunk in chunks {
+            if let Some(record) = record_of(state, *chunk)? {
+                self.insert(*chunk, record.at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that `chunks` were forgotten after all remaining members had confirmed them. Their groups are read once more,
+    /// which removes the entries.
+    pub fn handle_swept(&mut self, chunks: &[(PoolId, ChunkId)]) {
+        for chunk in chunks {
+            if let Some(queue) = self
+                .group_of(*chunk)
+                .and_then(|group| self.groups.get_mut(&group))
+            {
+                queue.confirmed.clear();
+            }
+        }
+    }
+
+    fn group_of(&self, (pool, chunk): (PoolId, ChunkId)) -> Option<Group> {
+        Some((pool, pg_of(chunk, *self.pg_counts.get(&pool)?)))
+    }
+
+    fn insert(&mut self, chunk: (PoolId, ChunkId), at: Version) {
+        let Some(group) = self.group_of(chunk) else {
+            return;
+        };
+        let (queue, entry) = (self.groups.entry(group).or_default(), (at, chunk.1));
+        if queue.entries.insert(entry) {
+            self.len += 1;
+            // Concurrent commands may be noted out of order.
+            queue.confirmed.retain(|_, confirmed| *confirmed < entry);
+        }
+    }
+
+    /// The same chunks as [`due`](super::due), oldest first within each group. `state` must be at least as new as every
+    /// state that this has seen.
+    pub fn due(
+        &mut self,
+        state: &dyn KvRead,
+        map: &ClusterMap,
+        disk: DiskId,
+        until: Version,
+        from: Option<(PoolId, ChunkId)>,
+    ) -> Result<ChunkPage> {
+        self.update_roles(map);
+        let first = from.and_then(|chunk| self.group_of(chunk));
+        // If another leader sent the last page, its group starts over.
+        let page_end = self.page_ends.remove(&disk);
+        let page_end = page_end.filter(|end| from.is_some_and(|from| from.1 == end.1));
+        let (mut page, mut reads) = (ChunkPage::default(), 0);
+        let groups = self.roles.get(&disk).into_iter().flatten();
+        for group in groups.filter(|group| Some(**group) >= first) {
+            let Some(queue) = self.groups.get_mut(group) else {
+                continue;
+            };
+            let mut confirmed = queue.confirmed.get(&disk).copied();
+            let mut last = confirmed.max(page_end.filter(|_| Some(*group) == first));
+            while let Some(entry) = queue.after(last).filter(|(at, _)| *at < until) {
+                let chunk = (group.0, entry.1);
+                let is_done = match record_of(state, chunk)? {
+                    Some(record) if record.at == entry.0 => record.gone_from.contains(&disk),
+                    // Forgotten. If it was marked again, it has another entry.
+                    _ => {
+                        queue.entries.remove(&entry);
+                        self.len -= 1;
+                        true
+                    }
+                };
+                if !is_done {
+                    page.chunks.push(chunk);
+                } else if last == confirmed {
+                    confirmed = Some(entry);
+                    queue.confirmed.insert(disk, entry);
+                }
+                (last, reads) = (Some(entry), reads + 1);
+                if page.chunks.len() == GC_CHUNKS_MAX || reads == LOOKED_AT_MAX {
+                    page.next = Some(chunk);
+                    self.page_ends.insert(disk, entry);
+                    break;
+                }
+            }
+            if queue.entries.is_empty() {
+                self.groups.remove(group);
+            }
+            if page.next.is_some() {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    fn update_roles(&mut self, map: &ClusterMap) {
+        if self.roles_at.replace(map.epoch) == Some(map.epoch) {
+            return;
+        }
+        self.roles.clear();
+        for (pool, table) in &map.rows {
+            for (pg, row) in (0..).map(PgId).zip(table) {
+                for disk in row
+                    .chain()
+                    .chain(row.holders.iter().map(|holder| holder.disk))
+                {
+                    let groups = self.roles.entry(disk).or_default();
+                    // A member may be a holder too.
+                    if groups.last() != Some(&(*pool, pg)) {
+                        groups.push((*pool, pg));
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl GroupQueue {
+    fn after(&self, entry: Option<Entry>) -> Option<Entry> {
+        let start = entry.map_or(Bound::Unbounded, Bound::Excluded);
+        self.entries
+            .range((start, Bound::Unbounded))
+            .next()
+            .copied()
+    }
+}
+
+fn pg_counts(map: &ClusterMap) -> BTreeMap<PoolId, u32> {
+    let pools = map.topology.pools.iter();
+    pools.map(|(id, pool)| (*id, pool.pg_count)).collect()
+}
+
+fn record_of(state: &dyn KvRead, (pool, chunk): (PoolId, ChunkId)) -> Result<Option<DoomedRecord>> {
+    load(state, Family::Doomed, &keys::doomed(pool, chunk))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,233 @@
+//! Delegations in the replicated state: granting and returning them, and keeping other changes out of their trees.
+//!
+//! Only its holder changes a delegated tree, and its names only in batches. Any other mutation that reads one of its inodes or
+//! directories, or moves a directory above it, is rolled back and answered with the delegations to recall.
+
+mod batch;
+#[cfg(test)]
+mod prediction_tests;
+#[cfg(test)]
+mod tests;
+
+use crate::engine::delegations::{self, DelegationRecord, end};
+use crate::engine::txn::{Actor, Txn};
+use crate::engine::usage;
+use crate::format::op_error::{OpError, OpResult};
+use crate::namespace::acls;
+use crate::ops::entries::mkdir;
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::wire::meta::delegation::{
+    DELEGATED_DEPTH_MAX, DELEGATED_INODES_MAX, DELEGATED_RANGES_MAX, DELEGATIONS_MAX,
+    DELEGATIONS_PER_SESSION_MAX, DelegationOp, DelegationReply, Grant, InodeRange,
+};
+use quarry_common::wire::meta::quota::Quota;
+use quarry_common::wire::meta::{NewMode, Op, OpReply};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::Family;
+use std::sync::Arc;
+
+/// Runs one operation on a delegation. Each changes the [`Table`](crate::engine::delegations::Table) last, because a
+/// rollback does not restore it.
+pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DelegationOp) -> OpResult<OpReply> {
+    let reply = match op {
+        DelegationOp::Mkdir {
+            parent,
+            name,
+            mode,
+            inodes,
+        } => make(txn, actor, (*parent, name), *mode, *inodes)?,
+        DelegationOp::Reserve { root, inodes } => reserve(txn, actor.session, *root, *inodes)?,
+        DelegationOp::Batch(batch) => batch::apply(txn, actor, batch)?,
+        DelegationOp::Return { roots } => {
+            for root in roots {
+                if txn.delegations.holder(*root) == Some(actor.session) {
+                    end(txn, *root);
+                }
+            }
+            return Ok(OpReply::Nothing);
+        }
+    };
+    Ok(OpReply::Delegation(reply))
+}
+
+/// Calls `run`, which applies `op`. If the operation depends on delegated trees, it is rolled back, and the result is
+/// their roots. That includes a refusal: the missing name may be in the holder's queue.
+pub(crate) fn unless_delegated<T>(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    op: &Op,
+    run: impl FnOnce(&mut Txn<'_>) -> Result<T>,
+) -> Result<Result<T, Vec<InodeId>>> {
+    let is_holders = matches!(op, Op::Delegation(op) if !matches!(op, DelegationOp::Mkdir { .. }));
+    if txn.delegations.is_empty() || is_holders {
+        return run(txn).map(Ok);
+    }
+    let (mark, before) = (txn.mark(), Arc::clone(&txn.delegations));
+    let (result, mut entered) = entered_by(txn, run);
+    let result = result?;
+    if keeps_names(op) {
+        entered.retain(|root| before.holder(*root) != Some(session));
+    }
+    if entered.is_empty() {
+        return Ok(Ok(result));
+    }
+    txn.roll_back(mark);
+    txn.delegations = before;
+    Ok(Err(entered))
+}
+
+/// Calls `run`. Returns its result and the roots of the delegated trees that it depends on.
+pub(crate) fn entered_by<T>(
+    txn: &mut Txn<'_>,
+    run: impl FnOnce(&mut Txn<'_>) -> T,
+) -> (T, Vec<InodeId>) {
+    let table = Arc::clone(&txn.delegations);
+    txn.tracked().track(table);
+    let result = run(txn);
+    (result, txn.tracked().finish())
+}
+
+/// Whether an operation leaves all names alone. A holder may send those outside a batch, so that a large or locked file
+/// does not end the delegation.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn keeps_names(op: &Op) -> bool {
+    match op {
+        Op::List { ops, .. } => ops.iter().all(keeps_names),
+        Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Lock { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Unlock { .. } => true,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::GrantRange { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
+    }
+}
+
+fn make(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (parent, name): (InodeId, &[u8]),
+    mode: NewMode,
+    count: u32,
+) -> OpResult<DelegationReply> {
+    check_count(count)?;
+    let OpReply::Attr(attr) = mkdir::mkdir(txn, actor, parent, name, mode)? else {
+        return Err(OpError::Broken(Error::bug("mkdir returned no attributes")));
+    };
+    let (root, session) = (attr.inode, actor.session);
+    let has_space = txn.delegations.roots().count() < DELEGATIONS_MAX
+        && txn.delegations.held_by(session).count() < DELEGATIONS_PER_SESSION_MAX;
+    // A transaction across shards only creates the directory.
+    let may_grant = has_space && !txn.is_planning();
+    let Some(above) = delegable_path(txn, parent)?.filter(|_| may_grant) else {
+        return Ok(DelegationReply::Made { attr, grant: None });
+    };
+    let record = txn.referred_inode(root)?;
+    let default_acl = acls::default(txn.state(), root, &record).map_err(OpError::Broken)?;
+    let first = txn.new_inode_ids(root.slot(), count)?;
+    let grant = Grant {
+        inodes: InodeRange { first, count },
+        depth: above.len() as u32,
+        default_acl: default_acl.map(|acl| acl.to_bytes()),
+    };
+    let record = DelegationRecord {
+        session,
+        granted_at: txn.time(),
+        above,
+        ranges: vec![grant.inodes],
+        unused_from: first,
+    };
+    txn.put(Family::System, delegations::key(root), &record);
+    Arc::make_mut(&mut txn.delegations).insert(root, &record);
+    let grant = Some(Box::new(grant));
+    Ok(DelegationReply::Made { attr, grant })
+}
+
+/// `parent` and all directories above it. `None` if they are too many, if they do not lead to `/`, or if one has a
+/// storage policy or a quota, which the holder could not apply.
+fn delegable_path(txn: &Txn<'_>, parent: InodeId) -> OpResult<Option<Vec<InodeId>>> {
+    let (mut path, mut next) = (Vec::new(), Some(parent));
+    while let Some(dir) = next {
+        let record = txn.referred_ancestor(dir)?;
+        if path.len() == DELEGATED_DEPTH_MAX || record.policy != 0 || record.project != 0 {
+            return Ok(None);
+        }
+        if record.quota() != Quota::NONE {
+            return Ok(None);
+        }
+        path.push(dir);
+        next = usage::parent_of(txn, dir)?;
+    }
+    Ok((path.last() == Some(&InodeId::ROOT)).then_some(path))
+}
+
+fn reserve(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    root: InodeId,
+    count: u32,
+) -> OpResult<DelegationReply> {
+    check_count(count)?;
+    let mut record = held(txn, session, root)?;
+    if record.ranges.len() >= DELEGATED_RANGES_MAX {
+        let text = format!(
+            "the delegation of directory {root} has reached the limit of {DELEGATED_RANGES_MAX} \
+             ranges of inode ids: return it"
+        );
+        return Err(Error::new(Code::TooBig, text).into());
+    }
+    let first = txn.new_inode_ids(root.slot(), count)?;
+    let range = InodeRange { first, count };
+    record.ranges.push(range);
+    txn.put(Family::System, delegations::key(root), &record);
+    Arc::make_mut(&mut txn.delegations).add_range(root, session, range);
+    Ok(DelegationReply::Reserved(range))
+}
+
+fn check_count(count: u32) -> Result<()> {
+    if (1..=DELEGATED_INODES_MAX).contains(&count) {
+        return Ok(());
+    }
+    let text = format!("invalid number of inode ids {count}: expected 1 to {DELEGATED_INODES_MAX}");
+    Err(Error::new(Code::Invalid, text))
+}
+
+/// A delegation of the session. `Stale` if it holds none with that root.
+fn held(txn: &Txn<'_>, session: SessionId, root: InodeId) -> OpResult<DelegationRecord> {
+    let found = txn.get::<DelegationRecord>(Family::System, &delegations::key(root))?;
+    let not_held = || {
+        let text = format!("session {session} holds no delegation of directory {root}");
+        Error::new(Code::Stale, text).into()
+    };
+    let found = found.filter(|record| record.session == session);
+    found.ok_or_else(not_held)
+}

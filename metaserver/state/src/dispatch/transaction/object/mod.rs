@@ -1,0 +1,280 @@
+//! Puts and deletes objects, together with their conditions and the directories above them.
+//!
+//! Directories are created and removed in the command of the object. A put therefore never loses its directory to a
+//! concurrent delete, and a failed put leaves no directory behind.
+
+#[cfg(test)]
+mod tests;
+
+use super::Run;
+use crate::engine::sharding::recorder;
+use crate::engine::txn::{Actor, Txn};
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::step::Update;
+use crate::format::text::quoted;
+use crate::namespace::xattr_store;
+use crate::ops::history::schedules::schedules;
+use crate::read::object::{Location, locate, xattr_or_empty};
+use quarry_common::ids::InodeId;
+use quarry_common::limits::XATTR_LEN_MAX;
+use quarry_common::wire::meta::object::{
+    IMPLICIT, MARKER, METADATA_XATTR, OBJECT_XATTR, ObjectOp, ObjectPath, ObjectPut, TAGS_XATTR,
+    stamp,
+};
+use quarry_common::wire::meta::quota::Quota;
+use quarry_common::wire::meta::{
+    Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, XattrMode,
+};
+use quarry_common::{Code, Error};
+
+/// Applies one change of an object.
+pub fn change_object(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &ObjectOp) -> OpResult<OpReply> {
+    let mut run = Run::new(txn, actor);
+    match op {
+        ObjectOp::Put(put) => run.put_object(put).map(OpReply::Attr),
+        ObjectOp::Delete { path, expected } => {
+            run.delete_object(path, *expected)?;
+            Ok(OpReply::Nothing)
+        }
+    }
+}
+
+fn holds(expected: Expected, object: Option<&Attr>) -> bool {
+    match expected {
+        Expected::Absent => object.is_none(),
+        Expected::Exists => object.is_some(),
+        Expected::Unchanged(version) => object.is_some_and(|attr| version.matches(attr)),
+        Expected::Inode(inode) => object.is_some_and(|attr| attr.inode == inode),
+    }
+}
+
+fn attr_of(reply: OpReply) -> OpResult<Attr> {
+    match reply {
+        OpReply::Attr(attr) => Ok(attr),
+        _ => Err(OpError::Broken(Error::bug("a new inode has no attributes"))),
+    }
+}
+
+/// The refusal of a key because the entry at `names` has the wrong type.
+fn conflict(names: &[&[u8]], kind: FileKind) -> OpError {
+    let (code, what) = match kind {
+        FileKind::File => (Code::NotDirectory, "a file and cannot also be a directory"),
+        FileKind::Directory => (Code::IsDirectory, "a directory and cannot also be a file"),
+        _ => (Code::Exists, "a symbolic link or a special file"),
+    };
+    let path = names.join(&b'/');
+    let text = format!(
+        "'{}' is {what}: remove it or use another key",
+        quoted(&path)
+    );
+    Error::new(code, text).into()
+}
+
+impl Run<'_, '_> {
+    /// Follows a key, and checks the condition on its object.
+    fn locate_object(
+        &mut self,
+        path: &ObjectPath,
+        expected: Option<Expected>,
+    ) -> OpResult<Location> {
+        let location = self.metered(|state, caller| locate(state, caller, path))?;
+        if expected.is_some_and(|expected| !holds(expected, location.object())) {
+            let text = format!("'{}': the precondition does not hold", quoted(&path.key));
+            return Err(Error::new(Code::Changed, text).into());
+        }
+        if let (Some(Expected::Unchanged(_)), Some(object)) = (expected, location.object()) {
+            recorder::record_contents(self.txn, object.inode);
+        }
+        Ok(location)
+    }
+
+    fn put_object(&mut self, put: &ObjectPut) -> OpResult<Attr> {
+        let is_directory = put.path.is_directory();
+        if is_directory && !matches!(put.contents, Contents::Extents { size: 0, .. }) {
+            let text = "a key that ends in '/' names a directory, which cannot have contents";
+            return Err(Error::new(Code::Invalid, text).into());
+        }
+        let location = self.locate_object(&put.path, put.expected)?;
+        let (names, depth) = (put.path.names(), location.above.len());
+        if let Some(entry) = &location.entry {
+            let is_free = match entry.kind {
+                FileKind::File => location.is_object,
+                FileKind::Directory if is_directory => {
+                    return self.mark_directory(entry.inode, put);
+                }
+                // Its last file was removed by other means than a delete of the object.
+                FileKind::Directory => self.prune(location.dir, names[depth], entry.inode)?,
+                _ => false,
+            };
+            if !is_free {
+                return Err(conflict(&names[..=depth], entry.kind));
+            }
+        }
+        let (mut parent, last) = (location.dir, names.len() - 1);
+        for name in &names[depth..last] {
+            parent = self.make_directory(parent, name, put.umask)?;
+            self.attach(parent, &[], &[(OBJECT_XATTR, IMPLICIT)])?;
+        }
+        let (inode, marker, digest): (_, &[u8], &[u8]) = match is_directory {
+            true => (
+                self.make_directory(parent, names[last], put.umask)?,
+                MARKER,
+                &[],
+            ),
+            false => (self.make_file(parent, names[last], put)?, &[], &put.digest),
+        };
+        let values = [
+            (OBJECT_XATTR, marker),
+            (METADATA_XATTR, put.metadata.as_slice()),
+            (TAGS_XATTR, put.tags.as_slice()),
+        ];
+        self.attach(inode, digest, &values)
+    }
+
+    fn make_directory(&mut self, parent: InodeId, name: &[u8], umask: u16) -> OpResult<InodeId> {
+        let (name, mode) = (name.to_vec(), NewMode { bits: 0o777, umask });
+        let made = self.op(Op::Mkdir { parent, name, mode })?;
+        Ok(attr_of(made)?.inode)
+    }
+
+    fn make_file(&mut self, parent: InodeId, name: &[u8], put: &ObjectPut) -> OpResult<InodeId> {
+        if let Contents::Unnamed(inode) = put.contents {
+            self.inherit_group(inode, parent)?;
+        }
+        let file = Publish {
+            parent,
+            name: name.to_vec(),
+            mode: NewMode {
+                bits: 0o666,
+                umask: put.umask,
+            },
+            mtime: None,
+            replace: true,
+            xattrs: Vec::new(),
+            contents: put.contents.clone(),
+        };
+        Ok(attr_of(self.op(Op::Publish(file))?)?.inode)
+    }
+
+    /// Gives an inode that this command has named the stamp of its digest and other attributes, unless they are empty.
+    /// The mode that it has inherited does not restrict that.
+    pub(super) fn attach(
+        &mut self,
+        inode: InodeId,
+        digest: &[u8],
+        values: &[(&[u8], &[u8])],
+    ) -> OpResult<Attr> {
+        let mut record = self.txn.referred_inode(inode)?;
+        let stamp = match digest.is_empty() {
+            true => Vec::new(),
+            false => stamp(&record.attr(inode, None), digest),
+        };
+        let all = std::iter::once((OBJECT_XATTR, stamp.as_slice())).chain(values.iter().copied());
+        for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
+            if value.len() > XATTR_LEN_MAX {
+                let text = format!(
+                    "the value of '{}' exceeds {XATTR_LEN_MAX} bytes",
+                    quoted(name)
+                );
+                return Err(Error::new(Code::TooBig, text).into());
+            }
+            xattr_store::keep(self.txn, inode, &mut record, name, value, XattrMode::Set)?;
+        }
+        self.txn.put_inode(inode, &mut record)?;
+        recorder::record_update(self.txn, || Update::Attach {
+            inode,
+            digest: digest.to_vec(),
+            values: (values.iter())
+                .map(|(name, value)| (name.to_vec(), value.to_vec()))
+                .collect(),
+        });
+        self.txn.attr(inode, &record)
+    }
+
+    /// Turns an existing directory into an object.
+    fn mark_directory(&mut self, dir: InodeId, put: &ObjectPut) -> OpResult<Attr> {
+        self.replace_values(dir, [MARKER, put.metadata.as_slice(), put.tags.as_slice()])?;
+        self.txn.attr(dir, &self.txn.referred_inode(dir)?)
+    }
+
+    /// Replaces the mark, the metadata and the tags of an existing directory, with the caller's permissions.
+    fn replace_values(&mut self, dir: InodeId, values: [&[u8]; 3]) -> OpResult<()> {
+        let names = [OBJECT_XATTR, METADATA_XATTR, TAGS_XATTR];
+        for (name, value) in names.into_iter().zip(values) {
+            if !value.is_empty() {
+                self.op(Op::SetXattr {
+                    inode: dir,
+                    name: name.to_vec(),
+                    value: value.to_vec(),
+                    mode: XattrMode::Set,
+                })?;
+            } else if !self.xattr(dir, name)?.is_empty() {
+                let name = name.to_vec();
+                self.op(Op::RemoveXattr { inode: dir, name })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn xattr(&self, inode: InodeId, name: &[u8]) -> OpResult<Vec<u8>> {
+        xattr_or_empty(self.txn.state(), inode, name).map_err(OpError::Broken)
+    }
+
+    fn delete_object(&mut self, path: &ObjectPath, expected: Option<Expected>) -> OpResult<()> {
+        let location = self.locate_object(path, expected)?;
+        let Some(entry) = location.entry.as_ref().filter(|_| location.is_last) else {
+            return Ok(());
+        };
+        let (names, mut dir) = (path.names(), location.dir);
+        let name = names[location.above.len()];
+        if entry.kind == FileKind::Directory && path.is_directory() && entry.size > 0 {
+            recorder::record_occupied(self.txn, entry.inode, entry.size);
+        }
+        match entry.kind {
+            FileKind::File if location.is_object => self.unlink(dir, name)?,
+            FileKind::Directory if path.is_directory() && entry.size == 0 => {
+                self.rmdir(dir, name)?;
+            }
+            FileKind::Directory if location.is_object => {
+                return self.replace_values(entry.inode, [IMPLICIT, &[], &[]]);
+            }
+            _ => return Ok(()),
+        }
+        for (depth, parent) in location.above.iter().enumerate().rev() {
+            if !self.prune(*parent, names[depth], dir)? {
+                break;
+            }
+            dir = *parent;
+        }
+        Ok(())
+    }
+
+    /// Removes a directory if it is empty and implicit, has no snapshots, schedules, quota or undelete period of its
+    /// own, and the caller may remove it. Returns whether it was removed.
+    fn prune(&mut self, parent: InodeId, name: &[u8], dir: InodeId) -> OpResult<bool> {
+        let record = self.txn.referred_inode(dir)?;
+        if record.entries > 0 {
+            recorder::record_occupied(self.txn, dir, record.entries);
+            return Ok(false);
+        }
+        if record.undelete.is_some() || self.xattr(dir, OBJECT_XATTR)? != IMPLICIT {
+            return Ok(false);
+        }
+        if record.quota() != Quota::NONE {
+            return Ok(false);
+        }
+        let planned = schedules(self.txn.state(), Some(dir)).map_err(OpError::Broken)?;
+        if !planned.is_empty() {
+            return Ok(false);
+        }
+        let mark = self.txn.mark();
+        match self.rmdir(parent, name) {
+            Ok(()) => Ok(true),
+            Err(OpError::Refused(_)) => {
+                self.txn.roll_back(mark);
+                Ok(false)
+            }
+            Err(broken) => Err(broken),
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Preserves a replaced or removed record if a snapshot still needs it.
+
+use super::{Holders, covers};
+use crate::engine::txn::Txn;
+use crate::format::data_records::Present;
+use crate::format::history_records::HistoryRecord;
+use crate::format::keys;
+use crate::format::op_error::OpResult;
+use crate::format::records::{DentryRecord, Record};
+use bytes::Bytes;
+use quarry_common::ids::{InodeId, Version};
+use quarry_metaserver_store::Family;
+
+/// The record that a key held until a given version.
+#[derive(Clone, Debug)]
+pub struct Old<'a> {
+    /// Where.
+    pub family: Family,
+    /// Where.
+    pub key: &'a [u8],
+    /// The version of the record.
+    pub modified_at: Version,
+    /// The version at which it was replaced.
+    pub until: Version,
+    /// The record.
+    pub value: Bytes,
+    /// Bytes of a file that it has, or that its chunk has for it.
+    pub bytes: u64,
+}
+
+/// Keeps a record, if one of the snapshots that hold its inode shows it. Says whether.
+pub fn keep(txn: &mut Txn<'_>, holders: &Holders, old: Old<'_>) -> OpResult<bool> {
+    let since = holders.since().max(old.modified_at);
+    let list = holders.list();
+    let count = list.partition_point(|at| *at < old.until);
+    let older = list.partition_point(|at| *at < since);
+    let Some(oldest) = list[..count].get(older).copied() else {
+        return Ok(false);
+    };
+    let cover = covers::of(txn, list, count)?;
+    let key = keys::history(old.family, old.key, old.until);
+    let record = HistoryRecord {
+        cover,
+        since,
+        modified_at: old.modified_at,
+        value: Some(old.value.into()),
+    };
+    txn.put(Family::Dead, keys::dead(cover, since, &key), &Present);
+    txn.put(Family::History, key, &record);
+    if old.bytes > 0 {
+        // Fits: an extent is no longer than a chunk.
+        covers::count_bytes(txn, cover, oldest, old.bytes as i64)?;
+    }
+    Ok(true)
+}
+
+/// A name is made in a directory. For a snapshot of it without the name that is a change as well, which a comparison of snapshots is to
+/// find. Returns where it is filed, for [`DentryRecord::filed`].
+pub fn name_made(txn: &mut Txn<'_>, directory: InodeId, name: &[u8]) -> OpResult<Vec<u8>> {
+    if txn.snapshots()?.newest().is_none() {
+        return Ok(Vec::new());
+    }
+    let holders = Holders::of_directory(txn, directory)?;
+    if holders.is_empty() {
+        return Ok(Vec::new());
+    }
+    let cover = covers::of(txn, holders.list(), holders.list().len())?;
+    let filed = keys::dead_since(cover, holders.since());
+    let dead = keys::new_name(&filed, &keys::dentry(directory, name), txn.version());
+    txn.put(Family::Dead, dead, &Present);
+    Ok(filed)
+}
+
+/// A name is removed from a directory.
+pub fn name_removed(
+    txn: &mut Txn<'_>,
+    directory: InodeId,
+    name: &[u8],
+    dentry: &DentryRecord,
+) -> OpResult<()> {
+    if txn.snapshots()?.newest().is_none() {
+        return Ok(());
+    }
+    let holders = Holders::of_directory(txn, directory)?;
+    let key = keys::dentry(directory, name);
+    let old = Old {
+        family: Family::Dentries,
+        key: &key,
+        modified_at: dentry.modified_at,
+        until: txn.version(),
+        value: dentry.to_bytes_at(txn.level()).into(),
+        bytes: 0,
+    };
+    if !keep(txn, &holders, old)? {
+        forget_made(txn, &key, dentry);
+    }
+    Ok(())
+}
+
+/// Neither the present nor a snapshot shows a name any more: none needs to know either that it was made.
+pub fn forget_made(txn: &mut Txn<'_>, key: &[u8], dentry: &DentryRecord) {
+    if !dentry.filed.is_empty() {
+        let dead = keys::new_name(&dentry.filed, key, dentry.modified_at);
+        txn.delete(Family::Dead, dead);
+    }
+}

@@ -1,0 +1,149 @@
+//! The table of existing snapshots.
+
+use crate::engine::txn::load;
+use crate::format::history_records::SnapshotRecord;
+use crate::format::keys;
+use crate::format::records::Record;
+use crate::format::refusal::{Name, Refusal};
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::{Family, KvRead, after_prefix};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// All snapshots, cached in memory because every mutation consults them.
+#[derive(Clone, Debug, Default)]
+pub struct Table {
+    /// The version at which one last came or went.
+    changed_at: Version,
+    of: BTreeMap<InodeId, Arc<[Version]>>,
+    all: BTreeSet<Version>,
+}
+
+impl Table {
+    /// Reads them. `changed_at` is the version at which one last came or went.
+    pub fn load(state: &dyn KvRead, changed_at: Version) -> Result<Table> {
+        let mut of: BTreeMap<InodeId, Vec<Version>> = BTreeMap::new();
+        let mut all = BTreeSet::new();
+        let mut failed = None;
+        state.scan(
+            Family::Snapshots,
+            &[],
+            None,
+            &mut |key, _| match keys::parse_snapshot(key) {
+                Ok((dir, at)) => {
+                    of.entry(dir).or_default().push(at);
+                    all.insert(at);
+                    ControlFlow::Continue(())
+                }
+                Err(error) => {
+                    failed = Some(error);
+                    ControlFlow::Break(())
+                }
+            },
+        )?;
+        let of = of.into_iter().map(|(dir, all)| (dir, all.into())).collect();
+        let table = Table {
+            changed_at,
+            of,
+            all,
+        };
+        failed.map_or(Ok(table), Err)
+    }
+
+    /// One came or went with a version; it may be known already.
+    pub fn change(&mut self, version: Version, (dir, at): (InodeId, Version), is_there: bool) {
+        self.changed_at = version;
+        let own = self.of.get(&dir).map_or(&[][..], |own| &own[..]);
+        let others = own.iter().copied().filter(|one| *one != at);
+        // A new one is the newest.
+        let own: Vec<Version> = others.chain(is_there.then_some(at)).collect();
+        if own.is_empty() {
+            self.of.remove(&dir);
+        } else {
+            self.of.insert(dir, own.into());
+        }
+        if is_there {
+            self.all.insert(at);
+        } else {
+            self.all.remove(&at);
+        }
+    }
+
+    /// The version at which one last came or went.
+    pub fn changed_at(&self) -> Version {
+        self.changed_at
+    }
+
+    /// Those of a directory, ascending.
+    pub fn of(&self, dir: InodeId) -> Option<&Arc<[Version]>> {
+        self.of.get(&dir)
+    }
+
+    /// Directories that have some.
+    pub fn directories(&self) -> impl Iterator<Item = InodeId> {
+        self.of.keys().copied()
+    }
+
+    /// Whether there is such a snapshot.
+    pub fn has(&self, at: Version) -> bool {
+        self.all.contains(&at)
+    }
+
+    /// The newest one.
+    pub fn newest(&self) -> Option<Version> {
+        self.all.last().copied()
+    }
+
+    /// Whether one was taken after the first version, and not after the second.
+    pub fn any_between(&self, after: Version, until: Version) -> bool {
+        use std::ops::Bound::{Excluded, Included};
+        after < until && (self.all.range((Excluded(after), Included(until))).next()).is_some()
+    }
+}
+
+/// The snapshots of a directory that are newer than `after`, at most so many.
+pub fn list(
+    state: &dyn KvRead,
+    dir: InodeId,
+    after: Version,
+    max: usize,
+) -> Result<Vec<(Version, SnapshotRecord)>> {
+    let from = keys::snapshot(dir, Version(after.0.saturating_add(1)));
+    let to = after_prefix(&keys::inode(dir));
+    let (mut found, mut failed) = (Vec::new(), None);
+    state.scan(
+        Family::Snapshots,
+        &from,
+        to.as_deref(),
+        &mut |key, value| {
+            let read = keys::parse_snapshot(key)
+                .and_then(|(_, at)| Ok((at, SnapshotRecord::from_bytes(value)?)));
+            match read {
+                Ok(snapshot) => found.push(snapshot),
+                Err(error) => failed = Some(error),
+            }
+            match found.len() < max && failed.is_none() {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        },
+    )?;
+    failed.map_or(Ok(found), Err)
+}
+
+/// A snapshot. `Stale` if it is gone.
+pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRecord> {
+    let found = load(state, Family::Snapshots, &keys::snapshot(dir, at))?;
+    found.ok_or_else(|| {
+        let text = format!("directory {dir} no longer has snapshot {at}");
+        Error::new(Code::Stale, text)
+    })
+}
+
+/// That a directory has snapshots, which keep it from being removed.
+pub fn has_snapshots(name: &[u8], count: usize) -> Error {
+    let name = Name::of(name);
+    Refusal::HasSnapshots { name, count }.into()
+}

@@ -1,0 +1,109 @@
+//! Lists what may differ between two snapshots of a directory, or between a snapshot and the live tree: the records of
+//! the older one that were replaced before the newer one.
+
+use super::find;
+use crate::format::history_records::{CoverId, CoverRecord};
+use crate::format::keys::{self, CoverKey};
+use crate::format::records::Record;
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::wire::meta::{ReadReply, Touched};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_store::{Family, KvRead};
+use std::ops::ControlFlow;
+
+/// The limit on the history records and covers scanned for one page, which takes a few milliseconds.
+const LOOKED_MAX: usize = if cfg!(test) { 5 } else { 4_096 };
+
+/// One page. All that was replaced in between has a cover that was made in between, and has the older snapshot.
+pub fn touched(
+    state: &dyn KvRead,
+    dir: InodeId,
+    (older, newer): (Version, Option<Version>),
+    after: Option<&[u8]>,
+) -> Result<ReadReply> {
+    for at in [Some(older), newer].into_iter().flatten() {
+        find(state, dir, at)?;
+    }
+    let newer = newer.unwrap_or(Version(u64::MAX));
+    if older > newer {
+        let text = format!("snapshot {older} is newer than {newer}: give the older one first");
+        return Err(Error::new(Code::Invalid, text));
+    }
+    let (mut touched, mut looked, mut next) = (Vec::new(), 0, None);
+    let begun = after.map(|after| keys::parse_dead(after).map(|(id, ..)| id));
+    let mut from = match begun.transpose()? {
+        Some(id) => keys::cover(CoverKey::Record(id)),
+        None => keys::covers_since(older),
+    };
+    let end = keys::covers_since(newer);
+    while let Some((id, cover)) = first(state, &from, &end)? {
+        if looked >= LOOKED_MAX {
+            next = Some(keys::dead_since(id, Version(0)));
+            break;
+        }
+        from = keys::cover(CoverKey::Record(id));
+        from.push(0);
+        looked += 1;
+        if !cover.snapshots.contains(&older) {
+            continue;
+        }
+        let begin = match after.filter(|after| after.starts_with(&keys::dead_of(id))) {
+            Some(after) => [after, &[0]].concat(),
+            None => keys::dead_of(id),
+        };
+        let to = keys::dead_since(id, Version(older.0.saturating_add(1)));
+        let mut failed = None;
+        state.scan(Family::Dead, &begin, Some(&to), &mut |key, _| {
+            looked += 1;
+            match what(key, newer) {
+                Ok(what) => touched.extend(what),
+                Err(error) => failed = Some(error),
+            }
+            if looked >= LOOKED_MAX {
+                next = Some(key.to_vec());
+            }
+            match next.is_none() && failed.is_none() {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        })?;
+        if let Some(error) = failed {
+            return Err(error);
+        }
+        if next.is_some() {
+            break;
+        }
+    }
+    Ok(ReadReply::Touched { touched, next })
+}
+
+/// The first cover from a key on.
+fn first(state: &dyn KvRead, from: &[u8], to: &[u8]) -> Result<Option<(CoverId, CoverRecord)>> {
+    let mut found = None;
+    state.scan(Family::Covers, from, Some(to), &mut |key, value| {
+        found =
+            Some(keys::parse_cover(key).and_then(|key| Ok((key, CoverRecord::from_bytes(value)?))));
+        ControlFlow::Break(())
+    })?;
+    match found.transpose()? {
+        Some((CoverKey::Record(id), cover)) => Ok(Some((id, cover))),
+        _ => Ok(None),
+    }
+}
+
+/// What a key of `dead` is about, if it was changed before `newer`. Contents and attributes are never changed without their inode.
+fn what(dead: &[u8], newer: Version) -> Result<Option<Touched>> {
+    let (_, _, what) = keys::parse_dead(dead)?;
+    let (family, key, changed_at) = match keys::parse_new_name(what)? {
+        Some((key, made_at)) => (Family::Dentries, key, made_at),
+        None => keys::parse_history(what)?,
+    };
+    Ok(match family {
+        Family::Inodes if changed_at < newer => Some(Touched::Inode(keys::parse_inode(key)?)),
+        Family::Dentries if changed_at < newer => {
+            let (parent, name) = keys::parse_dentry(key)?;
+            Some(Touched::Name(parent, name.to_vec()))
+        }
+        _ => None,
+    })
+}

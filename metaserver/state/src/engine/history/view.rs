@@ -1,0 +1,333 @@
+//! A read-only view of the state as of a snapshot.
+
+use crate::engine::extent_scan::TooMany;
+use crate::engine::txn::load;
+use crate::format::history_records::{CoverRecord, HistoryRecord};
+use crate::format::keys::{self, CoverKey};
+use crate::format::records::{
+    DentryRecord, ExtentRecord, InodeRecord, NameRecord, Record, XattrRecord,
+};
+use bytes::Bytes;
+use quarry_common::Result;
+use quarry_common::ids::{InodeId, Version};
+use quarry_metaserver_store::{Family, KvRead, Visit, after_prefix};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Records of each kind that are read at once.
+const READ_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_024 };
+
+/// Up to this many keys are found by seeking backwards from the last one. The rest are read in one scan.
+const SOUGHT_MAX: usize = if cfg!(test) { 2 } else { 64 };
+
+/// Records that could be read in the time that it takes to seek one key.
+const LOOKS_OF_A_SEEK: usize = 16;
+
+/// Some records by their keys.
+type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The state at the version of a snapshot, behind the key-value trait. Inodes, names, extents and extended attributes
+/// are historical, access times are absent, and everything else is current.
+pub struct AtSnapshot<'a> {
+    state: &'a dyn KvRead,
+    at: Version,
+    /// Records that it has looked at, and may.
+    looked: AtomicUsize,
+    looks_max: usize,
+}
+
+impl<'a> AtSnapshot<'a> {
+    /// The state as a snapshot of that version shows it.
+    pub fn new(state: &'a dyn KvRead, at: Version) -> AtSnapshot<'a> {
+        AtSnapshot::within(state, at, usize::MAX)
+    }
+
+    /// The same for a command, which holds up all others while it is applied: `TooBig` for whoever looks for something among more records
+    /// than that. [`AtSnapshot::looked`] is more then, which tells it from errors of the state.
+    pub fn within(state: &'a dyn KvRead, at: Version, looks_max: usize) -> AtSnapshot<'a> {
+        AtSnapshot {
+            state,
+            at,
+            looked: AtomicUsize::new(0),
+            looks_max,
+        }
+    }
+
+    /// Records that it has looked at to find something, whether the snapshot shows them or not. All metaservers count alike.
+    pub fn looked(&self) -> usize {
+        self.looked.load(Ordering::Relaxed)
+    }
+
+    fn look(&self, count: usize) -> Result<()> {
+        let looked = self.looked.fetch_add(count, Ordering::Relaxed) + count;
+        match looked <= self.looks_max {
+            true => Ok(()),
+            false => Err(TooMany.into()),
+        }
+    }
+
+    /// Whether a record of that version was there.
+    fn shows(&self, family: Family, value: &[u8]) -> Result<bool> {
+        let modified_at = match family {
+            Family::Inodes => InodeRecord::from_bytes(value)?.modified_at,
+            Family::Dentries => DentryRecord::from_bytes(value)?.modified_at,
+            Family::Extents => ExtentRecord::from_bytes(value)?.modified_at,
+            Family::Xattrs => XattrRecord::from_bytes(value)?.modified_at,
+            _ => Version(0),
+        };
+        Ok(modified_at <= self.at)
+    }
+
+    /// What was at a key and is not any more.
+    fn older(&self, family: Family, key: &[u8]) -> Result<Option<HistoryRecord>> {
+        let from = keys::history(family, key, Version(self.at.0.saturating_add(1)));
+        let to = keys::history(family, key, Version(u64::MAX));
+        let mut found = None;
+        self.state
+            .scan(Family::History, &from, Some(&to), &mut |_, value| {
+                found = Some(HistoryRecord::from_bytes(value));
+                ControlFlow::Break(())
+            })?;
+        let found = found.transpose()?;
+        Ok(found.filter(|record| record.modified_at <= self.at))
+    }
+
+    /// The records from `from` on, as many as are read at once, and where the next ones begin.
+    fn some(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Result<(Records, Option<Vec<u8>>)> {
+        let (mut found, mut next) = (BTreeMap::new(), None);
+        let mut failed = None;
+        let mut read = 0;
+        self.state.scan(family, from, to, &mut |key, value| {
+            if read == READ_AT_ONCE {
+                next = Some(key.to_vec());
+                return ControlFlow::Break(());
+            }
+            read += 1;
+            match self.look(1).and_then(|()| self.shows(family, value)) {
+                Ok(true) => drop(found.insert(key.to_vec(), value.to_vec())),
+                Ok(false) => {}
+                Err(error) => failed = Some(error),
+            }
+            match failed {
+                None => ControlFlow::Continue(()),
+                Some(_) => ControlFlow::Break(()),
+            }
+        })?;
+        let begin = keys::history_of(family, from).unwrap_or_default();
+        let end = keys::history_of(family, &[]).and_then(|prefix| after_prefix(&prefix));
+        read = 0;
+        self.state.scan(
+            Family::History,
+            &begin,
+            end.as_deref(),
+            &mut |key, value| {
+                let parsed = self
+                    .look(1)
+                    .and_then(|()| keys::parse_history(key))
+                    .and_then(|key| Ok((key, HistoryRecord::from_bytes(value)?)));
+                let ((_, key, until), record) = match parsed {
+                    Ok(parsed) => parsed,
+                    Err(error) => {
+                        failed = Some(error);
+                        return ControlFlow::Break(());
+                    }
+                };
+                if key < from {
+                    return ControlFlow::Continue(());
+                }
+                let end = next.as_deref().or(to);
+                if end.is_some_and(|end| key >= end) {
+                    return ControlFlow::Break(());
+                }
+                if record.modified_at <= self.at
+                    && self.at < until
+                    && let Some(value) = record.value
+                {
+                    if read == READ_AT_ONCE {
+                        next = Some(key.to_vec());
+                        return ControlFlow::Break(());
+                    }
+                    read += 1;
+                    found.insert(key.to_vec(), value);
+                }
+                ControlFlow::Continue(())
+            },
+        )?;
+        if let Some(error) = failed {
+            return Err(error);
+        }
+        if let Some(next) = &next {
+            found.split_off(next);
+        }
+        Ok((found, next))
+    }
+
+    /// The last key within bounds at which something was before.
+    fn last_kept(
+        &self,
+        family: Family,
+        low: &[u8],
+        high: &Bound<Vec<u8>>,
+    ) -> Result<Option<Bytes>> {
+        let history = |key: &[u8], until| keys::history(family, key, Version(until));
+        let high = match high {
+            Bound::Included(high) => Some(history(high, u64::MAX)),
+            Bound::Excluded(high) => Some(history(high, 0)),
+            Bound::Unbounded => keys::history_of(family, &[]).and_then(|all| after_prefix(&all)),
+        };
+        let high = high.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+        let low = keys::history_of(family, low).unwrap_or_default();
+        let found = self.state.last_before(Family::History, &low, high)?;
+        found
+            .map(|(key, _)| Ok(Bytes::copy_from_slice(keys::parse_history(&key)?.1)))
+            .transpose()
+    }
+}
+
+impl KvRead for AtSnapshot<'_> {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        if family == Family::Atimes {
+            return Ok(None);
+        }
+        let present = self.state.get(family, key)?;
+        if keys::history_of(family, key).is_none() {
+            return Ok(present);
+        }
+        if let Some(value) = present
+            && self.shows(family, &value)?
+        {
+            return Ok(Some(value));
+        }
+        let older = self.older(family, key)?;
+        Ok(older.and_then(|record| record.value).map(Bytes::from))
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
+        if keys::history_of(family, from).is_none() {
+            return self.state.scan(family, from, to, visit);
+        }
+        let mut from = from.to_vec();
+        while to.is_none_or(|to| from.as_slice() < to) {
+            let (found, next) = self.some(family, &from, to)?;
+            for (key, value) in &found {
+                if visit(key, value).is_break() {
+                    return Ok(());
+                }
+            }
+            match next {
+                Some(next) => from = next,
+                None => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    fn last_before(
+        &self,
+        family: Family,
+        low: &[u8],
+        high: Bound<&[u8]>,
+    ) -> Result<Option<(Bytes, Bytes)>> {
+        if keys::history_of(family, low).is_none() {
+            return self.state.last_before(family, low, high);
+        }
+        let mut high = high.map(<[u8]>::to_vec);
+        for _ in 0..SOUGHT_MAX {
+            self.look(LOOKS_OF_A_SEEK)?;
+            let present = self
+                .state
+                .last_before(family, low, high.as_ref().map(Vec::as_slice))?
+                .map(|(key, _)| key);
+            let Some(key) = present.max(self.last_kept(family, low, &high)?) else {
+                return Ok(None);
+            };
+            if let Some(value) = self.get(family, &key)? {
+                return Ok(Some((key, value)));
+            }
+            high = Bound::Excluded(key.to_vec());
+        }
+        let to = match high {
+            Bound::Included(high) => Some([&high[..], &[0]].concat()),
+            Bound::Excluded(high) => Some(high),
+            Bound::Unbounded => None,
+        };
+        let mut last = None;
+        self.scan(family, low, to.as_deref(), &mut |key, value| {
+            last = Some((key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        })?;
+        Ok(last.map(|(key, value)| (key.into(), value.into())))
+    }
+}
+
+/// Whether a snapshot of a directory holds an inode: what others were then nobody can tell. Counts the names and directories that it
+/// looks at to find out.
+pub fn is_held(
+    state: &dyn KvRead,
+    (dir, at): (InodeId, Version),
+    inode: InodeId,
+    seen_count: &mut u64,
+) -> Result<bool> {
+    let (mut seen, mut waiting) = (BTreeSet::new(), vec![inode]);
+    while let Some(inode) = waiting.pop() {
+        *seen_count += 1;
+        if inode == dir {
+            return Ok(true);
+        }
+        if !seen.insert(inode) {
+            continue;
+        }
+        let key = keys::inode(inode);
+        let Some(record) = load::<InodeRecord>(state, Family::Inodes, &key)? else {
+            let Some(old) = AtSnapshot::new(state, at).older(Family::Inodes, &key)? else {
+                continue;
+            };
+            let cover = keys::cover(CoverKey::Record(old.cover));
+            let cover: Option<CoverRecord> = load(state, Family::Covers, &cover)?;
+            let is_in = cover.is_some_and(|cover| cover.snapshots.contains(&at));
+            if is_in && old.since <= at {
+                return Ok(true);
+            }
+            continue;
+        };
+        if record.past.contains(&at) {
+            return Ok(true);
+        }
+        match record.links {
+            0 => {}
+            1 if record.linked_at < at => waiting.push(record.parent),
+            1 => {}
+            links => {
+                *seen_count += u64::from(links);
+                names(state, inode, at, &mut waiting)?;
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// The directories of the names of an inode with several that came there before a version.
+fn names(
+    state: &dyn KvRead,
+    inode: InodeId,
+    before: Version,
+    found: &mut Vec<InodeId>,
+) -> Result<()> {
+    let (prefix, mut failed) = (keys::inode(inode), None);
+    let to = after_prefix(&prefix);
+    state.scan(Family::Names, &prefix, to.as_deref(), &mut |key, value| {
+        match keys::parse_name(key).and_then(|key| Ok((key.1, NameRecord::from_bytes(value)?))) {
+            Ok((parent, name)) if name.linked_at < before => found.push(parent),
+            Ok(_) => {}
+            Err(error) => failed = Some(error),
+        }
+        ControlFlow::Continue(())
+    })?;
+    failed.map_or(Ok(()), Err)
+}

@@ -1,0 +1,9 @@
+//! The checks that every command needs in a cluster with several shards: whether it involves another shard, and
+//! whether a transaction across shards is in its way.
+
+pub mod commit_records;
+pub mod crossing;
+pub(crate) mod footprint;
+pub mod locks;
+pub mod recorder;
+pub mod shard_table;

@@ -1,0 +1,12 @@
+//! The place of an entry in the namespace.
+
+use quarry_common::ids::InodeId;
+
+/// Where a name is, or is to be.
+#[derive(Clone, Copy, Debug)]
+pub struct Place<'a> {
+    /// The directory.
+    pub parent: InodeId,
+    /// The name in it.
+    pub name: &'a [u8],
+}

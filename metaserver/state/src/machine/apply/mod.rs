@@ -1,0 +1,399 @@
+//! Applies log entries to the state, one command at a time and each atomically.
+
+mod mutation;
+#[cfg(test)]
+mod tests;
+
+use super::command::{Action, Command};
+use crate::cluster::{accounts, certificates, copies, join, map_state, recovery, rotation, scrub};
+use crate::contents::{conversion, gc, merge, policies};
+use crate::engine::audit::{Journal, Position, Sink};
+use crate::engine::history::Table;
+use crate::engine::sharding::{footprint, shard_table};
+use crate::engine::txn::{AppliedCommand, ShardState, Touched, Txn};
+use crate::engine::{delegations, level, replies, time, topology_cache};
+use crate::format::keys::SystemKey;
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::reply::{Answer, Reply};
+use crate::namespace::atimes;
+use crate::ops::history::schedules;
+use crate::ops::purge;
+use crate::sessions::session::{self, Request};
+use crate::shards::{commit, prepared};
+use bytes::Bytes;
+use mutation::mutate;
+use quarry_common::ids::{Epoch, Version};
+use quarry_common::sync::lock;
+use quarry_common::version::FeatureLevel;
+use quarry_common::{Error, Result, codec};
+use quarry_metaserver_store::entry::{Entry, encode_answers};
+use quarry_metaserver_store::{Apply, Batch, KvRead};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// How far a command's version may run ahead of the clock because the client has seen a higher version: one hour. The
+/// clocks of shards differ by less, so a higher value is false and would waste versions.
+const SEEN_AHEAD_MAX: u64 = 3_600_000_000;
+
+/// Receives the changes that commands made.
+pub trait Listener: Send + Sync {
+    /// These have run, in this order, and what they changed is in the state.
+    fn handle_ran(&self, ran: Vec<AppliedCommand>);
+
+    /// An entry changes the delegations. This is called before the entry is written, and again afterwards.
+    fn handle_delegations(&self, _table: Arc<delegations::Table>, _is_written: bool) {}
+}
+
+/// The state machine. Apart from its listener, it keeps nothing in memory between entries that is not also in the
+/// state.
+#[derive(Default)]
+pub struct Machine {
+    listener: Option<Arc<dyn Listener>>,
+    /// The snapshots, as they were read last.
+    snapshots: Mutex<Arc<Table>>,
+    topology_cache: Arc<topology_cache::TopologyCache>,
+    delegations: Mutex<delegations::Cache>,
+    /// What was last read of the shard, and the version of the state that it describes.
+    shard: Mutex<Option<(Version, ShardState)>>,
+    /// The commands of the entries that have not been written yet.
+    ran: Mutex<Vec<AppliedCommand>>,
+    audit: Option<Arc<dyn Sink>>,
+    /// Kept between entries for its caches.
+    journal: Mutex<Option<Box<Journal>>>,
+}
+
+impl Machine {
+    /// A state machine.
+    pub fn new() -> Machine {
+        Machine::default()
+    }
+
+    /// A state machine that tells what commands have changed.
+    pub fn heard_by(listener: Arc<dyn Listener>) -> Machine {
+        Machine {
+            listener: Some(listener),
+            ..Machine::default()
+        }
+    }
+
+    /// Passes a record of every change of the namespace to `audit`, if that is set.
+    pub fn with_audit(self, audit: Option<Arc<dyn Sink>>) -> Machine {
+        Machine { audit, ..self }
+    }
+
+    fn journal(&self) -> MutexGuard<'_, Option<Box<Journal>>> {
+        lock(&self.journal)
+    }
+
+    /// Gives the transaction of an entry a journal, if there is an audit log.
+    fn begin_audit(&self, txn: &mut Txn<'_>, last: Version) -> Result<()> {
+        if let Some(sink) = &self.audit {
+            let mut journal = self.journal().take().unwrap_or_default();
+            journal.begin_entry(position(txn, last)?, sink.resume_after());
+            txn.journal = Some(journal);
+        }
+        Ok(())
+    }
+
+    /// Passes the records of an entry on. The entry is committed, so they are true even if this server never writes it.
+    fn end_audit(&self, txn: &mut Txn<'_>, last: Version) -> Result<()> {
+        if let (Some(sink), Some(mut journal)) = (&self.audit, txn.journal.take()) {
+            sink.push(journal.finish(position(txn, last)?)?);
+            *self.journal() = Some(journal);
+        }
+        Ok(())
+    }
+
+    fn ran(&self) -> MutexGuard<'_, Vec<AppliedCommand>> {
+        lock(&self.ran)
+    }
+
+    fn delegations(&self) -> MutexGuard<'_, delegations::Cache> {
+        lock(&self.delegations)
+    }
+
+    fn shard(&self) -> MutexGuard<'_, Option<(Version, ShardState)>> {
+        lock(&self.shard)
+    }
+
+    fn snapshots(&self) -> MutexGuard<'_, Arc<Table>> {
+        lock(&self.snapshots)
+    }
+}
+
+impl Apply for Machine {
+    fn apply(&self, base: &dyn KvRead, entry: &[u8]) -> Result<(Batch, Bytes)> {
+        let entry = Entry::decode(entry)?;
+        let known = std::mem::take(&mut *self.snapshots());
+        let mut txn = Txn::new(base).with_snapshots(known);
+        txn.topology_cache = Arc::clone(&self.topology_cache);
+        txn.load_level()?;
+        let mut last = Version(txn.number(SystemKey::LastVersion)?);
+        txn.version_lead = time::version_lead(base, last, entry.time_us)?;
+        txn.entry_time = Version(entry.time_us).time();
+        if txn.level() > FeatureLevel::V1 {
+            txn.delegations = self.delegations().get(base, last)?;
+        }
+        let known = self.shard().take();
+        match known {
+            Some((version, shard)) if version == last => txn.shard_state = shard,
+            _ => txn.load_shard()?,
+        }
+        self.begin_audit(&mut txn, last)?;
+        let mut answers = Vec::with_capacity(entry.commands.len());
+        let mut all_ran = Vec::with_capacity(entry.commands.len());
+        for bytes in &entry.commands {
+            // An entry is proposed by a leader that encoded its commands itself, so one that can
+            // not be decoded is damage or a newer program's: not an answer.
+            let command: Command = codec::decode("a command", bytes)?;
+            last = next_version(last, entry.time_us, command.seen);
+            txn.begin(last);
+            let (answer, ran) = run(&mut txn, command.action)?;
+            answers.push(answer);
+            all_ran.extend(ran);
+            // A truncation within a list goes on with a version more, and the removal of a name that was made in it.
+            last = txn.version();
+        }
+        self.end_audit(&mut txn, last)?;
+        txn.set_number(SystemKey::LastVersion, last.0);
+        *self.snapshots() = txn.known_snapshots();
+        *self.shard() = Some((last, txn.shard_state));
+        if txn.level() > FeatureLevel::V1 {
+            self.delegations().set(Arc::clone(&txn.delegations), last);
+        }
+        let batch = txn.into_batch()?;
+        if let Some(listener) = &self.listener {
+            self.ran().extend(all_ran);
+            if let Some(table) = self.delegations().changed() {
+                listener.handle_delegations(table, false);
+            }
+        }
+        Ok((batch, encode_answers(&answers)))
+    }
+
+    fn is_light(&self, entry: &[u8]) -> bool {
+        super::light::is_light(entry)
+    }
+
+    fn written(&self) {
+        if let Some(listener) = &self.listener {
+            listener.handle_ran(std::mem::take(&mut *self.ran()));
+            if let Some(table) = self.delegations().take_changed() {
+                listener.handle_delegations(table, true);
+            }
+        }
+    }
+
+    fn reset(&self) {
+        *self.delegations() = delegations::Cache::default();
+        *self.shard() = None;
+        *self.journal() = None;
+    }
+
+    fn level(&self, base: &dyn KvRead, batch: &Batch) -> Result<FeatureLevel> {
+        level::after(base, batch)
+    }
+}
+
+fn position(txn: &Txn<'_>, version: Version) -> Result<Position> {
+    let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
+    Ok(Position {
+        incarnation,
+        version,
+    })
+}
+
+/// The version of a command: beyond its predecessor and what its asker has seen, and not
+/// before the entry's time.
+fn next_version(last: Version, time_us: u64, seen: Version) -> Version {
+    let beyond_last = last.0.saturating_add(1).max(time_us);
+    // Not an hour beyond the predecessor: each would add another one.
+    let beyond_seen = seen
+        .0
+        .saturating_add(1)
+        .min(time_us.saturating_add(SEEN_AHEAD_MAX));
+    Version(beyond_last.max(beyond_seen))
+}
+
+/// Runs one command; its encoded answer, and what it did unless it was answered before.
+fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
+    match action {
+        Action::Mutate {
+            session,
+            number,
+            answered_below,
+            caller,
+            op,
+        } => {
+            let request = Request::new(session, number, answered_below, &op);
+            mutate(txn, request, &caller, &op, Ok(Vec::new()))
+        }
+        Action::MutateConfirmed {
+            session,
+            number,
+            answered_below,
+            caller,
+            op,
+            confirmed,
+        } => {
+            let request = Request::new(session, number, answered_below, &op);
+            mutate(txn, request, &caller, &op, confirmed)
+        }
+        Action::Answer { request, answer } => match request.earlier_answer(txn, false)? {
+            Some(earlier) => Ok((earlier, None)),
+            None => Ok((request.conclude(txn, &answer.map(Reply::Op))?, None)),
+        },
+        Action::Commit(command) => {
+            let (response, ran) = commit::apply(txn, command)?;
+            txn.load_shard()?;
+            Ok((encode_answer(&Ok(Reply::Commit(response))), ran))
+        }
+        action => run_other(txn, action),
+    }
+}
+
+/// Runs a command that belongs to no request and to no transaction.
+fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
+    // Those that end sessions look at their answers.
+    replies::settle(txn);
+    if let Action::RunSchedule { .. } = action {
+        txn.settle_usage()?;
+    }
+    let is_purge = matches!(action, Action::Purge { .. });
+    // A restore must not wait. It ends only sessions that no transaction uses, and snapshots show nothing of theirs.
+    let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
+    let apply = |txn: &mut Txn<'_>| {
+        let answer = txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)))?;
+        Ok(answer.unwrap_or(Ok(Reply::NeedsTransaction)))
+    };
+    let answer = match ignores_locks {
+        true => apply(txn)?,
+        false => footprint::unless_locked(txn, apply)?.unwrap_or_else(|| Err(prepared::locked())),
+    };
+    txn.load_level()?;
+    txn.load_shard()?;
+    let mut touched = txn.take_touched();
+    if is_purge {
+        // The names that are purged left the tree before. But a file may have others elsewhere, or be open, and shows
+        // how many it has.
+        touched.retain(|touched| matches!(touched, Touched::Inode(_)));
+    }
+    let ran = AppliedCommand {
+        request: None,
+        touched,
+    };
+    Ok((encode_answer(&answer), Some(ran)))
+}
+
+/// Runs something that changes all or nothing. Its refusal is a value; the error of this
+/// function is that of the state.
+fn whole<T>(
+    txn: &mut Txn<'_>,
+    change: impl FnOnce(&mut Txn<'_>) -> OpResult<T>,
+) -> Result<Result<T>> {
+    let mark = txn.mark();
+    match change(txn) {
+        Ok(value) => Ok(Ok(value)),
+        Err(OpError::Refused(error)) => {
+            txn.roll_back(mark);
+            Ok(Err(error))
+        }
+        Err(OpError::Broken(error)) => Err(error),
+    }
+}
+
+/// Dispatches a command of [`run_other`].
+fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
+    match action {
+        Action::Mutate { .. }
+        | Action::MutateConfirmed { .. }
+        | Action::Answer { .. }
+        | Action::Commit(_) => Err(OpError::Broken(Error::bug(
+            "a request or transaction reached the dispatcher for other commands",
+        ))),
+        Action::ReserveInodes { count } => txn.reserve_inode_ids(count).map(Reply::Inodes),
+        Action::OpenSession { user, certificate } => {
+            Ok(Reply::Session(session::open(txn, user, certificate)?))
+        }
+        Action::EndSession { session, lost } => {
+            session::end(txn, session, lost)?;
+            Ok(Reply::Nothing)
+        }
+        Action::Mark {
+            session,
+            marks,
+            open_chunks,
+        } => {
+            session::mark(txn, session, &marks, &open_chunks)?;
+            Ok(Reply::Nothing)
+        }
+        Action::Bootstrap(begin) => map_state::bootstrap::bootstrap(txn, begin),
+        Action::SetMetaservers(metaservers) => map_state::set_metaservers(txn, metaservers),
+        Action::Register {
+            server,
+            registration,
+            secret,
+        } => map_state::register(txn, server, &registration, secret),
+        Action::Place { epoch, pool, rows } => map_state::place(txn, epoch, pool, &rows),
+        Action::AddUser(user) => {
+            map_state::check_begun(txn)?;
+            map_state::users::add_user(txn, user)
+        }
+        Action::AddCapabilityKey { key, forget_below } => {
+            map_state::check_begun(txn)?;
+            map_state::keys::add_capability_key(txn, key, forget_below)
+        }
+        Action::Purge {
+            orphans,
+            records_max,
+            room,
+        } => purge::purge(txn, &orphans, records_max, room),
+        Action::RunSchedule { dir, number, run } => {
+            // It notes what is below the directory.
+            schedules::run(txn, (dir, number), &run)?;
+            Ok(Reply::Nothing)
+        }
+        Action::NoteBackup {
+            dir,
+            number,
+            backed_up,
+        } => {
+            schedules::note_backup(txn, (dir, number), backed_up)?;
+            Ok(Reply::Nothing)
+        }
+        Action::RaiseFeatureLevel(level) => map_state::raise_feature_level(txn, level),
+        Action::NumberMetaserver => map_state::number_metaserver(txn),
+        Action::Recovery(change) => recovery::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
+        Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),
+        Action::Complete(reports) => map_state::complete(txn, &reports),
+        Action::Balance(change) => map_state::balance::apply(txn, change),
+        Action::Split(split) => map_state::split::apply(txn, split),
+        Action::CreatePool(create) => map_state::pools::create(txn, create),
+        Action::SetDisks(disks) => map_state::set_disks(txn, &disks),
+        Action::NoteDown(disks) => map_state::downs::note(txn, &disks),
+        Action::Merge { session, merged } => merge::merge(txn, session, &merged),
+        Action::Convert {
+            session,
+            conversion,
+        } => conversion::convert(txn, session, &conversion).map(|()| Reply::Nothing),
+        Action::Policies(change) => policies::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Whole(files) => merge::whole(txn, &files),
+        Action::CorrectCounts(list) => crate::fsck::correct(txn, &list).map(|()| Reply::Nothing),
+        Action::NoteRead { caller, read } => atimes::note(txn, &caller, &read),
+        Action::BootstrapAt(begin, level) => map_state::bootstrap::bootstrap_at(txn, begin, level),
+        Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Copies(change) => copies::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Shards(change) => shard_table::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Scrub(change) => scrub::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Retire(change) => {
+            map_state::retirement::apply(txn, change).map(|()| Reply::Nothing)
+        }
+    }
+}
+
+fn encode_answer(answer: &Answer) -> Bytes {
+    codec::encode(answer).into()
+}

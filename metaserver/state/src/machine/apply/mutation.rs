@@ -1,0 +1,124 @@
+//! Applies a client's mutation exactly once, unless it has to wait or needs other shards.
+
+use super::{encode_answer, whole};
+use crate::dispatch::{self, delegation};
+use crate::engine::sharding::footprint;
+use crate::engine::txn::{Actor, AppliedCommand, Txn};
+use crate::format::reply::{Answer, Reply};
+use crate::namespace::quota;
+use crate::sessions::session::Request;
+use bytes::Bytes;
+use quarry_common::Result;
+use quarry_common::token::Receipt;
+use quarry_common::wire::meta::{Caller, Op};
+
+/// The result of an attempt to run an operation.
+enum Attempt {
+    /// It was applied or refused.
+    Answered(Answer),
+    /// It was rolled back, and this tells the leader why. The request is still to be run.
+    Deferred(Reply),
+}
+
+/// Runs a mutation, or returns the answer that was recorded for the same request.
+pub(super) fn mutate(
+    txn: &mut Txn<'_>,
+    request: Request,
+    caller: &Caller,
+    op: &Op,
+    confirmed: Result<Vec<Receipt>>,
+) -> Result<(Bytes, Option<AppliedCommand>)> {
+    let (session, number) = (request.session, request.number);
+    if let Some(answer) = request.earlier_answer(txn, op.ends_with_session())? {
+        return Ok((answer, None));
+    }
+    if let Some(journal) = &mut txn.journal {
+        journal.set_request(session, number, caller.uid);
+    }
+    if stores_usage(op) {
+        txn.settle_usage()?;
+    }
+    let answer = match &confirmed {
+        Ok(confirmed) => {
+            let actor = Actor {
+                caller,
+                session,
+                confirmed,
+            };
+            match attempt(txn, &actor, op)? {
+                Attempt::Answered(answer) => answer,
+                Attempt::Deferred(reply) => return Ok((encode_answer(&Ok(reply)), None)),
+            }
+        }
+        Err(error) => Err(error.clone()),
+    };
+    let answer = request.conclude(txn, &answer)?;
+    let ran = AppliedCommand {
+        request: Some((session, number)),
+        touched: txn.take_touched(),
+    };
+    Ok((answer, Some(ran)))
+}
+
+fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
+    let has_quotas = quota::begin(txn)?;
+    let run = |txn: &mut Txn<'_>| {
+        let reply = dispatch::run(txn, actor, op)?;
+        if has_quotas {
+            quota::check(txn)?;
+        }
+        Ok(reply)
+    };
+    let result = delegation::unless_delegated(txn, actor.session, op, |txn| {
+        footprint::unless_locked(txn, |txn| txn.unless_crossing(|txn| whole(txn, run)))
+    });
+    Ok(match result? {
+        Err(roots) => Attempt::Deferred(Reply::Recall(roots)),
+        Ok(None) => Attempt::Deferred(Reply::Locked),
+        Ok(Some(None)) => Attempt::Deferred(Reply::NeedsTransaction),
+        Ok(Some(Some(result))) => Attempt::Answered(result.map(Reply::Op)),
+    })
+}
+
+/// Whether an operation stores the usage of a directory, which must therefore be current.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn stores_usage(op: &Op) -> bool {
+    match op {
+        Op::TakeSnapshot { .. } | Op::RemoveTree { .. } => true,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
+    }
+}

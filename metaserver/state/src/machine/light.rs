@@ -1,0 +1,103 @@
+//! Recognizes log entries that take about as long to apply as a lookup takes to answer.
+//!
+//! The answer only chooses the thread that applies an entry, so it need not be the same in every release.
+
+use super::command::{Action, Command};
+use quarry_common::codec;
+use quarry_common::wire::meta::Op;
+use quarry_metaserver_store::entry::Entry;
+
+/// The limits on a light entry. A larger one amortizes the change of threads, and is not worth decoding twice.
+const LEN_MAX: usize = 2 << 10;
+const COMMANDS_MAX: usize = 8;
+
+/// Whether an encoded entry holds only a few changes of single files.
+pub(crate) fn is_light(entry: &[u8]) -> bool {
+    let is_light_command = |bytes: &[u8]| {
+        matches!(
+            codec::decode("a command", bytes),
+            Ok(Command { action: Action::Mutate { op, .. }, .. }) if is_light_op(&op)
+        )
+    };
+    entry.len() <= LEN_MAX
+        && Entry::decode(entry).is_ok_and(|Entry { commands, .. }| {
+            commands.len() <= COMMANDS_MAX && commands.iter().all(|bytes| is_light_command(bytes))
+        })
+}
+
+#[deny(clippy::wildcard_enum_match_arm)]
+fn is_light_op(op: &Op) -> bool {
+    match op {
+        Op::List { ops, .. } => ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op),
+        Op::Create { .. }
+        | Op::CreateUnnamed { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CommitExtents { .. }
+        | Op::Append { .. } => true,
+        Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, root};
+    use quarry_common::ids::{InodeId, Version};
+
+    #[test]
+    fn only_a_few_changes_of_single_files_are_light() {
+        let mut world = World::in_memory();
+        let mut entry = |ops: Vec<Op>| {
+            let commands = ops.into_iter().map(|op| {
+                let (seen, action) = (Version(0), world.mutation(&root(), op));
+                codec::encode(&Command { seen, action }).into()
+            });
+            let commands = commands.collect();
+            Entry {
+                time_us: 1,
+                commands,
+            }
+            .encode()
+        };
+        let (parent, name) = (InodeId::ROOT, b"a".to_vec());
+        let snapshot = Op::TakeSnapshot {
+            dir: parent,
+            name: name.clone(),
+        };
+        let unlink = Op::Unlink { parent, name };
+        assert!(is_light(&entry(vec![unlink.clone(); COMMANDS_MAX])));
+        assert!(!is_light(&entry(vec![unlink.clone(); COMMANDS_MAX + 1])));
+        assert!(!is_light(&entry(vec![unlink, snapshot])));
+        assert!(!is_light(b"nonsense"));
+    }
+}

@@ -1,0 +1,14 @@
+//! The rules of the directory tree that operations share: names, permissions, limits and deleted entries.
+
+pub mod access;
+pub mod acls;
+pub mod atimes;
+pub(crate) mod depth;
+pub mod hidden_directories;
+pub mod names;
+pub mod placement;
+pub(crate) mod quota;
+pub mod retired_directories;
+pub(crate) mod shadows;
+pub mod undelete;
+pub mod xattr_store;

@@ -1,0 +1,201 @@
+//! Validates, inserts, moves and removes names in directories.
+//!
+//! These functions maintain the invariants that every operation relies on: one dentry per name; the counts and times of
+//! directories; an inode's link count, primary name and entries in the `names` family; usage; and orphans. The caller
+//! checks permissions first, and writes the inode records.
+//!
+//! Each change has a half for the directory ([`entry`]) and one for the inode ([`links`]). The functions here run both.
+//! A [transaction across shards](crate::shards::border) runs each in its own shard.
+
+pub mod entry;
+pub mod links;
+
+use super::{access, acls};
+use crate::engine::sharding::crossing;
+use crate::engine::txn::{Actor, Txn};
+use crate::format::access_mask::AccessMask;
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::place::Place;
+use crate::format::records::{DentryRecord, InodeRecord};
+use crate::format::refusal::{Name, Refusal, Subject};
+use quarry_common::ids::InodeId;
+use quarry_common::limits::NAME_LEN_MAX;
+use quarry_common::{Error, Result};
+
+/// The name under which the snapshots of every directory appear.
+const RESERVED: &[u8] = b".snapshot";
+
+/// Refuses what can not be a name: `NameTooLong`, `Invalid`.
+pub fn check_name(name: &[u8]) -> Result<()> {
+    let refusal = match name {
+        _ if name.len() > NAME_LEN_MAX => Refusal::NameTooLong {
+            start: Name::of(&name[..32]),
+            len: name.len(),
+        },
+        b"" => Refusal::NameEmpty,
+        b"." | b".." => Refusal::NameIsDots {
+            name: Name::of(name),
+        },
+        RESERVED => Refusal::NameReserved {
+            name: Name::of(name),
+        },
+        _ if name.contains(&b'/') => Refusal::NameHasSlash {
+            name: Name::of(name),
+        },
+        _ if name.contains(&0) => Refusal::NameHasNul {
+            name: Name::of(name),
+        },
+        _ => return Ok(()),
+    };
+    Err(refusal.into())
+}
+
+/// That a directory has no such name.
+pub fn not_found(record: &InodeRecord, name: &[u8]) -> Error {
+    let name = Name::of(name);
+    let dir = Subject::of(record);
+    Refusal::NameMissing { name, dir }.into()
+}
+
+/// That a directory has such a name already.
+pub fn exists(record: &InodeRecord, name: &[u8]) -> Error {
+    let name = Name::of(name);
+    let dir = Subject::of(record);
+    Refusal::NameExists { name, dir }.into()
+}
+
+/// A directory in which the caller may look up names, and what `name` leads to.
+pub fn look_up(
+    txn: &Txn<'_>,
+    actor: &Actor<'_>,
+    parent: InodeId,
+    name: &[u8],
+) -> OpResult<(InodeRecord, Option<DentryRecord>)> {
+    check_name(name)?;
+    let record = txn.directory(parent)?;
+    acls::check(txn, actor, parent, &record, AccessMask::SEARCH)?;
+    let dentry = txn.dentry(parent, name)?;
+    Ok((record, dentry))
+}
+
+/// Refuses a new name in a directory that the caller may not change, or that was removed.
+pub fn check_may_add(
+    txn: &Txn<'_>,
+    actor: &Actor<'_>,
+    parent: InodeId,
+    record: &InodeRecord,
+) -> OpResult<()> {
+    acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
+    if record.links == 0 {
+        return Err(Refusal::CreateInRemoved { dir: parent }.into());
+    }
+    Ok(())
+}
+
+/// Refuses the removal of a name from a directory that the caller may not change.
+pub fn check_may_remove(
+    txn: &Txn<'_>,
+    actor: &Actor<'_>,
+    parent: InodeId,
+    record: &InodeRecord,
+    victim: &InodeRecord,
+) -> OpResult<()> {
+    acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
+    Ok(access::check_sticky(actor.caller, record, victim)?)
+}
+
+/// Gives an inode its first name or another one, as [`links::add`] describes.
+pub fn insert(
+    txn: &mut Txn<'_>,
+    parent: InodeId,
+    parent_record: &mut InodeRecord,
+    name: &[u8],
+    inode: InodeId,
+    record: &mut InodeRecord,
+) -> OpResult<()> {
+    crossing::check_unshadowed(txn, record)?;
+    let at = Place { parent, name };
+    entry::add(txn, at, parent_record, inode, record.kind)?;
+    links::add(txn, at, inode, record)
+}
+
+/// Takes a name from a file or an empty directory, as [`links::remove`] describes.
+pub fn remove(
+    txn: &mut Txn<'_>,
+    parent: InodeId,
+    parent_record: &mut InodeRecord,
+    name: &[u8],
+    inode: InodeId,
+    record: &mut InodeRecord,
+) -> OpResult<()> {
+    crossing::check_unshadowed(txn, record)?;
+    let from = Place { parent, name };
+    let named_at = entry::remove(txn, from, parent_record, record.kind)?;
+    links::remove(txn, from, inode, record, named_at, None)
+}
+
+/// Moves a name of an inode to a free place, and writes both directories.
+pub fn relocate(
+    txn: &mut Txn<'_>,
+    from: Place<'_>,
+    to: Place<'_>,
+    inode: InodeId,
+    record: &mut InodeRecord,
+) -> OpResult<()> {
+    crossing::check_unshadowed(txn, record)?;
+    entry::relocate(txn, from, to, inode, record.kind)?;
+    links::relocate(txn, from, to, inode, record)
+}
+
+fn miscounted(inode: InodeId) -> OpError {
+    OpError::Broken(Error::bug(format!(
+        "inode {inode} has more names or entries than its record counts"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::text::quoted;
+    use crate::testing::{World, refusal, root};
+    use quarry_common::Code;
+
+    #[test]
+    fn names_that_can_not_be_are_refused_with_the_name() {
+        for (name, code) in [
+            (&b""[..], Code::Invalid),
+            (b".", Code::Invalid),
+            (b"..", Code::Invalid),
+            (b"a/b", Code::Invalid),
+            (b"a\0b", Code::Invalid),
+            (b".snapshot", Code::Invalid),
+            (&[b'x'; 256], Code::NameTooLong),
+        ] {
+            assert_eq!(refusal(check_name(name)), code, "{}", quoted(name));
+        }
+        for name in [&b"a"[..], b"...", b"\xff\xfe", b".snapshots", &[b'x'; 255]] {
+            assert_eq!(check_name(name), Ok(()));
+        }
+        assert!(
+            check_name(b"a/\xff")
+                .unwrap_err()
+                .text
+                .contains("'a/\\xff'")
+        );
+    }
+
+    #[test]
+    fn a_missing_name_is_told_with_its_directory() {
+        let mut world = World::in_memory();
+        let dir = world
+            .mkdir(&root(), InodeId::ROOT, "d", 0o755)
+            .unwrap()
+            .inode;
+        let error = world.unlink(&root(), dir, "b").unwrap_err();
+        assert_eq!(error.text, "there is no 'b' in directory 'd'");
+        let error = world.mkdir(&root(), InodeId::ROOT, "d", 0o755).unwrap_err();
+        assert_eq!(error.text, "'d' already exists in directory '/'");
+        let error = world.unlink(&root(), InodeId::ROOT, "b").unwrap_err();
+        assert_eq!(error.text, "there is no 'b' in directory '/'");
+    }
+}

@@ -1,0 +1,318 @@
+//! Keeps deleted entries for a period during which they can be restored.
+//!
+//! Each has a record in `removed`, with its directory, name and deletion time. Its contents stay in place: an inode
+//! without names becomes an orphan only when its last such record expires, and a tree that was removed in one operation
+//! waits in a hidden directory. The period is fixed at deletion, by the policy of the directory or of its nearest
+//! ancestor that has one. A removed directory is kept as long as anything that was removed from it. When it is purged
+//! as part of a tree, so are the records of earlier removals from it.
+//!
+//! Kept data is counted once, in the directory from which its last name was removed. The inode identifies that record
+//! ([`InodeRecord::removed_name`]), and the record follows changes to the inode, because a program can keep writing to
+//! an open file. Other removed names of the file are `spare`: one of them takes over the count if that record goes
+//! first.
+
+use super::{names, retired_directories};
+use crate::engine::txn::{self, Txn};
+use crate::engine::usage::{UsageChange, grow_and_note};
+use crate::format::data_records::Present;
+use crate::format::hidden::{self, hidden_directory, kept_directory};
+use crate::format::keys::{self, SystemKey};
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::place::Place;
+use crate::format::records::InodeRecord;
+use crate::format::removed_record::RemovedRecord;
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::{Error, Result};
+use quarry_metaserver_store::{Family, KvRead, after_prefix, first_key, read_all, try_scan};
+use std::ops::ControlFlow;
+
+/// How long a removed directory waits for its shadows to be dropped before it is examined again.
+const SHADOWS_DROPPED_WITHIN_NS: i64 = 5_000_000_000;
+
+/// How long what is removed from a directory is kept, in seconds, and which directory says so.
+pub fn period(state: &dyn KvRead, directory: InodeId) -> Result<(u32, InodeId)> {
+    let mut at = directory;
+    loop {
+        let key = keys::inode(at);
+        let Some(record) = txn::load::<InodeRecord>(state, Family::Inodes, &key)? else {
+            return Ok((0, at));
+        };
+        if let Some(seconds) = record.undelete {
+            return Ok((seconds, at));
+        }
+        if record.parent == at {
+            return Ok((0, at));
+        }
+        at = record.parent;
+    }
+}
+
+/// Lets a directory say how long, or leaves it to the one above it. The caller writes the record of the directory.
+pub fn set_period(
+    txn: &mut Txn<'_>,
+    directory: InodeId,
+    record: &mut InodeRecord,
+    seconds: Option<u32>,
+) {
+    let key = keys::system(SystemKey::Period(directory));
+    match (record.undelete, seconds) {
+        (None, Some(_)) => txn.put(Family::System, key, &Present),
+        (Some(_), None) => txn.delete(Family::System, key),
+        _ => {}
+    }
+    record.undelete = seconds;
+    txn.periods.clear();
+}
+
+/// The directories that say it.
+pub fn with_periods(state: &dyn KvRead) -> Result<Vec<InodeId>> {
+    read_all(state, Family::System, &keys::periods(), |key, _| {
+        keys::parse_period(key)
+    })
+}
+
+/// Until when a name that is now removed from a directory is kept, if it is.
+pub fn until(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
+    let seconds = match txn.periods.get(&directory) {
+        Some(seconds) => *seconds,
+        None => {
+            let (seconds, _) = period(txn.state(), directory).map_err(OpError::Broken)?;
+            txn.periods.insert(directory, seconds);
+            seconds
+        }
+    };
+    let until = txn
+        .time()
+        .0
+        .saturating_add(i64::from(seconds) * 1_000_000_000);
+    Ok((seconds > 0).then_some(Nanos(until)))
+}
+
+/// Until when something stays that was removed from a directory before, if anything does: the directory is to go after it.
+pub fn until_empty(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
+    let (prefix, mut found) = (keys::inode(directory), None);
+    let to = after_prefix(&prefix);
+    txn.scan(
+        Family::Removed,
+        &prefix,
+        to.as_deref(),
+        |_, removed: RemovedRecord| {
+            found = Some(Nanos(removed.until.0.saturating_add(1)));
+            Ok(ControlFlow::Break(()))
+        },
+    )?;
+    Ok(found)
+}
+
+/// Keeps a name that was just removed. `bytes` are missing if the inode has another one. Returns its key. The caller writes the record
+/// of the inode.
+pub fn keep(
+    txn: &mut Txn<'_>,
+    from: Place<'_>,
+    (inode, record): (InodeId, &mut InodeRecord),
+    (named_at, until): (Version, Nanos),
+    bytes: Option<u128>,
+) -> Vec<u8> {
+    if named_at == txn.version() {
+        // Another one of that name may have gone in the same list.
+        txn.go_on(Version(named_at.0.saturating_add(1)));
+    }
+    let key = keys::removed(from.parent, from.name, txn.version());
+    txn.put(Family::System, keys::expiry(until, &key), &Present);
+    let removed = RemovedRecord {
+        inode,
+        named_at,
+        until,
+        bytes: bytes.unwrap_or(0),
+    };
+    txn.put(Family::Removed, key.clone(), &removed);
+    record.removed_names += 1;
+    match bytes {
+        Some(bytes) => {
+            let bytes = UsageChange::removed(bytes.cast_signed());
+            txn.usage().note(from.parent, bytes);
+        }
+        None => txn.put(Family::System, keys::spare(inode, &key), &Present),
+    }
+    key
+}
+
+/// A file that has no name left counts for one of the removed ones, if there are any. The caller writes its record.
+pub fn count_for_spare(
+    txn: &mut Txn<'_>,
+    inode: InodeId,
+    record: &mut InodeRecord,
+) -> OpResult<()> {
+    let first = first_key(txn.state(), Family::System, &keys::spares(inode));
+    let Some(spare) = first.map_err(OpError::Broken)? else {
+        return Ok(());
+    };
+    let (_, key) = keys::parse_spare(&spare).map_err(OpError::Broken)?;
+    record.name = key.to_vec();
+    grow_and_note(txn, key, record.size.into())?;
+    txn.delete(Family::System, spare);
+    Ok(())
+}
+
+/// A file gets a name again: it counts for none of the removed ones.
+pub fn make_spare(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> OpResult<()> {
+    if let Some(key) = record.removed_name() {
+        grow_and_note(txn, key, -i128::from(record.size))?;
+        txn.put(Family::System, keys::spare(inode, key), &Present);
+    }
+    Ok(())
+}
+
+/// Forgets a removed name: it was had back, or its time is over. The caller writes the record of the inode.
+pub fn forget(
+    txn: &mut Txn<'_>,
+    key: &[u8],
+    removed: &RemovedRecord,
+    record: &mut InodeRecord,
+) -> OpResult<()> {
+    txn.delete(Family::System, keys::expiry(removed.until, key));
+    txn.delete(Family::Removed, key.to_vec());
+    record.removed_names = record.removed_names.checked_sub(1).ok_or_else(|| {
+        let text = format!(
+            "inode {} has more removed names than its record counts",
+            removed.inode
+        );
+        OpError::Broken(Error::bug(text))
+    })?;
+    let (directory, ..) = keys::parse_removed(key).map_err(OpError::Broken)?;
+    let bytes = UsageChange::removed(removed.bytes.cast_signed());
+    txn.usage().note(directory, bytes.negated());
+    if record.removed_name() != Some(key) {
+        txn.delete(Family::System, keys::spare(removed.inode, key));
+    } else if record.links == 0 {
+        record.name.clear();
+        count_for_spare(txn, removed.inode, record)?;
+    }
+    Ok(())
+}
+
+fn find(txn: &Txn<'_>, key: &[u8]) -> OpResult<RemovedRecord> {
+    let missing = || OpError::Broken(Error::bug("a removed name is listed but missing"));
+    txn.get(Family::Removed, key)?.ok_or_else(missing)
+}
+
+/// Keeps a removed directory beyond its time while entries that were removed from it are kept. Only a transaction can
+/// find that out for the other shards, so it is also kept until its shadows are dropped. Returns whether it is kept.
+fn postpone(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
+    let mut removed = find(txn, key)?;
+    let until = match until_empty(txn, removed.inode)? {
+        Some(until) => until,
+        None if txn.referred_inode(removed.inode)?.shadowed_by().is_empty() => return Ok(false),
+        None => {
+            retired_directories::retire(txn, removed.inode);
+            let later = Nanos(txn.time().0.saturating_add(SHADOWS_DROPPED_WITHIN_NS));
+            removed.until.max(later)
+        }
+    };
+    txn.delete(Family::System, keys::expiry(removed.until, key));
+    txn.put(Family::System, keys::expiry(until, key), &Present);
+    removed.until = until;
+    txn.put(Family::Removed, key.to_vec(), &removed);
+    Ok(true)
+}
+
+/// Purges a removed name, and orphans its inode if no other name refers to it. Returns the bytes that can no longer be
+/// restored.
+pub(crate) fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
+    let removed = find(txn, key)?;
+    let inode = removed.inode;
+    let mut record = txn.referred_inode(inode)?;
+    forget(txn, key, &removed, &mut record)?;
+    if record.links > 0 && hidden::is_kept(record.parent) {
+        let name = record.name.clone();
+        let place = |parent| Place {
+            parent,
+            name: &name,
+        };
+        names::relocate(
+            txn,
+            place(kept_directory(inode.shard())),
+            place(hidden_directory(inode.shard())),
+            inode,
+            &mut record,
+        )?;
+        txn.put_inode(inode, &mut record)?;
+        // A few sparse files are more than 64 bits can say.
+        return Ok(u64::try_from(removed.bytes).unwrap_or(u64::MAX));
+    }
+    let is_last = record.links == 0 && record.removed_names == 0;
+    if is_last {
+        txn.make_orphan(inode, &mut record);
+    }
+    // Nobody who looks at it sees a change.
+    txn.put(Family::Inodes, keys::inode(inode), &record);
+    Ok(if is_last { record.size } else { 0 })
+}
+
+/// Lets go what has been kept for long enough, and then the oldest of the others until that was `room` bytes, as long as `left` records
+/// are not touched. Returns how many bytes it was.
+pub fn expire(txn: &mut Txn<'_>, room: u64, left: &mut usize) -> OpResult<u64> {
+    let by = match room {
+        0 => txn.time(),
+        _ => Nanos(i64::MAX),
+    };
+    // In one look: each passes the marks of all that went before.
+    let going = going(txn.state(), by, *left).map_err(OpError::Broken)?;
+    let mut freed = 0u64;
+    for (until, key) in going {
+        if until > txn.time() && freed >= room {
+            break;
+        }
+        *left -= 1;
+        if !postpone(txn, &key)? {
+            freed = freed.saturating_add(release(txn, &key)?);
+        }
+    }
+    Ok(freed)
+}
+
+/// The removed name that goes first, and when.
+pub fn first(state: &dyn KvRead) -> Result<Option<(Nanos, Vec<u8>)>> {
+    Ok(going(state, Nanos(i64::MAX), 1)?.pop())
+}
+
+/// The removed names that go by a time, and when, the first ones first: so many at most.
+fn going(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8>)>> {
+    let (prefix, mut found) = (keys::expiries(), Vec::new());
+    let to = after_prefix(&prefix);
+    try_scan(state, Family::System, &prefix, to.as_deref(), |key, _| {
+        let (until, key) = keys::parse_expiry(key)?;
+        if until > by || found.len() == max {
+            return Ok(ControlFlow::Break(()));
+        }
+        found.push((until, key.to_vec()));
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+/// Lets go what was removed from a directory that goes itself, until `left` records were touched. Whether that was all.
+pub fn release_in(txn: &mut Txn<'_>, directory: InodeId, left: &mut usize) -> OpResult<bool> {
+    let (prefix, mut found) = (keys::inode(directory), Vec::new());
+    let to = after_prefix(&prefix);
+    txn.scan(
+        Family::Removed,
+        &prefix,
+        to.as_deref(),
+        |key, _: RemovedRecord| {
+            found.push(key.to_vec());
+            Ok(match found.len() > *left {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            })
+        },
+    )?;
+    let is_all = found.len() <= *left;
+    found.truncate(*left);
+    for key in found {
+        release(txn, &key)?;
+        *left -= 1;
+    }
+    Ok(is_all)
+}

@@ -1,0 +1,306 @@
+//! Checks shared by the operations on file contents: whether a file may be read or written, and which byte ranges are
+//! valid.
+
+use crate::contents::extents::Edit;
+use crate::contents::receipts;
+use crate::engine::history::{self, AtSnapshot};
+use crate::engine::txn::{Actor, Txn, load, stale};
+use crate::format::access_mask::AccessMask;
+use crate::format::keys;
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::records::{ExtentSource, InodeRecord};
+use crate::format::refusal::{ExtentFault, Refusal, Subject};
+use crate::format::span::Span;
+use crate::namespace::xattr_store::{self, CAPABILITIES};
+use crate::namespace::{access, acls, depth};
+use crate::ops::set_attr::drop_privileges;
+use crate::sessions::session;
+use quarry_common::ids::{ChunkOffset, InodeId, Version};
+use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
+use quarry_common::token::{OpenFileToken, Receipt};
+use quarry_common::wire::meta::{FileKind, NewExtent, Source, View};
+use quarry_common::{Error, Result};
+use quarry_metaserver_store::Family;
+
+/// A file that the caller may read: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`.
+pub fn readable(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    view: View,
+    inode: InodeId,
+) -> OpResult<InodeRecord> {
+    if let View::Snapshot { dir, at } = view {
+        return readable_then(txn, actor, (dir, at), inode);
+    }
+    let record = file(txn, actor, inode)?;
+    if !actor.caller.has_open(inode, OpenFileToken::READ) {
+        acls::check(txn, actor, inode, &record, AccessMask::READ)?;
+    }
+    Ok(record)
+}
+
+/// The same, as a snapshot shows it.
+fn readable_then(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (dir, at): (InodeId, Version),
+    inode: InodeId,
+) -> OpResult<InodeRecord> {
+    let key = keys::snapshot(dir, at);
+    let mut seen = 0;
+    let is_there = txn.get_bytes(Family::Snapshots, &key)?.is_some()
+        && history::is_held(txn.state(), (dir, at), inode, &mut seen).map_err(OpError::Broken)?;
+    txn.see_names(seen);
+    let state = txn.state();
+    let then = AtSnapshot::new(state, at);
+    let record = load::<InodeRecord>(&then, Family::Inodes, &keys::inode(inode));
+    let record = record.map_err(OpError::Broken)?.filter(|_| is_there);
+    let record = record.ok_or(Refusal::NotInSnapshot { inode })?;
+    check_file(inode, &record)?;
+    let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
+    access::check(actor.caller, &record, acl.as_ref(), AccessMask::READ)?;
+    Ok(record)
+}
+
+/// A file that the caller may write: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`, `NameTooLong`.
+///
+/// Who has it open may, whatever its mode, and its owner always, as on NFS: it could change the mode.
+pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
+    let mut record = file(txn, actor, inode)?;
+    if !access::owns(actor.caller, &record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
+        acls::check(txn, actor, inode, &record, AccessMask::WRITE)?;
+    }
+    if record.links > 0 {
+        depth::check(txn, record.parent, 0)?;
+    }
+    if !actor.caller.superuser {
+        drop_privileges(actor, &mut record);
+    }
+    // Whoever writes, root too: what the program may do was said of other bytes.
+    xattr_store::forget(txn, inode, &mut record, CAPABILITIES)?;
+    Ok(record)
+}
+
+/// A regular file; one without a name is its session's alone until it was one with a name.
+fn file(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
+    let record = txn.inode(inode)?;
+    check_file(inode, &record)?;
+    let never_named = record.links == 0 && record.orphaned_at.is_none();
+    if never_named && !session::holds(txn, actor.session, inode)? {
+        return Err(stale(inode).into());
+    }
+    Ok(record)
+}
+
+/// Refuses what has no contents: `IsDirectory`, `Invalid`.
+pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
+    match record.kind {
+        FileKind::File => Ok(()),
+        FileKind::Directory => {
+            let dir = Subject::of(record);
+            Err(Refusal::ContentsOfDirectory { dir, inode }.into())
+        }
+        _ => {
+            let file = Subject::of(record);
+            Err(Refusal::ContentsOfSpecialFile { file, inode }.into())
+        }
+    }
+}
+
+/// A validated range to write, and its source. A range without a source is a hole.
+pub struct Piece {
+    /// Where in the file.
+    pub span: Span,
+    /// What is there afterwards.
+    pub source: Option<ExtentSource>,
+    /// The file becomes as long as it must.
+    pub extends: bool,
+}
+
+impl Piece {
+    /// Whether it makes a file longer than that.
+    pub fn goes_beyond(&self, size: u64) -> bool {
+        self.extends && self.span.end > size
+    }
+}
+
+/// Refuses a session that is not open. In a transaction across shards, only the session's own shard can tell.
+pub(in crate::ops) fn check_session(txn: &Txn<'_>, actor: &Actor<'_>) -> OpResult<()> {
+    if actor.session.shard() == txn.shard() {
+        session::check_open(txn, actor.session)?;
+    }
+    Ok(())
+}
+
+/// Checks the extents and receipts of one operation, takes over its chunks, and returns the extents
+/// from `base` on in ascending order. With `split`, those that cross a multiple of 64 MiB are
+/// cut there, else they are refused.
+///
+/// # Errors
+/// `TooBig` for too many, `FileTooBig` beyond the longest file, `Invalid` for extents that are
+/// empty, overlap or do not lie within their chunk, and those of [`receipts::accept`].
+pub fn accept(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    base: u64,
+    extents: &[NewExtent],
+    receipts: &[Receipt],
+    split: bool,
+) -> OpResult<Vec<Piece>> {
+    check_session(txn, actor)?;
+    if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
+        let count = extents.len().max(receipts.len());
+        return Err(Refusal::TooManyExtents { count }.into());
+    }
+    let mut pieces = Vec::with_capacity(extents.len());
+    let mut used = vec![false; receipts.len()];
+    for extent in extents {
+        let span = place(base, extent)?;
+        if !split && !matches!(extent.source, Source::Hole | Source::Punch) && span.crosses_window()
+        {
+            return Err(refuse(extent, ExtentFault::CrossesWindow).into());
+        }
+        let source = source(extent, receipts)?;
+        if let Source::Chunk { receipt, .. } = extent.source {
+            used[receipt as usize] = true;
+        }
+        let extends = !matches!(extent.source, Source::Punch);
+        pieces.push((span, source, extends));
+    }
+    pieces.sort_by_key(|(span, ..)| span.start);
+    if let Some(pair) = pieces
+        .windows(2)
+        .find(|pair| pair[0].0.end > pair[1].0.start)
+    {
+        let offset = pair[1].0.start;
+        return Err(Refusal::ExtentsOverlap { offset }.into());
+    }
+    for (receipt, used) in receipts.iter().zip(used) {
+        // What nothing refers to needs no record.
+        if used {
+            receipts::accept(txn, actor, receipt)?;
+        }
+    }
+    Ok(pieces
+        .into_iter()
+        .flat_map(|(span, source, extends)| match extends {
+            true => windows(span, source),
+            false => vec![Piece {
+                span,
+                source,
+                extends,
+            }],
+        })
+        .collect())
+}
+
+fn refuse(extent: &NewExtent, fault: ExtentFault) -> Error {
+    let (offset, len) = (extent.offset, extent.len);
+    Refusal::InvalidExtent { offset, len, fault }.into()
+}
+
+fn place(base: u64, extent: &NewExtent) -> Result<Span> {
+    if extent.len == 0 {
+        return Err(refuse(extent, ExtentFault::Empty));
+    }
+    let start = base.checked_add(extent.offset.0);
+    let span = start.and_then(|start| Span::new(start, extent.len));
+    span.filter(|span| span.end <= FILE_LEN_MAX)
+        .ok_or_else(too_long)
+}
+
+/// That a file would become longer than one can be.
+pub fn too_long() -> Error {
+    Refusal::FileTooLong.into()
+}
+
+fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSource>> {
+    match &extent.source {
+        Source::Hole | Source::Punch => Ok(None),
+        Source::Inline(bytes) => {
+            if bytes.len() as u64 != extent.len || bytes.len() > INLINE_LEN_MAX {
+                return Err(refuse(extent, ExtentFault::InlineLen(bytes.len())));
+            }
+            Ok(Some(ExtentSource::Inline(bytes.clone())))
+        }
+        Source::Chunk {
+            receipt,
+            chunk_offset,
+        } => {
+            let receipt = receipts
+                .get(*receipt as usize)
+                .ok_or_else(|| refuse(extent, ExtentFault::ReceiptMissing))?;
+            let end = u64::from(*chunk_offset).checked_add(extent.len);
+            if end.is_none_or(|end| end > u64::from(receipt.len)) {
+                return Err(refuse(extent, ExtentFault::BeyondReceipt(receipt.len)));
+            }
+            Ok(Some(ExtentSource::Chunk {
+                pool: receipt.pool,
+                chunk: receipt.chunk,
+                offset: ChunkOffset(*chunk_offset),
+            }))
+        }
+    }
+}
+
+/// The piece cut at multiples of 64 MiB; a hole stays whole.
+pub fn windows(span: Span, source: Option<ExtentSource>) -> Vec<Piece> {
+    let Some(source) = source else {
+        return vec![Piece {
+            span,
+            source: None,
+            extends: true,
+        }];
+    };
+    let part = |window: Span| {
+        let skipped = window.start - span.start;
+        let source = match &source {
+            // Fits: it ends within its chunk.
+            ExtentSource::Chunk {
+                pool,
+                chunk,
+                offset,
+            } => ExtentSource::Chunk {
+                pool: *pool,
+                chunk: *chunk,
+                offset: ChunkOffset(offset.0 + skipped as u32),
+            },
+            ExtentSource::Inline(bytes) => {
+                let bytes = bytes
+                    .iter()
+                    .skip(skipped as usize)
+                    .take(window.len() as usize);
+                ExtentSource::Inline(bytes.copied().collect())
+            }
+        };
+        Piece {
+            span: window,
+            source: Some(source),
+            extends: true,
+        }
+    };
+    span.windows().map(part).collect()
+}
+
+/// Writes the pieces, in their order.
+pub fn write(edit: &mut Edit<'_, '_>, pieces: Vec<Piece>) -> OpResult<()> {
+    for piece in pieces {
+        let Piece {
+            mut span,
+            source,
+            extends,
+        } = piece;
+        if !extends {
+            span.end = span.end.min(edit.file().size);
+            if span.start >= span.end {
+                continue;
+            }
+        }
+        match source {
+            Some(source) => edit.write(span, source)?,
+            None => edit.clear(span)?,
+        }
+        edit.extend(span.end)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,326 @@
+//! Takes, changes and deletes snapshots of directories.
+
+use crate::engine::audit::{Target, Value};
+use crate::engine::history::{self, Table};
+use crate::engine::txn::{Actor, Txn};
+use crate::engine::usage::parent_of;
+use crate::format::data_records::Present;
+use crate::format::history_records::SnapshotRecord;
+use crate::format::keys::{self, SystemKey};
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::records::{InodeRecord, UsageRecord};
+use crate::format::refusal::{Name, OwnerAction, Refusal, Subject};
+use crate::namespace::access::require_owner;
+use crate::namespace::names::check_name;
+use quarry_common::Result;
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::limits::{
+    SNAPSHOT_HOLDS_MAX, SNAPSHOT_LOCK_DAYS_MAX, SNAPSHOTS_PER_DIRECTORY_MAX,
+};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{OpReply, SnapshotChange};
+use quarry_metaserver_store::Family;
+
+/// Whatever is below the directory costs nothing: the snapshot is its number and the version.
+pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
+    check_name(name)?;
+    let record = txn.directory(dir)?;
+    require_owner(actor.caller, &record, OwnerAction::TakeSnapshot)?;
+    let others = check_may_have_more(txn, dir, &record)?;
+    check_free(&record, &others, name)?;
+    let snapshot = put(txn, dir, name, None)?;
+    Ok(OpReply::Snapshot(snapshot.told(dir, txn.version())))
+}
+
+/// The same for a schedule: a name that is taken gets a number behind it.
+pub fn take_scheduled(
+    txn: &mut Txn<'_>,
+    dir: InodeId,
+    name: &[u8],
+    schedule: Version,
+) -> OpResult<()> {
+    let record = txn.directory(dir)?;
+    let others = check_may_have_more(txn, dir, &record)?;
+    let is_taken = |name: &Vec<u8>| others.iter().any(|(_, other)| other.name == *name);
+    let numbered = (2..).map(|number| [name, format!("-{number}").as_bytes()].concat());
+    let mut names = std::iter::once(name.to_vec()).chain(numbered);
+    let name = names.find(|name| !is_taken(name)).unwrap_or_default();
+    put(txn, dir, &name, Some(schedule)).map(drop)
+}
+
+/// The other snapshots, if a directory may have one more.
+fn check_may_have_more(
+    txn: &Txn<'_>,
+    dir: InodeId,
+    record: &InodeRecord,
+) -> OpResult<Vec<(Version, SnapshotRecord)>> {
+    if !is_below(txn, dir, InodeId::ROOT)? {
+        let dir = Subject::of(record);
+        return Err(Refusal::SnapshotOfRemoved { dir }.into());
+    }
+    let others = all(txn, dir)?;
+    if others.len() >= SNAPSHOTS_PER_DIRECTORY_MAX {
+        let dir = Subject::of(record);
+        let count = others.len();
+        return Err(Refusal::TooManySnapshots { dir, count }.into());
+    }
+    Ok(others)
+}
+
+fn put(
+    txn: &mut Txn<'_>,
+    dir: InodeId,
+    name: &[u8],
+    schedule: Option<Version>,
+) -> OpResult<SnapshotRecord> {
+    let snapshot = store(txn, dir, name, schedule)?;
+    let fields = [("snapshot", Value::Text(name))];
+    txn.audit("snapshot_create", Target::Directory(dir), &fields);
+    Ok(snapshot)
+}
+
+/// Writes the record of a new snapshot of a directory or shadow, with the usage of this shard's inodes.
+pub(crate) fn store(
+    txn: &mut Txn<'_>,
+    dir: InodeId,
+    name: &[u8],
+    schedule: Option<Version>,
+) -> OpResult<SnapshotRecord> {
+    let usage: Option<UsageRecord> = txn.get(Family::Usage, &keys::inode(dir))?;
+    let snapshot = SnapshotRecord {
+        name: name.to_vec(),
+        usage: usage.unwrap_or_default(),
+        holds: Vec::new(),
+        locked_until: Nanos(0),
+        schedule,
+    };
+    txn.put(
+        Family::Snapshots,
+        keys::snapshot(dir, txn.version()),
+        &snapshot,
+    );
+    txn.handle_snapshot(dir, txn.version(), true)?;
+    Ok(snapshot)
+}
+
+fn all(txn: &Txn<'_>, dir: InodeId) -> OpResult<Vec<(Version, SnapshotRecord)>> {
+    history::list(txn.state(), dir, Version(0), usize::MAX).map_err(OpError::Broken)
+}
+
+fn check_free(
+    record: &InodeRecord,
+    others: &[(Version, SnapshotRecord)],
+    name: &[u8],
+) -> Result<()> {
+    if !others.iter().any(|(_, other)| other.name == name) {
+        return Ok(());
+    }
+    let dir = Subject::of(record);
+    let name = Name::of(name);
+    Err(Refusal::SnapshotExists { dir, name }.into())
+}
+
+/// For the owner of the directory.
+pub fn change(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    dir: InodeId,
+    at: Version,
+    change: &SnapshotChange,
+) -> OpResult<OpReply> {
+    let record = txn.directory(dir)?;
+    require_owner(actor.caller, &record, OwnerAction::ChangeSnapshot)?;
+    let key = keys::snapshot(dir, at);
+    let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
+        let dir = Subject::of(&record);
+        return Err(Refusal::SnapshotMissing { dir }.into());
+    };
+    let old_name = snapshot.name.clone();
+    let (op, field) = match change {
+        SnapshotChange::Rename(name) => {
+            check_name(name)?;
+            if *name != snapshot.name {
+                check_free(&record, &all(txn, dir)?, name)?;
+            }
+            snapshot.name = name.clone();
+            ("snapshot_rename", ("name", Value::Text(name)))
+        }
+        SnapshotChange::Hold(word) => {
+            if !snapshot.holds.contains(word) {
+                hold(&mut snapshot, word)?;
+            }
+            ("snapshot_hold", ("name", Value::Text(word.as_bytes())))
+        }
+        SnapshotChange::LetGo(word) => {
+            if !snapshot.holds.contains(word) {
+                let name = Name::of(&snapshot.name);
+                let hold = word.clone();
+                return Err(Refusal::HoldMissing { name, hold }.into());
+            }
+            snapshot.holds.retain(|known| known != word);
+            ("snapshot_release", ("name", Value::Text(word.as_bytes())))
+        }
+        SnapshotChange::LockUntil(until) => {
+            if *until < snapshot.locked_until {
+                let name = Name::of(&snapshot.name);
+                return Err(Refusal::SnapshotLockShortened { name }.into());
+            }
+            check_may_lock(txn, actor, *until)?;
+            snapshot.locked_until = *until;
+            ("snapshot_lock", ("until", Value::Time(*until)))
+        }
+        SnapshotChange::Delete => {
+            check_may_go(txn, &snapshot)?;
+            delete(txn, dir, at, &old_name)?;
+            return Ok(OpReply::Nothing);
+        }
+    };
+    txn.put(Family::Snapshots, key, &snapshot);
+    let fields = [("snapshot", Value::Text(&old_name)), field];
+    txn.audit(op, Target::Directory(dir), &fields);
+    Ok(OpReply::Nothing)
+}
+
+fn hold(snapshot: &mut SnapshotRecord, word: &str) -> Result<()> {
+    if word.is_empty() || word.len() > usize::from(u8::MAX) {
+        return Err(Refusal::InvalidHoldName.into());
+    }
+    if snapshot.holds.len() >= SNAPSHOT_HOLDS_MAX {
+        let name = Name::of(&snapshot.name);
+        return Err(Refusal::TooManyHolds { name }.into());
+    }
+    snapshot.holds.push(word.to_owned());
+    Ok(())
+}
+
+/// Admins lock for as long as they like.
+fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> {
+    // Whole days: a client's clock may be a little ahead.
+    let days = until.0.saturating_sub(txn.time().0) / 86_400_000_000_000;
+    if actor.caller.superuser || days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
+        return Ok(());
+    }
+    Err(Refusal::SnapshotLockTooLong.into())
+}
+
+/// Refuses to delete what somebody needs: `Busy`, `NotPermitted`.
+fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
+    let name = Name::of(&snapshot.name);
+    if let Some(word) = snapshot.holds.first() {
+        let hold = word.clone();
+        return Err(Refusal::SnapshotHeld { name, hold }.into());
+    }
+    if snapshot.locked_until > txn.time() {
+        let seconds = (snapshot.locked_until.0 - txn.time().0) / 1_000_000_000 + 1;
+        return Err(Refusal::SnapshotLocked { name, seconds }.into());
+    }
+    Ok(())
+}
+
+/// A schedule does not need a snapshot any more: it goes, unless it is held or locked.
+pub fn drop_scheduled(
+    txn: &mut Txn<'_>,
+    (dir, at): (InodeId, Version),
+    old: &SnapshotRecord,
+) -> OpResult<()> {
+    match check_may_go(txn, old) {
+        Ok(()) => delete(txn, dir, at, &old.name),
+        Err(_) => Ok(()),
+    }
+}
+
+fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version, name: &[u8]) -> OpResult<()> {
+    let fields = [("snapshot", Value::Text(name))];
+    txn.audit("snapshot_delete", Target::Directory(dir), &fields);
+    erase(txn, dir, at)
+}
+
+/// Deletes the record of a snapshot. What only it needs is released in the background.
+pub(crate) fn erase(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
+    txn.delete(Family::Snapshots, keys::snapshot(dir, at));
+    let key = keys::system(SystemKey::Released(at));
+    txn.put(Family::System, key, &Present);
+    txn.handle_snapshot(dir, at, false)
+}
+
+/// A directory is to be removed with all that is in it. If there are snapshots of directories in it they go too, or it is refused.
+pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpResult<()> {
+    let table = txn.snapshots()?;
+    for dir in inside(txn, &table, top)? {
+        let snapshots = all(txn, dir)?;
+        if !with_snapshots {
+            let record = txn.referred_inode(dir)?;
+            return Err(history::has_snapshots(&record.name, snapshots.len()).into());
+        }
+        for (at, snapshot) in snapshots {
+            check_may_go(txn, &snapshot)?;
+            delete(txn, dir, at, &snapshot.name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Directories with snapshots in a tree.
+fn inside(txn: &mut Txn<'_>, table: &Table, top: InodeId) -> OpResult<Vec<InodeId>> {
+    let mut found = Vec::new();
+    if !txn.leads_to_snapshots(top)? {
+        return Ok(found);
+    }
+    for dir in table.directories() {
+        if is_below(txn, dir, top)? {
+            found.push(dir);
+        }
+    }
+    Ok(found)
+}
+
+/// Whether the way up from a directory leads to `top`.
+fn is_below(txn: &Txn<'_>, dir: InodeId, top: InodeId) -> OpResult<bool> {
+    let mut at = Some(dir);
+    while let Some(dir) = at {
+        if dir == top {
+            return Ok(true);
+        }
+        at = parent_of(txn, dir)?;
+    }
+    Ok(false)
+}
+
+pub(crate) fn has_snapshot(txn: &Txn<'_>, dir: InodeId, at: Version) -> OpResult<bool> {
+    let found = txn.get_bytes(Family::Snapshots, &keys::snapshot(dir, at))?;
+    Ok(found.is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, refusal, root, user};
+    use quarry_common::Code;
+    use quarry_common::wire::meta::Op;
+
+    #[test]
+    fn who_is_no_admin_locks_a_snapshot_for_a_month_at_most() {
+        let mut world = World::in_memory();
+        let ann = user(1000, &[1000]);
+        let home = world.lookup(InodeId::ROOT, "home").unwrap().inode;
+        let dir = world.lookup(home, "ann").unwrap().inode;
+        let name = b"s".to_vec();
+        let taken = world.op(&ann, Op::TakeSnapshot { dir, name }).unwrap();
+        let OpReply::Snapshot(taken) = taken else {
+            panic!("{taken:?}")
+        };
+        let now = Nanos(world.time_us as i64 * 1_000);
+        let lock = |days: i64| Op::ChangeSnapshot {
+            dir,
+            at: taken.at,
+            change: SnapshotChange::LockUntil(Nanos(
+                now.0 + days * 86_400_000_000_000 + 1_000_000_000,
+            )),
+        };
+        assert_eq!(refusal(world.op(&ann, lock(60_000))), Code::NotPermitted);
+        let refused = world.op(&ann, lock(31)).unwrap_err();
+        assert!(refused.text.contains("30 days"), "{refused}");
+        world.op(&ann, lock(30)).unwrap();
+        world.op(&root(), lock(60_000)).unwrap();
+    }
+}

@@ -1,0 +1,5 @@
+//! Tests of the crate as a whole.
+
+mod consistency;
+pub(crate) mod determinism;
+mod layers;
