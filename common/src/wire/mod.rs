@@ -3,6 +3,8 @@
 
 mod bounds;
 pub mod data;
+#[doc(hidden)]
+pub mod health;
 pub mod meta;
 mod revision;
 
