@@ -1,20 +1,18 @@
 //! The `quarry` command: one binary for the servers, the mount and all client tools.
 //!
-//! `args` dispatches to `commands`, which build on `files` and `server`. Below those are `context`,
-//! then `output`, `parse` and `os`, and finally `error`.
+//! `args` dispatches to `commands`, which build on `files`, `output`, `parse` and `os`. The crate `quarry-command` has
+//! what every command needs, `quarry-admin` the health model, `quarry-deploy` the set-up of servers, and `quarry-bench`
+//! the load generators.
 
 mod args;
 mod commands;
-mod context;
-mod error;
 mod files;
 mod os;
 mod output;
 mod parse;
-#[cfg(feature = "servers")]
-mod server;
 
 use clap::Parser;
+use quarry_command::{context, error};
 use std::process::ExitCode;
 
 /// With glibc's allocator a metaserver creates 10 to 20% fewer files per second in the same memory.

@@ -2,10 +2,12 @@
 //! open pages, and a page never waits for a server that is down.
 
 use crate::connections::{Connections, Principal};
-use crate::overview::{Event, Events, Overview, Polled, Progress};
+use crate::overview::{Event, Events, Overview, Polled, Progress, Report};
 use crate::server::Reporter;
 use crate::unix_millis;
 use bytes::Bytes;
+use quarry_admin::health::Health;
+use quarry_admin::status::{self, ClusterReport};
 use quarry_client::{Client, Diagnosis, Role};
 use quarry_common::ids::DiskId;
 use quarry_common::sync::lock;
@@ -48,7 +50,7 @@ struct History {
 
 /// The cached state of the cluster.
 pub struct Observer {
-    reporter: Reporter,
+    reporter: Option<Reporter>,
     snapshot: watch::Sender<Option<Arc<Snapshot>>>,
     history: Mutex<History>,
     visited_at: Mutex<Option<Instant>>,
@@ -65,7 +67,7 @@ struct Rounds {
 }
 
 impl Observer {
-    pub fn new(reporter: Reporter) -> Observer {
+    pub fn new(reporter: Option<Reporter>) -> Observer {
         Observer {
             reporter,
             snapshot: watch::Sender::new(None),
@@ -178,17 +180,33 @@ impl Observer {
     async fn poll(&self, connections: &Connections, user: &Principal) -> Result<Polled> {
         let client = connections.get(user).await?;
         let (report, map, scrub, changes) = tokio::join!(
-            (self.reporter)(client.clone()),
+            self.report(&client),
             Box::pin(client.refresh_map()),
             Box::pin(client.scrub_status()),
             Box::pin(self.poll_changes(&client)),
         );
         unless_too_old(changes)?;
+        let (report, health) = report?;
         Ok(Polled {
-            report: report?,
+            report,
+            health,
             map: map?,
             scrub: unless_too_old(scrub)?,
         })
+    }
+
+    async fn report(&self, client: &Client) -> Result<(Report, Option<Health>)> {
+        if let Some(reporter) = self.reporter {
+            return Ok((reporter(client.clone()).await?, None));
+        }
+        let cluster = ClusterReport::polled(client).await?;
+        let health = cluster.health();
+        let report = Report {
+            summary: status::json(&cluster)?,
+            status: cluster.report,
+            metaservers: cluster.metaservers,
+        };
+        Ok((report, Some(health)))
     }
 
     async fn poll_changes(&self, client: &Client) -> Result<()> {

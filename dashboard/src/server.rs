@@ -29,7 +29,7 @@ const HEAD_LEN_MAX: usize = 32 << 10;
 /// The API requests that may wait for the leader at a time. The others queue until their timeout.
 const CLUSTER_REQUESTS_MAX: usize = 8;
 
-/// Fetches the status. The command line supplies it, so that `quarry status` and the dashboard always agree.
+/// Fetches the status, for a program that embeds a dashboard.
 pub type Reporter = fn(Client) -> Pin<Box<dyn Future<Output = Result<Report>>>>;
 
 /// The settings of a dashboard.
@@ -97,9 +97,14 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub fn new(config: Config) -> Result<Shared> {
-        let authority = Arc::new(config.authority);
-        let gate = match config.access {
+    fn new(
+        authority: Authority,
+        metaservers: Vec<(ServerId, String)>,
+        access: Access,
+        reporter: Option<Reporter>,
+    ) -> Result<Shared> {
+        let authority = Arc::new(authority);
+        let gate = match access {
             Access::Loopback(credential) => Gate::Loopback(Principal::of(&credential, true)),
             Access::Login {
                 server,
@@ -115,8 +120,8 @@ impl Shared {
         Ok(Shared {
             cluster: authority.cluster(),
             gate,
-            observer: Observer::new(config.reporter),
-            connections: Connections::new(authority, config.metaservers),
+            observer: Observer::new(reporter),
+            connections: Connections::new(authority, metaservers),
             cluster_requests: Semaphore::new(CLUSTER_REQUESTS_MAX),
         })
     }
@@ -156,7 +161,29 @@ impl Dashboard {
     /// # Errors
     /// `Configuration` if the certificate is unusable, or [`Access::Loopback`] has a listener on another address.
     pub fn start(listener: Listener, config: Config) -> Result<Dashboard> {
-        let shared = Arc::new(Shared::new(config)?);
+        let reporter = Some(config.reporter);
+        let shared = Shared::new(
+            config.authority,
+            config.metaservers,
+            config.access,
+            reporter,
+        )?;
+        Dashboard::spawn(listener, Arc::new(shared))
+    }
+
+    /// Like [`Dashboard::start`], with the status and the health model of `quarry status`.
+    #[doc(hidden)]
+    pub fn serve(
+        listener: Listener,
+        authority: Authority,
+        metaservers: Vec<(ServerId, String)>,
+        access: Access,
+    ) -> Result<Dashboard> {
+        let shared = Shared::new(authority, metaservers, access, None)?;
+        Dashboard::spawn(listener, Arc::new(shared))
+    }
+
+    fn spawn(listener: Listener, shared: Arc<Shared>) -> Result<Dashboard> {
         let links = shared.login_gate().cloned();
         let address = listener.local_addr();
         if links.is_none() && !address.ip().is_loopback() {

@@ -2,11 +2,11 @@
 
 use super::Bed;
 use super::report::{Figure, Report, Work};
-use crate::output::format::{counted, human};
-use crate::parse::path::{RemotePath, join};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
+use quarry_admin::text::format::{counted, human};
 use quarry_client::{Client, PublishOptions};
+use quarry_command::parse::path::{RemotePath, join};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Op;
 use std::ffi::OsString;
@@ -43,7 +43,7 @@ pub struct Fill {
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    match crate::parse::value::size(text)? {
+    match quarry_command::parse::value::size(text)? {
         size @ 0..=SIZE_MAX => Ok(size),
         _ => Err("the size must be at most 1M: use 'quarry bench write' for large files".into()),
     }
@@ -64,7 +64,7 @@ impl Fill {
     ///
     /// # Errors
     /// The directory exists, or a request fails. The files that were created stay.
-    pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let root = RemotePath::parse(&self.dir)?;
         bed.client
             .mkdir(root.trimmed(), 0o755)
@@ -184,7 +184,7 @@ impl Tree {
         ensure!(
             read == self.contents,
             "{} was changed during the benchmark",
-            crate::parse::path::escaped(&path)
+            quarry_command::parse::path::escaped(&path)
         );
         Ok(())
     }

@@ -1,4 +1,6 @@
 //! `quarry bench`: measures the cluster and compares the results with this machine's hardware limits.
+//!
+//! This crate is internal to Quarry, and its API may change in any release.
 
 mod cpu;
 mod drive;
@@ -13,15 +15,16 @@ mod scan;
 mod small;
 mod stream;
 
-use crate::context::{Context, interruptible};
-use crate::output::format::counted;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use cpu::Processes;
 use drive::Meter;
 use events::EventCounters;
 use limits::Limits;
+use quarry_admin::future::LocalFuture;
+use quarry_admin::text::format::counted;
 use quarry_client::Client;
+use quarry_command::context::{Context, interruptible};
 use quarry_common::task;
 use quarry_common::wire::meta::Status;
 use report::Report;
@@ -38,7 +41,7 @@ pub struct Bench {
     #[command(subcommand)]
     what: What,
     /// Directory for measuring the local disk [default: next to one of the cluster's disks on this machine]
-    #[arg(long, global = true, value_name = "DIR", value_parser = crate::parse::local::parser())]
+    #[arg(long, global = true, value_name = "DIR", value_parser = quarry_command::parse::local::parser())]
     scratch: Option<PathBuf>,
 }
 
@@ -78,7 +81,7 @@ enum Workload {
 }
 
 /// The environment that a benchmark runs in.
-pub struct Bed<'a> {
+struct Bed<'a> {
     /// The cluster.
     pub client: &'a Client,
     /// The temporary directory. It does not exist for `scan` and `fill`.
@@ -96,7 +99,11 @@ impl Bench {
     ///
     /// # Errors
     /// Cluster and local disk errors.
-    pub async fn run(self, context: &Context) -> Result<()> {
+    pub fn run(self, context: &Context) -> LocalFuture<'_, Result<()>> {
+        Box::pin(self.run_and_print(context))
+    }
+
+    async fn run_and_print(self, context: &Context) -> Result<()> {
         let workload = match &self.what {
             What::Cluster(workload) => workload,
             What::Link(link) => return link.run(context).await,
@@ -117,7 +124,7 @@ impl Bench {
         removed.with_context(|| {
             format!(
                 "cannot remove the benchmark directory {}",
-                crate::parse::path::escaped(&dir)
+                quarry_command::parse::path::escaped(&dir)
             )
         })?;
         closed?;
@@ -156,7 +163,7 @@ impl Bench {
 
 /// The concurrency of a benchmark of many small operations.
 #[derive(Clone, Copy, Debug)]
-pub struct Callers {
+struct Callers {
     /// Clients, each with connections and a session of its own.
     pub clients: u32,
     /// Operations that each has under way at a time.
@@ -181,7 +188,7 @@ impl Callers {
 
 /// Clients of a benchmark, in this process; each has its own socket, connections and session.
 #[derive(Clone)]
-pub struct Clients(Arc<Vec<Client>>);
+struct Clients(Arc<Vec<Client>>);
 
 impl Clients {
     /// The client of a caller.
@@ -266,7 +273,7 @@ fn local_disk(status: &Status) -> PathBuf {
 
 /// A number of bytes, at least one.
 fn parse_positive(text: &str) -> Result<u64, String> {
-    match crate::parse::value::size(text)? {
+    match quarry_command::parse::value::size(text)? {
         0 => Err("the size must be at least 1 byte".into()),
         size => Ok(size),
     }

@@ -2,10 +2,10 @@
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, Callers, Clients};
-use crate::output::format::counted;
-use crate::parse::path::join;
 use anyhow::Result;
+use quarry_admin::text::format::counted;
 use quarry_client::Placement;
+use quarry_command::parse::path::join;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{Op, RenameMode, SetAttr};
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ impl Meta {
     ///
     /// # Errors
     /// Cluster and local disk errors.
-    pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(64 << 20).await?;
         let mut figures = Vec::new();
         for (round, clients) in self.clients.iter().enumerate() {

@@ -2,9 +2,9 @@
 
 use super::Bed;
 use super::report::{Report, Work};
-use crate::output::format::counted;
-use crate::parse::path::join;
 use anyhow::Result;
+use quarry_admin::text::format::counted;
+use quarry_command::parse::path::join;
 use quarry_common::Code;
 use quarry_common::ids::ShardId;
 use quarry_common::wire::meta::RenameMode;
@@ -34,7 +34,7 @@ impl Rename {
     ///
     /// # Errors
     /// Cluster errors.
-    pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let (client, start) = (bed.client, join(&bed.dir, b"start"));
         let mut from = client
             .mkdir_in_shard(&start, 0o700, ShardId::FIRST)

@@ -3,10 +3,10 @@
 use super::cpu::Spent;
 use super::drive::Latencies;
 use super::events::Events;
-use crate::context::Context;
-use crate::output::format::grouped;
-use crate::output::table::Table;
 use anyhow::Result;
+use quarry_admin::text::format::grouped;
+use quarry_admin::text::table::Table;
+use quarry_command::context::Context;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use super::Bed;
 use super::report::{Report, Work};
-use crate::output::format::{counted, human};
-use crate::parse::path::RemotePath;
 use anyhow::{Context as _, Result};
+use quarry_admin::text::format::{counted, human};
 use quarry_client::{Client, Options};
+use quarry_command::parse::path::RemotePath;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +29,7 @@ impl Scan {
     ///
     /// # Errors
     /// A file cannot be read.
-    pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         if !self.network {
             return self.read(bed, bed.client).await;
         }

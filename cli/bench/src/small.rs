@@ -2,10 +2,10 @@
 
 use super::report::{Report, Work};
 use super::{Bed, Callers, parse_positive};
-use crate::output::format::{counted, human};
-use crate::parse::path::join;
 use anyhow::{Result, ensure};
+use quarry_admin::text::format::{counted, human};
 use quarry_client::PublishOptions;
+use quarry_command::parse::path::join;
 use std::sync::Arc;
 
 /// Options of `bench small`.
@@ -30,7 +30,7 @@ impl Small {
     ///
     /// # Errors
     /// Cluster and local disk errors.
-    pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(64 << 20).await?;
         let callers = Callers {
             clients: self.clients,

@@ -2,13 +2,13 @@
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, parse_positive};
-use crate::output::format::{counted, human};
-use crate::parse::path::join;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use quarry_admin::text::format::{counted, human};
 use quarry_client::transport::quic::Quic;
 use quarry_client::transport::tcp::ReadTransport;
 use quarry_client::{Client, Options, PublishOptions};
+use quarry_command::parse::path::join;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
@@ -37,7 +37,7 @@ impl Stream {
     ///
     /// # Errors
     /// Cluster and local disk errors.
-    pub async fn write(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn write(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(self.size).await?;
         let best = limits.write / bed.replicas as f64;
         let figure = self.write_files(bed, Some(best)).await?;
@@ -58,7 +58,7 @@ impl Stream {
     ///
     /// # Errors
     /// Cluster and local disk errors.
-    pub async fn read(&self, bed: &Bed<'_>) -> Result<Report> {
+    pub(crate) async fn read(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(self.size).await?;
         self.write_files(bed, None).await?;
         let best = Some(limits.cached_read);

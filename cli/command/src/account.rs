@@ -34,10 +34,6 @@ pub fn group_name(gid: Gid) -> Option<String> {
 
 /// Returns the current user as a cluster user with the same name, uid and groups. An account with
 /// no name, or one that is invalid in a cluster, is named after its uid.
-#[cfg_attr(
-    not(feature = "servers"),
-    expect(dead_code, reason = "only new clusters need it")
-)]
 pub fn caller(admin: bool) -> User {
     let uid = Uid(rustix::process::getuid().as_raw());
     let fits = |name: &String| {

@@ -92,8 +92,8 @@ pub fn check(path: &Path) -> Result<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::bootstrap;
     use quarry_common::ids::ServerId;
+    use quarry_deploy::server::bootstrap;
 
     #[test]
     fn a_client_file_is_good_only_with_an_identity_that_is_let_in() {

@@ -51,7 +51,7 @@ impl Dashboard {
             };
         }
         #[cfg(feature = "servers")]
-        if let Some((url, user)) = super::dev::running_dashboard(&found.0, file.cluster) {
+        if let Some((url, user)) = quarry_deploy::dev::running_dashboard(&found.0, file.cluster) {
             let object = json!({
                 "url": url, "user": user, "metaserver": null, "expires_in_seconds": null, "fingerprint": null,
             });

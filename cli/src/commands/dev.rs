@@ -1,28 +1,11 @@
 //! `quarry dev`: runs a whole cluster on this machine, in one process or in one process per server.
 
-mod actions;
-mod control;
-mod dashboard;
-mod directory;
-mod gateways;
-mod hdfs;
-mod lock;
-mod log;
-mod processes;
-mod readiness;
-mod run;
-mod s3;
-mod servers;
-mod stop;
-
-pub use dashboard::running_dashboard;
-
 use crate::context::Context;
 use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use directory::DevDir;
 use quarry_common::limits::SHARDS_MAX;
+use quarry_deploy::dev::{self, DevDir, default_dir};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -176,39 +159,39 @@ impl Dev {
     /// The cluster is already running, cannot start, or fails.
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
-            Some(Action::Stop(place)) => stop::stop(context, &place.dev_dir()?),
-            Some(Action::Status(place)) => stop::status(context, &place.dev_dir()?),
-            Some(Action::Kill(named)) => named.act(context, servers::Action::Kill, &[]),
-            Some(Action::Pause(named)) => named.act(context, servers::Action::Pause, &[]),
-            Some(Action::Resume(named)) => named.act(context, servers::Action::Resume, &[]),
+            Some(Action::Stop(place)) => dev::stop(context, &place.dev_dir()?),
+            Some(Action::Status(place)) => dev::status(context, &place.dev_dir()?),
+            Some(Action::Kill(named)) => named.act(context, dev::Action::Kill, &[]),
+            Some(Action::Pause(named)) => named.act(context, dev::Action::Pause, &[]),
+            Some(Action::Resume(named)) => named.act(context, dev::Action::Resume, &[]),
             Some(Action::Start(start)) => {
                 let replaced = &start.replace_disk;
-                start.named.act(context, servers::Action::Start, replaced)
+                start.named.act(context, dev::Action::Start, replaced)
             }
             None => {
                 let dev_dir = self.start.place.dev_dir()?;
-                let wanted = directory::RequestedTopology {
+                let wanted = dev::RequestedTopology {
                     metaservers: self.start.metaservers,
                     dataservers: self.start.dataservers,
                     disks: self.start.disks,
                     shards: self.start.shards,
                 };
                 let on_loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let mode = run::RunMode {
+                let mode = dev::RunMode {
                     processes: self.start.processes,
                     detached: self.start.detached,
                     hdfs: self.start.hdfs.map(on_loopback),
                     s3: self.start.s3.map(on_loopback),
                     dashboard: match (self.start.no_dashboard, self.start.dashboard) {
-                        (true, _) => dashboard::Port::Off,
-                        (false, None) => dashboard::Port::Default,
-                        (false, Some(port)) => dashboard::Port::Given(port),
+                        (true, _) => dev::Port::Off,
+                        (false, None) => dev::Port::Default,
+                        (false, Some(port)) => dev::Port::Given(port),
                     },
                     metrics: self.start.metrics_listen,
                 };
                 match self.start.detach {
-                    true => run::detach(context, &dev_dir, wanted, mode),
-                    false => run::foreground(context, &dev_dir, wanted, mode),
+                    true => dev::detach(context, &dev_dir, wanted, mode),
+                    false => dev::foreground(context, &dev_dir, wanted, mode),
                 }
             }
         }
@@ -216,8 +199,8 @@ impl Dev {
 }
 
 impl ServerArgs {
-    fn act(&self, context: &Context, action: servers::Action, replaced: &[PathBuf]) -> Result<()> {
-        actions::apply(
+    fn act(&self, context: &Context, action: dev::Action, replaced: &[PathBuf]) -> Result<()> {
+        dev::apply(
             context,
             &self.place.dev_dir()?,
             action,
@@ -245,20 +228,44 @@ impl DirArg {
     }
 }
 
-/// `$XDG_DATA_HOME/quarry/dev`, or the same under `~/.local/share`.
-fn default_dir() -> Result<PathBuf> {
-    let folder = |name: &str| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    let data =
-        folder("XDG_DATA_HOME").or_else(|| folder("HOME").map(|home| home.join(".local/share")));
-    match data {
-        Some(data) => Ok(data.join("quarry/dev")),
-        None => Err(UsageError::new(
-            "neither XDG_DATA_HOME nor HOME is set: choose a state directory with --dir",
-        )
-        .into()),
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::{dataserver, metaserver};
+    use quarry_deploy::dev::{RequestedTopology, Server};
+
+    #[test]
+    fn a_process_of_its_own_has_the_settings_of_a_server_in_the_same_process() {
+        let folder = tempfile::tempdir().unwrap();
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        let wanted = RequestedTopology {
+            metaservers: Some(3),
+            dataservers: Some(2),
+            disks: Some(2),
+            shards: None,
+        };
+        dev_dir.make().unwrap();
+        let topology = dev_dir.load_or_create(wanted).unwrap();
+        let authority = dev_dir.authority(&topology).unwrap();
+        dev::write_seed(&dev_dir, &topology, &authority).unwrap();
+        for (id, _) in topology.metaservers() {
+            dev::write_config(&dev_dir, &topology, &authority, Server::Meta(id)).unwrap();
+            let file = dev_dir.metaserver_dir(id).join("metaserver.toml");
+            let settings = metaserver::Run::from_file(file).settings().unwrap();
+            let (config, _) = dev_dir.metaserver(&authority, &topology, id).unwrap();
+            assert_eq!(settings.server, config);
+            let files = settings.files().unwrap();
+            assert_eq!(files.seed, Some(topology.seed(&authority)));
+            assert_eq!(files.authority.cluster(), authority.cluster());
+        }
+        for (id, _) in topology.dataserver_addresses() {
+            dev::write_config(&dev_dir, &topology, &authority, Server::Data(id)).unwrap();
+            let file = dev_dir.dataserver_dir(id).join("dataserver.toml");
+            let settings = dataserver::Run::from_file(file).settings().unwrap();
+            let (config, identity) = dev_dir.dataserver(&authority, &topology, id).unwrap();
+            assert_eq!(settings.server, config);
+            let read = quarry_deploy::server::load_identity(&settings.identity).unwrap();
+            assert_eq!(read.name(), identity.name());
+        }
     }
 }

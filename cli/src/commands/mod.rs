@@ -4,7 +4,6 @@ pub mod acl;
 pub mod append;
 pub mod backup;
 pub mod balance;
-pub mod bench;
 pub mod cat;
 pub mod cert;
 pub mod check;
@@ -55,9 +54,9 @@ pub mod policy;
 pub mod pool;
 pub mod put;
 pub mod quota;
+#[cfg(feature = "servers")]
 pub mod read_encryption;
 pub mod readlink;
-pub mod recovery_status;
 pub mod rm;
 pub mod rmdir;
 pub mod schedule;
@@ -82,6 +81,8 @@ pub mod volume;
 pub mod what_if;
 pub mod whoami;
 pub mod xattr;
+
+pub use quarry_bench as bench;
 
 use crate::context::Context;
 use crate::error::{Failures, is_fatal};

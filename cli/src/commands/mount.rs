@@ -2,11 +2,11 @@
 //! process.
 
 use crate::context::Context;
-use crate::context::no_leader::require_quorum;
 use crate::context::runtime::SHUTDOWN_TIMEOUT;
 use crate::error::UsageError;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
+use quarry_admin::no_leader::require_quorum;
 use quarry_client::ClientFile;
 use quarry_monitor::http::parse_listen;
 use quarry_mount::{

@@ -1,11 +1,8 @@
 //! `quarry cluster read-encryption`: shows and switches the encryption of large reads over TCP.
 
-// A client-only build has no `quarry cluster`, and uses only the status section.
-#![cfg_attr(not(feature = "servers"), allow(dead_code))]
-
-use super::status::Section;
 use crate::context::Context;
 use anyhow::Result;
+use quarry_admin::health::READ_ENCRYPTION_OFF;
 use quarry_client::Client;
 use quarry_common::typed;
 use serde_json::json;
@@ -40,23 +37,7 @@ impl ReadEncryption {
         match (context.json, on) {
             (true, _) => context.print_json(&json!({ "read_encryption": on })),
             (false, true) => context.print("read encryption is on\n"),
-            (false, false) => context.print(&format!("{OFF}\n")),
+            (false, false) => context.print(&format!("{READ_ENCRYPTION_OFF}\n")),
         }
     }
-}
-
-const OFF: &str = "read encryption is off: large reads cross the network unencrypted";
-
-/// The part of `quarry status` about read encryption.
-///
-/// # Errors
-/// The request fails.
-pub async fn status_section(client: &Client) -> quarry_common::Result<Section> {
-    let on = client.read_encryption().await?;
-    let note = || format!("{OFF} (to undo: 'quarry cluster read-encryption on')");
-    Ok(Section {
-        json: vec![("read_encryption", on.into())],
-        notes: (!on).then(note).into_iter().collect(),
-        ..Section::default()
-    })
 }

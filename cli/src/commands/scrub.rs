@@ -1,19 +1,12 @@
 //! `quarry scrub`: verifies all stored data, and shows when that last happened.
 
-mod render;
-mod summary;
-#[cfg(test)]
-mod tests;
-mod wait;
-
-pub use summary::status_section;
-
 use crate::context::Context;
 use crate::error::Reported;
 use crate::output::format::{counted, exactly};
 use crate::parse::{id, value};
 use anyhow::Result;
 use clap::Subcommand;
+use quarry_admin::subsystems::scrub::{self, Report};
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::scrub::{ScrubChange, ScrubStatus, check_interval};
@@ -79,15 +72,15 @@ impl Scrub {
                 let ask = async |client: &Client| Ok(client.scrub_status().await?);
                 let status = context.ask(ask).await?;
                 return match context.json {
-                    true => context.print_json(&render::json(&status)),
-                    false => context.print(&render::text(&status)),
+                    true => context.print_json(&Report(&status).json()),
+                    false => context.print(&Report(&status).text()),
                 };
             }
         };
         let ask = async |client: &Client| Ok(client.change_scrub(change).await?);
         let status = context.with_client(ask).await?;
         match context.json {
-            true => context.print_json(&render::json(&status)),
+            true => context.print_json(&Report(&status).json()),
             false => context.print(&confirmation(change, &status)),
         }
     }
@@ -110,7 +103,7 @@ fn confirmation(change: ScrubChange, status: &ScrubStatus) -> String {
 }
 
 async fn start_and_wait(context: &Context, disk: Option<DiskId>) -> Result<()> {
-    let scrub = async |client: &Client| wait::start_and_wait(client, disk, !context.json).await;
+    let scrub = async |client: &Client| scrub::start_and_wait(client, disk, !context.json).await;
     let outcome = context.with_transfer_client(scrub).await?;
     match context.json {
         true => context.print_json(&outcome.json())?,

@@ -1,28 +1,14 @@
 //! `quarry status`: fetches the cluster's health from the leader and prints it, once or repeatedly.
 
-mod render;
-mod sections;
-mod summary;
-#[cfg(test)]
-pub mod tests;
-mod versions;
-mod workers;
-
-use crate::context::no_leader::{NoLeader, require_quorum};
 use crate::context::{Context, connect, interruptible};
 use crate::error::{Interrupted, Reported};
 use anyhow::Result;
-use quarry_client::{Client, ClientFile, Options};
-use quarry_common::wire::meta::servers::Servers;
-use quarry_common::wire::meta::{MetaserverStatus, Status as Report};
-use serde_json::{Value, json};
+use quarry_admin::no_leader::{NoLeader, require_quorum};
+use quarry_admin::status::{ClusterReport, json, no_leader_json, text};
+use quarry_admin::subsystems::workers;
+use quarry_client::{ClientFile, Options};
 use std::path::PathBuf;
 use std::time::Duration;
-use summary::Summary;
-
-pub use sections::Section;
-#[cfg(feature = "servers")]
-pub use summary::Role;
 
 /// The refresh interval of `--watch`, which matches the interval of disk reports.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -110,97 +96,4 @@ impl Status {
             (false, _) => text.to_owned(),
         }
     }
-}
-
-/// The leader's view of the cluster.
-pub struct ClusterReport {
-    /// The cluster status.
-    pub report: Report,
-    /// All metaservers, including invited ones.
-    pub metaservers: Vec<MetaserverStatus>,
-    /// The feature level and the version of each server.
-    pub versions: Servers,
-    /// Further warnings for the operator.
-    warnings: Vec<String>,
-    /// The delay between the decision to delete a chunk and its deletion.
-    doom_grace: Duration,
-    /// What other subsystems add.
-    sections: Vec<Section>,
-}
-
-impl ClusterReport {
-    /// Fetches the current report.
-    ///
-    /// # Errors
-    /// A request fails.
-    pub async fn of(client: &Client) -> Result<ClusterReport> {
-        Ok(Box::pin(ClusterReport::fetch(client, false)).await?)
-    }
-
-    /// If it `is_polled`, the report lacks what the leader would have to count.
-    async fn fetch(client: &Client, is_polled: bool) -> quarry_common::Result<ClusterReport> {
-        let status = async {
-            match is_polled {
-                true => Box::pin(client.polled_status()).await,
-                false => client.status().await,
-            }
-        };
-        let sections = async { Ok(Box::pin(sections::fetch_all(client)).await) };
-        let (sections, report, metaservers, versions, warnings, settings) = tokio::try_join!(
-            sections,
-            status,
-            client.metaservers(),
-            Box::pin(client.versions()),
-            client.warnings(),
-            client.settings()
-        )?;
-        Ok(ClusterReport {
-            report,
-            metaservers,
-            versions,
-            warnings,
-            doom_grace: Duration::from_secs(settings.doom_grace_seconds),
-            sections,
-        })
-    }
-}
-
-/// Fetches the status for the dashboard.
-#[cfg(feature = "servers")]
-pub fn dashboard_report(
-    client: Client,
-) -> std::pin::Pin<Box<dyn Future<Output = quarry_common::Result<quarry_dashboard::Report>>>> {
-    Box::pin(async move {
-        let cluster = Box::pin(ClusterReport::fetch(&client, true)).await?;
-        let summary =
-            json(&cluster).map_err(|error| quarry_common::Error::bug(error.to_string()))?;
-        Ok(quarry_dashboard::Report {
-            summary,
-            status: cluster.report,
-            metaservers: cluster.metaservers,
-        })
-    })
-}
-
-/// Renders the status screen.
-pub fn text(cluster: &ClusterReport) -> String {
-    render::text(&Summary::of(cluster))
-}
-
-/// Renders the status as JSON.
-///
-/// # Errors
-/// Serialization fails, which the current types never do.
-pub fn json(cluster: &ClusterReport) -> Result<Value> {
-    Ok(serde_json::to_value(Summary::of(cluster))?)
-}
-
-/// The JSON status of a cluster that has no leader.
-pub fn no_leader_json(no_leader: &NoLeader) -> Value {
-    json!({
-        "healthy": false,
-        "problems": [no_leader.to_string()],
-        "leader": null,
-        "metaservers": no_leader.json(),
-    })
 }

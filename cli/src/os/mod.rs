@@ -1,6 +1,5 @@
 //! The local operating system: accounts, standard input, the umask, background processes and mount(8).
 
-pub mod account;
 pub mod confirm;
 #[cfg(feature = "mount")]
 pub mod daemon;
@@ -8,3 +7,5 @@ pub mod daemon;
 pub mod mount_helper;
 pub mod stdin;
 pub mod umask;
+
+pub use quarry_command::account;

@@ -1,5 +1,5 @@
 //! Human-readable output: value formatting, tables and progress bars.
 
-pub mod format;
 pub mod progress;
-pub mod table;
+
+pub use quarry_admin::text::{format, table};

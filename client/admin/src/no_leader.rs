@@ -1,6 +1,7 @@
 //! Detects within seconds that the metaservers cannot elect a leader, and reports which of them respond.
 
-use crate::output::table::Table;
+use crate::future::{LocalFuture, unless};
+use crate::text::table::Table;
 use anyhow::Result;
 use quarry_client::{ClientFile, Diagnosis, ProbeResult, Role};
 use serde_json::{Value, json};
@@ -27,28 +28,31 @@ impl std::error::Error for NoLeader {}
 ///
 /// # Errors
 /// [`NoLeader`], or the error of `work`.
-pub async fn require_quorum<T>(
-    file: &ClientFile,
-    work: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    let missing = async {
+pub fn require_quorum<'a, T: 'a>(
+    file: &'a ClientFile,
+    work: impl Future<Output = Result<T>> + 'a,
+) -> LocalFuture<'a, Result<T>> {
+    unless(Box::pin(work), quorum_lost(file))
+}
+
+/// Completes once the metaservers cannot elect a leader, or cannot be probed.
+pub fn quorum_lost(file: &ClientFile) -> LocalFuture<'_, anyhow::Error> {
+    Box::pin(async move {
         let mut had_obstacle = false;
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            let diagnosis = Diagnosis::of(file).await?;
+            let diagnosis = match Diagnosis::of(file).await {
+                Ok(diagnosis) => diagnosis,
+                Err(error) => return error.into(),
+            };
             // An obstacle must persist, because a burst of packet loss also raises the measured round trip.
             let has_obstacle = diagnosis.obstacle.is_some();
             if !diagnosis.probe.has_majority() || (had_obstacle && has_obstacle) {
-                return Ok::<_, anyhow::Error>(diagnosis);
+                return NoLeader(diagnosis).into();
             }
             had_obstacle = has_obstacle;
         }
-    };
-    tokio::select! {
-        biased;
-        done = work => done,
-        probe = missing => Err(NoLeader(probe?).into()),
-    }
+    })
 }
 
 /// A metaserver's role in text output.

@@ -1,10 +1,11 @@
 //! The file browser. Every reply is one page, and the sizes of trees come from the leader's counters.
 
-use super::names::{components, encode, join, name};
+use super::names::{components, encode, name};
 use super::reply::unexpected;
 use crate::observer::Snapshot as Observed;
 use crate::unix_millis;
 use quarry_client::{Client, SNAPSHOT_FOLDER, escaped};
+use quarry_common::byte_path::join;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{DiskId, FileOffset, InodeId};
 use quarry_common::map::backfill::fragment_disks;

@@ -1,6 +1,7 @@
 //! File names in the API. They are arbitrary bytes, so each has one form to display and one to send back.
 
 use super::reply::{Refusal, Reply};
+use quarry_common::byte_path::join;
 use serde_json::{Value, json};
 use std::fmt::Write;
 
@@ -89,15 +90,6 @@ impl Query<'_> {
 pub fn components(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/')
         .filter(|name| !name.is_empty())
-}
-
-pub fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let mut path = dir.to_vec();
-    if !path.ends_with(b"/") {
-        path.push(b'/');
-    }
-    path.extend_from_slice(name);
-    path
 }
 
 #[cfg(test)]

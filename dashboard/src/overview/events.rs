@@ -2,9 +2,9 @@
 //!
 //! The leader could not list them: it knows nothing of the time before its election, or of times without a leader.
 
-use super::health;
 use super::work::State;
 use super::{NOT_RESPONDING, Overview};
+use quarry_admin::health::Severity;
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -177,9 +177,9 @@ fn facts(overview: &Overview) -> Vec<(String, Option<Fact>)> {
     }
     let sentence = overview.health.sentence.clone();
     let health = match overview.health.level {
-        health::Level::Ok | health::Level::Notice => fact(true, Level::Info, sentence),
-        health::Level::Warning => fact(false, Level::Warning, sentence),
-        health::Level::Critical => fact(false, Level::Critical, sentence),
+        Severity::Ok | Severity::Notice => fact(true, Level::Info, sentence),
+        Severity::Warning => fact(false, Level::Warning, sentence),
+        Severity::Critical => fact(false, Level::Critical, sentence),
     };
     facts.push(("Health".to_owned(), Some(health)));
     facts

@@ -4,6 +4,7 @@ use super::{Report, items, text, total};
 use quarry_client::Space;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::map::{DiskState, Topology};
+use quarry_common::wire::health::used;
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde::Serialize;
 use serde_json::Value;
@@ -63,10 +64,6 @@ pub struct Disk {
     pub chunks: u64,
     pub groups: u32,
     pub out_in_ms: Option<u64>,
-}
-
-fn used(disk: &DiskStatus) -> u64 {
-    disk.report.total.saturating_sub(disk.report.free)
 }
 
 impl Capacity {

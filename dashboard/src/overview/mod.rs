@@ -50,6 +50,8 @@ pub struct Report {
 /// The replies of one poll.
 pub struct Polled {
     pub report: Report,
+    /// `None` if a [`Reporter`](crate::Reporter) made the report.
+    pub health: Option<quarry_admin::health::Health>,
     pub map: Arc<ClusterMap>,
     /// `None` if the leader runs the first release.
     pub scrub: Option<ScrubStatus>,
@@ -100,7 +102,10 @@ impl Overview {
         let kept = summary.filter(|(key, _)| !LEFT_OUT.contains(&key.as_str()));
         Overview {
             at: unix_millis(time),
-            health: Health::of(report),
+            health: match &polled.health {
+                Some(health) => Health::of(health),
+                None => Health::reported(report),
+            },
             has_leader: true,
             raft: Raft::of(report),
             status_at: Some(unix_millis(time)),
@@ -214,12 +219,4 @@ fn items(value: &Value) -> &[Value] {
 /// Servers report the numbers, so a sum must not overflow.
 fn total(numbers: impl Iterator<Item = u64>) -> u64 {
     numbers.fold(0, u64::saturating_add)
-}
-
-/// Whether some chunk has fewer replicas on disks that are up than its pool asks for.
-fn lacks_replicas(status: &Status) -> bool {
-    status.pools.iter().any(|(_, pool, counts)| {
-        let mut fewer = counts.copies.iter().take(pool.redundancy.copies());
-        pool.in_use && fewer.any(|groups| *groups > 0)
-    })
 }

@@ -1,8 +1,8 @@
 //! Follows a small cluster through failures.
 
-use super::health::Level;
 use super::work::State;
 use super::*;
+use quarry_admin::health::Severity;
 use quarry_client::QuorumProbe;
 use quarry_common::Code;
 use quarry_common::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId};
@@ -107,6 +107,7 @@ fn healthy() -> Polled {
             metaservers,
         },
         map: Arc::new(map),
+        health: None,
         scrub: None,
     }
 }
@@ -149,21 +150,21 @@ fn the_most_serious_condition_decides_the_health() {
             "{health:?}"
         );
     };
-    check(&healthy(), Level::Ok, "healthy");
-    check(&polled, Level::Warning, "being rebuilt");
+    check(&healthy(), Severity::Ok, "healthy");
+    check(&polled, Severity::Warning, "being rebuilt");
     polled.report.status.pools[0].2.unwritable = 1;
-    check(&polled, Level::Critical, "writes");
+    check(&polled, Severity::Critical, "writes");
     polled.report.status.pools[0].2.copies[0] = 1;
-    check(&polled, Level::Critical, "cannot be read");
+    check(&polled, Severity::Critical, "cannot be read");
     polled.report.summary["scrub"] = json!({"lost": 1});
-    check(&polled, Level::Critical, "damaged");
+    check(&polled, Severity::Critical, "damaged");
     polled.report.status.servers.clear();
-    check(&polled, Level::Warning, "no dataservers");
+    check(&polled, Severity::Warning, "no dataservers");
     let mut polled = healthy();
     polled.report.summary["healthy"] = json!(false);
-    check(&polled, Level::Notice, "new leader");
+    check(&polled, Severity::Notice, "new leader");
     polled.report.summary["problems"] = json!(["a disk is full"]);
-    check(&polled, Level::Warning, "one problem");
+    check(&polled, Severity::Warning, "one problem");
 }
 
 #[test]
@@ -200,7 +201,7 @@ fn without_a_leader_the_last_known_state_stays_with_its_time() {
     let overview = leaderless(Some(&overview(&healthy())));
     assert_eq!(
         (overview.has_leader, overview.health.level),
-        (false, Level::Critical)
+        (false, Severity::Critical)
     );
     assert!(overview.health.problems[0].contains("start metaserver 1"));
     assert_eq!((overview.at, overview.status_at), (9_000, Some(0)));

@@ -1,8 +1,9 @@
 //! The progress of repair, scrubbing, balancing and drains.
 
-use super::{Polled, Report, items, lacks_replicas, total};
+use super::{Polled, Report, items, total};
 use quarry_common::size::format_size;
 use quarry_common::time::rounded;
+use quarry_common::wire::health::lacks_replicas;
 use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubStatus};
 use serde::Serialize;
 use serde_json::Value;

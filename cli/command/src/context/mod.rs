@@ -1,14 +1,15 @@
 //! The context that every command receives: the global flags, the connection to the cluster and
 //! standard output.
 
-pub mod no_leader;
 pub mod runtime;
 
 use crate::error::Interrupted;
 use crate::parse::path::escaped;
 use anyhow::Result;
-use no_leader::require_quorum;
+use quarry_admin::future::{LocalFuture, unless};
+use quarry_admin::no_leader::{NoLeader, quorum_lost};
 use quarry_client::{Client, ClientFile, Options};
+use quarry_common::task::BoxFuture;
 use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
@@ -47,28 +48,30 @@ impl Context {
     /// # Errors
     /// There is no client file, or the cluster is unreachable; [`Interrupted`] after a signal.
     pub async fn connect(&self) -> Result<Client> {
-        let found = ClientFile::find(self.cluster.as_deref())?;
-        interruptible(connect(found, Options::default())).await
+        interruptible(connect(self.find()?, Options::default())).await
     }
 
     /// Connects, runs `body` until it completes or a signal arrives, and closes the session.
     ///
     /// # Errors
     /// Returns the error of `body`, or [`Interrupted`] after Ctrl-C or SIGTERM.
-    pub async fn with_client<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
-        let found = ClientFile::find(self.cluster.as_deref())?;
-        self.with_client_of(found, Options::default(), body).await
+    pub fn with_client<'a, T: 'a>(
+        &self,
+        body: impl AsyncFnOnce(&Client) -> Result<T> + 'a,
+    ) -> LocalFuture<'a, Result<T>> {
+        in_session(self.find(), Options::default(), erase(body))
     }
 
     /// Like [`Context::with_client`], for status queries: fails within seconds if there is no
     /// quorum.
     ///
     /// # Errors
-    /// As [`Context::with_client`], or [`NoLeader`](no_leader::NoLeader).
-    pub async fn ask<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
-        let found = ClientFile::find(self.cluster.as_deref())?;
-        let file = found.1.clone();
-        require_quorum(&file, self.with_client_of(found, Options::default(), body)).await
+    /// As [`Context::with_client`], or [`NoLeader`].
+    pub fn ask<'a, T: 'a>(
+        &self,
+        body: impl AsyncFnOnce(&Client) -> Result<T> + 'a,
+    ) -> LocalFuture<'a, Result<T>> {
+        with_quorum(self.find(), erase(body))
     }
 
     /// Like [`Context::with_client`], for transfers that may take hours and should survive an
@@ -76,41 +79,37 @@ impl Context {
     ///
     /// # Errors
     /// As [`Context::with_client`].
-    pub async fn with_transfer_client<T>(
+    pub fn with_transfer_client<'a, T: 'a>(
         &self,
-        body: impl AsyncFnOnce(&Client) -> Result<T>,
-    ) -> Result<T> {
-        let found = ClientFile::find(self.cluster.as_deref())?;
+        body: impl AsyncFnOnce(&Client) -> Result<T> + 'a,
+    ) -> LocalFuture<'a, Result<T>> {
         let options = Options {
             meta_deadline: TRANSFER_TIMEOUT,
             ..Options::default()
         };
-        self.with_client_of(found, options, body).await
+        in_session(self.find(), options, erase(body))
     }
 
     /// Like [`Context::with_client`], with an explicit client file and options.
     ///
     /// # Errors
     /// As [`Context::with_client`].
-    pub async fn with_client_of<T>(
+    pub fn with_client_of<'a, T: 'a>(
         &self,
         found: (PathBuf, ClientFile),
         options: Options,
-        body: impl AsyncFnOnce(&Client) -> Result<T>,
-    ) -> Result<T> {
-        let client = interruptible(connect(found, options)).await?;
-        let result = interruptible(body(&client)).await;
-        // Release the session's resources immediately. If this fails, its lease expires instead.
-        if let Err(error) = client.close().await {
-            tracing::debug!("cannot close the session: {error}");
-        }
-        result
+        body: impl AsyncFnOnce(&Client) -> Result<T> + 'a,
+    ) -> LocalFuture<'a, Result<T>> {
+        in_session(Ok(found), options, erase(body))
+    }
+
+    fn find(&self) -> Found {
+        Ok(ClientFile::find(self.cluster.as_deref())?)
     }
 
     /// Prints the state of each metaserver if `error` says that there is no leader. Returns the error to exit with.
-    #[cfg(feature = "servers")]
     pub fn report_no_leader(&self, error: anyhow::Error) -> anyhow::Error {
-        let Some(no_leader) = error.downcast_ref::<no_leader::NoLeader>() else {
+        let Some(no_leader) = error.downcast_ref::<NoLeader>() else {
             return error;
         };
         let printed = match self.json {
@@ -160,30 +159,86 @@ impl Context {
     }
 }
 
+/// The outcome of the search for a client file.
+type Found = Result<(PathBuf, ClientFile)>;
+
+/// The work of a command, boxed so that the code around it is not compiled again for each command.
+type Body<'a, T> = Box<dyn FnOnce(Client) -> LocalFuture<'a, Result<T>> + 'a>;
+
+fn erase<'a, T: 'a>(body: impl AsyncFnOnce(&Client) -> Result<T> + 'a) -> Body<'a, T> {
+    Box::new(|client| Box::pin(async move { body(&client).await }))
+}
+
+fn in_session<'a, T: 'a>(
+    found: Found,
+    options: Options,
+    body: Body<'a, T>,
+) -> LocalFuture<'a, Result<T>> {
+    Box::pin(async move {
+        let client = unless(connect(found?, options), interruption()).await?;
+        let result = unless(body(client.clone()), interruption()).await;
+        close(client).await;
+        result
+    })
+}
+
+fn with_quorum<'a, T: 'a>(found: Found, body: Body<'a, T>) -> LocalFuture<'a, Result<T>> {
+    Box::pin(async move {
+        let (path, file) = found?;
+        let work = in_session(Ok((path, file.clone())), Options::default(), body);
+        unless(work, quorum_lost(&file)).await
+    })
+}
+
+/// Releases the session's resources immediately. If this fails, its lease expires instead.
+fn close(client: Client) -> LocalFuture<'static, ()> {
+    Box::pin(async move {
+        if let Err(error) = client.close().await {
+            tracing::debug!("cannot close the session: {error}");
+        }
+    })
+}
+
 /// Connects with a client file, and warns if the file will soon stop working.
 ///
 /// # Errors
 /// The cluster is unreachable.
-pub async fn connect((path, file): (PathBuf, ClientFile), options: Options) -> Result<Client> {
-    let client = Client::connect_with(file, options).await?;
-    if let Some(words) = client.outdated() {
-        tracing::warn!("{}: {words}", path.display());
-    }
-    Ok(client)
+pub fn connect(
+    (path, file): (PathBuf, ClientFile),
+    options: Options,
+) -> BoxFuture<'static, Result<Client>> {
+    Box::pin(async move {
+        let client = Client::connect_with(file, options).await?;
+        if let Some(words) = client.outdated() {
+            tracing::warn!("{}: {words}", path.display());
+        }
+        Ok(client)
+    })
 }
 
 /// Runs `work`, and drops it if SIGINT or SIGTERM arrives first.
 ///
 /// # Errors
 /// Returns the error of `work`, or [`Interrupted`].
-pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        done = work => done,
-        pressed = tokio::signal::ctrl_c() => {
-            pressed?;
-            Err(Interrupted.into())
+pub fn interruptible<'a, T: 'a>(
+    work: impl Future<Output = Result<T>> + 'a,
+) -> LocalFuture<'a, Result<T>> {
+    unless(Box::pin(work), interruption())
+}
+
+/// Completes on SIGINT or SIGTERM, or if their handlers cannot be installed.
+fn interruption() -> LocalFuture<'static, anyhow::Error> {
+    let signalled = async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            pressed = tokio::signal::ctrl_c() => pressed,
+            _ = terminate.recv() => Ok(()),
         }
-        _ = terminate.recv() => Err(Interrupted.into()),
-    }
+    };
+    Box::pin(async {
+        match signalled.await {
+            Ok(()) => Interrupted.into(),
+            Err(error) => error.into(),
+        }
+    })
 }

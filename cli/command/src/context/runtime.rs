@@ -1,9 +1,9 @@
 //! The async runtime for commands that act as clients of a cluster.
 
-#[cfg(any(feature = "servers", feature = "hdfs", feature = "nbd", feature = "s3"))]
 pub mod service;
 
 use anyhow::Result;
+use quarry_admin::future::LocalFuture;
 use std::time::Duration;
 
 /// How long a hung disk or an unread pipe may delay the exit of a command.
@@ -14,6 +14,10 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// Returns the command's error.
 pub fn run_client(work: impl Future<Output = Result<()>>) -> Result<()> {
+    run_boxed(Box::pin(work))
+}
+
+fn run_boxed(work: LocalFuture<'_, Result<()>>) -> Result<()> {
     quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()

@@ -51,7 +51,6 @@ impl Address {
     }
 
     /// The host name or IP address.
-    #[cfg(feature = "servers")]
     pub fn host(&self) -> &str {
         &self.host
     }

@@ -5,6 +5,7 @@ use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 pub use quarry_client::escaped;
+use quarry_common::byte_path::{self, last_name, trim_end};
 use quarry_common::limits::PATH_LEN_MAX;
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
@@ -91,7 +92,7 @@ impl RemotePath {
 
     /// The bytes without trailing slashes.
     pub fn trimmed(&self) -> &[u8] {
-        trimmed(&self.0)
+        trim_end(&self.0)
     }
 
     /// Whether the path ends in a slash, which requires a directory.
@@ -101,7 +102,7 @@ impl RemotePath {
 
     /// The last name, unless it is `/`, `.` or `..`.
     pub fn name(&self) -> Option<&[u8]> {
-        let name = self.trimmed().rsplit(|byte| *byte == b'/').next()?;
+        let name = last_name(self.trimmed());
         let odd: [&[u8]; 3] = [b"", b".", b".."];
         (!odd.contains(&name)).then_some(name)
     }
@@ -137,20 +138,12 @@ fn url_parts(typed: &[u8]) -> Option<(&[u8], &[u8])> {
     (colon > 0 && rest.starts_with(b":/")).then(|| (scheme, &rest[1..]))
 }
 
-/// Without trailing slashes; `/` stays.
-fn trimmed(path: &[u8]) -> &[u8] {
-    let end = path.iter().rposition(|byte| *byte != b'/');
-    end.map_or(&path[..path.len().min(1)], |end| &path[..=end])
-}
-
-/// The path of a name in a directory.
+/// The path of a name in a directory, with one slash between them. An empty `dir` is the root.
 pub fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let mut path = trimmed(dir).to_vec();
-    if path != b"/" {
-        path.push(b'/');
+    match trim_end(dir) {
+        b"" => byte_path::join(b"/", name),
+        dir => byte_path::join(dir, name),
     }
-    path.extend_from_slice(name);
-    path
 }
 
 /// Adds byte strings to a JSON object, each as `key` if it is UTF-8 and as `key_base64` otherwise.

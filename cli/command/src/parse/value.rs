@@ -100,7 +100,6 @@ pub fn retention(text: &str) -> Result<Retention, String> {
 }
 
 /// Returns a parser for a server setting whose name ends in `unit`.
-#[cfg(feature = "servers")]
 pub fn setting(
     unit: quarry_common::config::units::Unit,
 ) -> impl Fn(&str) -> Result<i64, String> + Clone + Send + Sync + 'static {

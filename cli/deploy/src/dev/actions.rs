@@ -6,8 +6,8 @@ use super::directory::DevDir;
 use super::lock::{Holder, holder};
 use super::log::log_tail;
 use super::servers::{Action, ServerInfo, State};
-use crate::context::Context;
 use anyhow::{Context as _, Result, bail};
+use quarry_command::context::Context;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 

@@ -1,13 +1,12 @@
 //! The dashboard of a development cluster. It runs in the process of `quarry dev`, so it outlives killed metaservers.
 
-use super::directory::DevDir;
+use super::directory::{DevDir, default_dir};
 use super::lock::{Holder, holder};
-use crate::commands::status;
 use anyhow::{Context as _, Result, bail};
 use quarry_client::ClientFile;
 use quarry_common::identity::Authority;
 use quarry_common::ids::ClusterId;
-use quarry_dashboard::{Access, Config, Dashboard};
+use quarry_dashboard::{Access, Dashboard};
 use quarry_monitor::http::Listener;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -68,15 +67,10 @@ pub fn start(
     };
     let port = Port::Given(listener.local_addr().port());
     let metaservers = file.metaservers.iter();
-    let config = Config {
-        authority,
-        metaservers: metaservers
-            .map(|one| (one.id, one.address.clone()))
-            .collect(),
-        reporter: status::dashboard_report,
-        access: Access::Loopback(Box::new(file.identity()?.credential().clone())),
-    };
-    Ok((Some(Dashboard::start(listener, config)?), port))
+    let metaservers = metaservers.map(|one| (one.id, one.address.clone()));
+    let access = Access::Loopback(Box::new(file.identity()?.credential().clone()));
+    let dashboard = Dashboard::serve(listener, authority, metaservers.collect(), access)?;
+    Ok((Some(dashboard), port))
 }
 
 /// Records the port of this run's dashboard for other commands, or that there is none.
@@ -131,7 +125,7 @@ pub fn running_dashboard(client_file: &Path, cluster: ClusterId) -> Option<(Stri
     let beside = client_file.parent().map(Path::to_owned);
     beside
         .into_iter()
-        .chain(super::default_dir().ok())
+        .chain(default_dir().ok())
         .find_map(|dir| {
             let dev_dir = DevDir::new(dir);
             let url = recorded_port(&dev_dir).url()?;

@@ -1,14 +1,14 @@
 //! The state directory of a development cluster: its layout, its creation, and the server settings
 //! derived from it.
 
-use crate::error::UsageError;
-use crate::os::account;
-use crate::output::format::counted;
-use crate::parse::path::escaped;
 use crate::server::bootstrap;
 use crate::server::load_identity;
 use anyhow::{Context as _, Result, bail};
+use quarry_admin::text::format::counted;
 use quarry_client::ClientFile;
+use quarry_command::account;
+use quarry_command::error::UsageError;
+use quarry_command::parse::path::escaped;
 use quarry_common::durable;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ClusterId, ServerId};
@@ -175,7 +175,7 @@ impl DevDir {
     /// Returns ` --dir DIR` (with the leading space) for suggested commands, or an empty string for
     /// the default directory.
     pub fn dir_flag(&self) -> String {
-        match self.dir == super::default_dir().unwrap_or_default() {
+        match self.dir == default_dir().unwrap_or_default() {
             true => String::new(),
             false => format!(" --dir {}", self.dir.display()),
         }
@@ -547,6 +547,27 @@ fn renewed(authority: &Authority, name: &PeerName, path: &Path) -> Result<Arc<Id
     }
     bootstrap::issue_server(authority, name, path)?;
     load_identity(path)
+}
+
+/// `$XDG_DATA_HOME/quarry/dev`, or the same under `~/.local/share`.
+///
+/// # Errors
+/// [`UsageError`] if there is no home directory.
+pub fn default_dir() -> Result<PathBuf> {
+    let folder = |name: &str| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    let data =
+        folder("XDG_DATA_HOME").or_else(|| folder("HOME").map(|home| home.join(".local/share")));
+    match data {
+        Some(data) => Ok(data.join("quarry/dev")),
+        None => Err(UsageError::new(
+            "neither XDG_DATA_HOME nor HOME is set: choose a state directory with --dir",
+        )
+        .into()),
+    }
 }
 
 #[cfg(test)]

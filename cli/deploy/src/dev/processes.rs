@@ -6,10 +6,10 @@ use super::directory::{DevDir, Topology};
 use super::log::{log_len, log_tail};
 use super::readiness::{is_retired, wait_until_ready};
 use super::servers::{Action, Server, ServerInfo, State};
-use crate::error::{Interrupted, text};
 use crate::server::Stopped;
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::ClientFile;
+use quarry_command::error::{Interrupted, text};
 use quarry_common::durable;
 use quarry_common::identity::Authority;
 use quarry_common::telemetry::LOG_VARIABLE;
@@ -120,7 +120,7 @@ pub fn wait_for_orphans(dev_dir: &DevDir, topology: &Topology) -> Result<()> {
 impl<'a> Processes<'a> {
     fn new(dev_dir: &'a DevDir, topology: &'a Topology) -> Result<Processes<'a>> {
         let authority = dev_dir.authority(topology)?;
-        write(&dev_dir.seed(), &topology.seed(&authority))?;
+        write_seed(dev_dir, topology, &authority)?;
         let all = Server::all(topology)
             .into_iter()
             .map(|(server, address)| Member {
@@ -195,51 +195,10 @@ impl<'a> Processes<'a> {
         }
     }
 
-    /// Builds a server's command and rewrites its configuration file, with the same settings as in
-    /// single-process mode.
+    /// Builds a server's command and rewrites its configuration file.
     fn command(&self, server: Server) -> Result<Command> {
-        #[derive(Serialize)]
-        struct Settings<'a, C> {
-            identity: &'a Path,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            authority: Option<PathBuf>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            seed: Option<PathBuf>,
-            #[serde(flatten)]
-            config: C,
-        }
+        let (role, file) = write_config(self.dev_dir, self.topology, &self.authority, server)?;
         let mut command = Command::new(&self.program);
-        let (role, dir) = match server {
-            Server::Meta(id) => {
-                let dir = self.dev_dir.metaserver_dir(id);
-                let (config, _) = self
-                    .dev_dir
-                    .metaserver(&self.authority, self.topology, id)?;
-                let settings = Settings {
-                    identity: &dir.join("identity.pem"),
-                    authority: Some(self.dev_dir.authority_path()),
-                    seed: Some(self.dev_dir.seed()),
-                    config,
-                };
-                write(&dir.join("metaserver.toml"), &settings)?;
-                ("metaserver", dir)
-            }
-            Server::Data(id) => {
-                let dir = self.dev_dir.dataserver_dir(id);
-                let (config, _) = self
-                    .dev_dir
-                    .dataserver(&self.authority, self.topology, id)?;
-                let settings = Settings {
-                    identity: &dir.join("identity.pem"),
-                    authority: None,
-                    seed: None,
-                    config,
-                };
-                write(&dir.join("dataserver.toml"), &settings)?;
-                ("dataserver", dir)
-            }
-        };
-        let file = dir.join(format!("{role}.toml"));
         command.args([role, "run", "--config"]).arg(file);
         // Environment variables would override the file.
         for (variable, _) in std::env::vars_os() {
@@ -500,46 +459,68 @@ fn write(path: &Path, settings: &impl Serialize) -> Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Writes the seed that the metaservers' configuration files name.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn write_seed(dev_dir: &DevDir, topology: &Topology, authority: &Authority) -> Result<()> {
+    write(&dev_dir.seed(), &topology.seed(authority))
+}
+
+/// Writes a server's configuration file, with the same settings as in single-process mode. Returns the server's
+/// subcommand and the file.
+///
+/// # Errors
+/// The identity cannot be read or renewed, or the file cannot be written.
+pub fn write_config(
+    dev_dir: &DevDir,
+    topology: &Topology,
+    authority: &Authority,
+    server: Server,
+) -> Result<(&'static str, PathBuf)> {
+    #[derive(Serialize)]
+    struct Settings<'a, C> {
+        identity: &'a Path,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        authority: Option<PathBuf>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        seed: Option<PathBuf>,
+        #[serde(flatten)]
+        config: C,
+    }
+    let (role, dir) = match server {
+        Server::Meta(id) => {
+            let dir = dev_dir.metaserver_dir(id);
+            let (config, _) = dev_dir.metaserver(authority, topology, id)?;
+            let settings = Settings {
+                identity: &dir.join("identity.pem"),
+                authority: Some(dev_dir.authority_path()),
+                seed: Some(dev_dir.seed()),
+                config,
+            };
+            write(&dir.join("metaserver.toml"), &settings)?;
+            ("metaserver", dir)
+        }
+        Server::Data(id) => {
+            let dir = dev_dir.dataserver_dir(id);
+            let (config, _) = dev_dir.dataserver(authority, topology, id)?;
+            let settings = Settings {
+                identity: &dir.join("identity.pem"),
+                authority: None,
+                seed: None,
+                config,
+            };
+            write(&dir.join("dataserver.toml"), &settings)?;
+            ("dataserver", dir)
+        }
+    };
+    Ok((role, dir.join(format!("{role}.toml"))))
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::directory::RequestedTopology;
     use super::*;
-    use crate::commands::{dataserver, metaserver};
-
-    #[test]
-    fn a_process_of_its_own_has_the_settings_of_a_server_in_the_same_process() {
-        let folder = tempfile::tempdir().unwrap();
-        let dev_dir = DevDir::new(folder.path().to_path_buf());
-        let wanted = RequestedTopology {
-            metaservers: Some(3),
-            dataservers: Some(2),
-            disks: Some(2),
-            shards: None,
-        };
-        dev_dir.make().unwrap();
-        let topology = dev_dir.load_or_create(wanted).unwrap();
-        let processes = Processes::new(&dev_dir, &topology).unwrap();
-        let authority = dev_dir.authority(&topology).unwrap();
-        for (id, _) in topology.metaservers() {
-            processes.command(Server::Meta(id)).unwrap();
-            let file = dev_dir.metaserver_dir(id).join("metaserver.toml");
-            let settings = metaserver::Run::from_file(file).settings().unwrap();
-            let (config, _) = dev_dir.metaserver(&authority, &topology, id).unwrap();
-            assert_eq!(settings.server, config);
-            let files = settings.files().unwrap();
-            assert_eq!(files.seed, Some(topology.seed(&authority)));
-            assert_eq!(files.authority.cluster(), authority.cluster());
-        }
-        for (id, _) in topology.dataserver_addresses() {
-            processes.command(Server::Data(id)).unwrap();
-            let file = dev_dir.dataserver_dir(id).join("dataserver.toml");
-            let settings = dataserver::Run::from_file(file).settings().unwrap();
-            let (config, identity) = dev_dir.dataserver(&authority, &topology, id).unwrap();
-            assert_eq!(settings.server, config);
-            let read = crate::server::load_identity(&settings.identity).unwrap();
-            assert_eq!(read.name(), identity.name());
-        }
-    }
 
     #[test]
     fn a_start_waits_for_a_server_of_an_earlier_one() {

@@ -1,12 +1,12 @@
 //! Waits until a development cluster accepts writes.
 
 use super::directory::Topology;
-use crate::error::UsageError;
 use anyhow::{Result, bail};
+use quarry_admin::status::missing;
 use quarry_client::{Client, ClientFile, Options};
+use quarry_command::error::UsageError;
 use quarry_common::Code;
 use quarry_common::ids::ServerId;
-use quarry_common::wire::meta::{Liveness, Status};
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to become ready.
@@ -98,34 +98,5 @@ pub async fn add_shards(file: ClientFile, wanted: u32) -> Result<()> {
             Err(error) => return Err(error.into()),
             Ok(_) => {}
         }
-    }
-}
-
-/// Describes the first unmet condition for readiness of a cluster with this many dataservers, if any.
-pub fn missing(status: &Status, dataservers: usize) -> Option<String> {
-    let heard = status
-        .servers
-        .iter()
-        .filter(|server| server.heard_ms_ago.is_some() || server.disks.is_empty());
-    if heard.count() < dataservers {
-        return Some("not all dataservers have registered".into());
-    }
-    let mut disks = status.servers.iter().flat_map(|server| &server.disks);
-    if !disks.any(|disk| disk.serves == Liveness::Up) {
-        return Some("no disk is up".into());
-    }
-    let unplaced = |(id, pool, counts): &(
-        _,
-        quarry_common::map::Pool,
-        quarry_common::wire::meta::admin::PgCounts,
-    )| {
-        let placed = counts.clean + counts.crowded + counts.degraded;
-        (counts.unwritable > 0 || placed == 0)
-            .then(|| format!("pool {id} '{}' accepts no writes yet", pool.name))
-    };
-    // Clients write to the first pool.
-    match status.pools.first() {
-        None => Some("no pool exists yet".into()),
-        Some(first) => unplaced(first),
     }
 }

@@ -8,14 +8,14 @@ use super::lock::{Holder, Lock, holder};
 use super::log::{log_len, log_tail};
 use super::readiness::{READY_TIMEOUT, add_shards, is_retired, wait_until_ready};
 use super::{hdfs, processes, s3};
-use crate::commands::metaserver::BootstrapMarker;
-use crate::context::Context;
-use crate::context::runtime::run_client;
-use crate::error::Interrupted;
-use crate::output::format::counted;
+use crate::server::bootstrap_marker::BootstrapMarker;
 use crate::server::{self, Stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
+use quarry_admin::text::format::counted;
 use quarry_client::ClientFile;
+use quarry_command::context::Context;
+use quarry_command::context::runtime::run_client;
+use quarry_command::error::Interrupted;
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::net::Endpoint;
 use quarry_common::task;
@@ -512,9 +512,7 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, mode: RunMode) -> Result<C
 
 #[cfg(test)]
 mod tests {
-    use super::super::readiness::missing;
     use super::*;
-    use crate::commands::status::tests::healthy;
 
     fn topology() -> Topology {
         Topology {
@@ -525,16 +523,6 @@ mod tests {
             dataserver_ports: vec![2],
             admin: "anna".into(),
         }
-    }
-
-    #[test]
-    fn ready_needs_all_dataservers_and_writable_pools() {
-        let mut status = healthy().report;
-        assert_eq!(missing(&status, 1), None);
-        status.pools[0].2.unwritable = 1;
-        assert!(missing(&status, 1).unwrap().contains("no writes"));
-        status.servers[0].heard_ms_ago = None;
-        assert!(missing(&status, 1).unwrap().contains("registered"));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! allowed in which state.
 
 use super::directory::{DevDir, Topology};
-use crate::output::table::Table;
+use quarry_admin::text::table::Table;
 use quarry_common::ids::ServerId;
 use serde::{Deserialize, Serialize};
 use std::fmt;

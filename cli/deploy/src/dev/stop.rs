@@ -4,12 +4,12 @@ use super::control::{Reply, Request, ask};
 use super::directory::DevDir;
 use super::lock::{Holder, holder, stop_holder};
 use super::servers::{self, Server, ServerInfo, State};
-use crate::commands::status;
-use crate::context::Context;
-use crate::context::no_leader::{NoLeader, require_quorum};
-use crate::error::Reported;
 use anyhow::{Result, bail};
+use quarry_admin::no_leader::{NoLeader, require_quorum};
+use quarry_admin::status;
 use quarry_client::{Client, ClientFile, Options};
+use quarry_command::context::Context;
+use quarry_command::error::Reported;
 use quarry_common::wire::meta::MetaserverStatus;
 use serde_json::json;
 use std::time::Duration;
@@ -109,7 +109,7 @@ fn cluster_report(context: &Context, dev_dir: &DevDir) -> Result<status::Cluster
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let ask = async |client: &Client| status::ClusterReport::of(client).await;
+    let ask = async |client: &Client| Ok(status::ClusterReport::of(client).await?);
     let found = (dev_dir.client_file(), file.clone());
     let asked = context.with_client_of(found, Options::default(), ask);
     runtime.block_on(require_quorum(&file, asked))

@@ -1,7 +1,7 @@
 //! Writes a server's configuration directory, which the operator copies to the server's machine.
 
-use crate::parse::address::Address;
 use anyhow::{Context as _, Result, bail};
+use quarry_command::parse::address::Address;
 use quarry_common::durable;
 use quarry_common::ids::ServerId;
 use quarry_metaserver::ClusterSeed;

@@ -1,13 +1,12 @@
 //! The dashboard settings of a metaserver.
 
-use crate::commands::status;
-use crate::parse::address::Address;
 use anyhow::Result;
+use quarry_command::parse::address::Address;
 use quarry_common::config::ConfigFile;
 use quarry_common::identity::{Authority, Identity};
 use quarry_common::ids::ServerId;
 use quarry_common::typed::clean;
-use quarry_dashboard::{Access, CertificateFiles, CertificateSource, Config, Dashboard};
+use quarry_dashboard::{Access, CertificateFiles, CertificateSource, Dashboard};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use quarry_monitor::http::{Listener, parse_listen};
 use std::collections::BTreeMap;
@@ -19,6 +18,7 @@ const HTTPS_PORT: u16 = 443;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(skip)]
+#[allow(missing_docs, reason = "clap would show a doc comment as help")]
 pub struct Flags {
     /// Serve the web dashboard over HTTPS, such as on 0.0.0.0:7443; log in with 'quarry dashboard' [default: off]
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_DASHBOARD_LISTEN")]
@@ -204,13 +204,8 @@ impl Bound {
                 None => CertificateSource::Cluster(url.host),
             },
         };
-        let config = Config {
-            authority: self.authority,
-            metaservers: self.metaservers.into_iter().collect(),
-            reporter: status::dashboard_report,
-            access,
-        };
-        let dashboard = Dashboard::start(self.listener, config)?;
+        let metaservers = self.metaservers.into_iter().collect();
+        let dashboard = Dashboard::serve(self.listener, self.authority, metaservers, access)?;
         tracing::info!(
             "serving the dashboard at {}: log in with 'quarry dashboard'",
             url.text

@@ -159,9 +159,8 @@ pub fn enrol(
         "metaservers".into(),
         Value::try_from(&enrolment.metaservers)?,
     );
-    let known = crate::commands::metaserver::KEYS;
     for (key, value) in enrolment.settings {
-        if known.contains(&key.as_str()) {
+        if super::METASERVER_KEYS.contains(&key.as_str()) {
             settings.entry(key).or_insert(Value::try_from(value)?);
         }
     }

@@ -1,12 +1,13 @@
 //! Code shared by the commands that run servers: settings and identities.
 
 pub mod bootstrap;
+pub mod bootstrap_marker;
 pub mod config_dir;
 pub mod dashboard;
 pub mod enrolment;
 pub mod metrics;
 
-pub use crate::context::runtime::service::{Stopped, run};
+pub use quarry_command::context::runtime::service::{Stopped, run};
 
 use anyhow::Result;
 use quarry_common::config::ConfigFile;
@@ -17,6 +18,34 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 use toml::Value;
+
+/// The keys of a metaserver's configuration file.
+pub const METASERVER_KEYS: &[&str] = &[
+    "identity",
+    "authority",
+    "seed",
+    "listen",
+    "advertise",
+    "dir",
+    "metaservers",
+    "cache_mib",
+    "doom_grace_seconds",
+    "out_after_seconds",
+    "session_lease_seconds",
+    "down_after_seconds",
+    "flap_wait_seconds",
+    "audit_log",
+    "audit_log_max_mib",
+    "audit_log_keep",
+    "heartbeat_interval_ms",
+    "election_timeout_ms",
+    "commit_protocol",
+    "dashboard_listen",
+    "dashboard_url",
+    "dashboard_cert",
+    "dashboard_key",
+    "metrics_listen",
+];
 
 /// Announces readiness on standard output.
 ///

@@ -1,11 +1,11 @@
 //! `quarry cert status`: lists the certificates in the client file and those that the leader knows.
 
 use crate::context::Context;
-use crate::context::no_leader::require_quorum;
 use crate::output::format::{local, rfc3339};
 use crate::output::table::Table;
 use crate::parse::path::json_object;
 use anyhow::Result;
+use quarry_admin::no_leader::require_quorum;
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::identity::renewal::RenewalStatus;
 use quarry_common::identity::{Stage, Validity};

@@ -10,16 +10,16 @@ use crate::context::Context;
 use crate::context::runtime::run_client;
 use crate::error::UsageError;
 use crate::os::account;
-use crate::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
 use crate::parse::path::json_object;
-use crate::server::bootstrap;
-use crate::server::config_dir::{
-    MetaserverFiles, make_empty, make_private, metaservers_toml, quoted, write,
-};
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use quarry_command::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
 use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
 use quarry_common::ids::ServerId;
+use quarry_deploy::server::bootstrap;
+use quarry_deploy::server::config_dir::{
+    MetaserverFiles, make_empty, make_private, metaservers_toml, quoted, write,
+};
 use quarry_metaserver::ClusterSeed;
 use serde_json::json;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! The directory of a server that has not run yet, in a form that can be sent to its machine.
 
 use crate::commands::config;
-use crate::parse::address::Address;
 use anyhow::{Context as _, Result, bail, ensure};
+use quarry_command::parse::address::Address;
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::input_file;
 use std::collections::BTreeMap;

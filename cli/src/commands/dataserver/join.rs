@@ -2,12 +2,12 @@
 
 use super::{Run, Settings};
 use crate::error::UsageError;
-use crate::server::enrolment::{self, IDENTITY};
-use crate::server::metrics;
 use anyhow::Result;
 use quarry_common::identity::JoinToken;
 use quarry_common::wire::meta::join::NewServer;
 use quarry_dataserver::disk::{SERVER_DIRECTORY, check_new_directory};
+use quarry_deploy::server::enrolment::{self, IDENTITY};
+use quarry_deploy::server::metrics;
 use std::path::{Path, PathBuf};
 use toml::Table;
 

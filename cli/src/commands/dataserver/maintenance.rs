@@ -1,9 +1,9 @@
 //! `quarry dataserver maintenance`: a window in which a dataserver may be down without a rebuild.
 
-use crate::commands::disk::progress::{maintenance_json, maintenance_text};
 use crate::context::Context;
 use crate::parse::{id, value};
 use anyhow::Result;
+use quarry_admin::subsystems::drains::{maintenance_json, maintenance_text};
 use quarry_client::Client;
 use quarry_common::ids::ServerId;
 use serde_json::json;

@@ -8,7 +8,6 @@ use crate::context::Context;
 use crate::context::runtime::run_client;
 use crate::parse::id;
 use crate::parse::value::setting;
-use crate::server;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::config::ConfigFile;
@@ -17,6 +16,7 @@ use quarry_common::identity::{Identity, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::retirement::Device;
 use quarry_dataserver::DataserverConfig;
+use quarry_deploy::server;
 use quarry_monitor::Exporter;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -216,7 +216,10 @@ impl Run {
                 // Startup waits for the metaservers indefinitely.
                 () = &mut stopped => return Ok(()),
             };
-            crate::server::announce_ready(&format!("dataserver at {}", server.local_addr()))?;
+            quarry_deploy::server::announce_ready(&format!(
+                "dataserver at {}",
+                server.local_addr()
+            ))?;
             stopped.await;
             Ok(server.stop().await?)
         })

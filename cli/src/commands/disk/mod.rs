@@ -1,11 +1,7 @@
-//! `quarry disk`, and the disk usage calculations that `quarry status` shares.
+//! `quarry disk`: lists, drains and removes disks.
 
-pub mod progress;
 pub mod retire;
 
-pub use progress::status_section;
-
-use self::progress::DrainProgress;
 use crate::context::Context;
 use crate::output::format::{grouped, human};
 use crate::output::table::Table;
@@ -13,10 +9,11 @@ use crate::parse::id;
 use crate::parse::path::escaped;
 use anyhow::Result;
 use clap::Subcommand;
+use quarry_admin::subsystems::drains::{self, DrainProgress};
 use quarry_common::Code;
 use quarry_common::ids::DiskId;
-use quarry_common::limits::kept_from_clients;
 use quarry_common::map::DiskState;
+use quarry_common::wire::health::{disks, is_replaced, used, used_percent};
 use quarry_common::wire::meta::retirement::{Device, Retirements};
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde_json::{Value, json};
@@ -109,32 +106,6 @@ impl Disk {
     }
 }
 
-/// Each disk with its server.
-pub fn disks(status: &Status) -> impl Iterator<Item = (&ServerStatus, &DiskStatus)> {
-    let servers = status.servers.iter();
-    servers.flat_map(|server| server.disks.iter().map(move |disk| (server, disk)))
-}
-
-/// Bytes in use, and their share of the disk's capacity in per cent.
-pub fn used(disk: &DiskStatus) -> (u64, u64) {
-    let used = disk.report.total.saturating_sub(disk.report.free);
-    let share = (u128::from(used) * 100).checked_div(u128::from(disk.report.total));
-    (used, share.unwrap_or(0) as u64)
-}
-
-/// Bytes that clients may still write to it.
-pub fn available(disk: &DiskStatus) -> u64 {
-    let kept = kept_from_clients(disk.report.total);
-    disk.report.free.saturating_sub(kept)
-}
-
-/// Whether the disk is out and a newer disk uses its directory.
-pub fn is_replaced(server: &ServerStatus, disk: &DiskStatus) -> bool {
-    let newer =
-        |other: &DiskStatus| other.disk > disk.disk && other.report.path == disk.report.path;
-    disk.state == DiskState::Out && server.disks.iter().any(newer)
-}
-
 /// A disk's state in a word or two.
 fn state(server: &ServerStatus, disk: &DiskStatus) -> String {
     if is_replaced(server, disk) {
@@ -169,7 +140,7 @@ fn text(status: &Status, drains: &Retirements) -> String {
     ];
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
     for (server, disk) in disks(status) {
-        let (bytes, share) = used(disk);
+        let (bytes, share) = (used(disk), used_percent(disk));
         table.row(vec![
             disk.disk.to_string(),
             state(server, disk),
@@ -189,8 +160,8 @@ fn text(status: &Status, drains: &Retirements) -> String {
             text.push_str(&format!("  disk {} has failed: {why}\n", disk.disk));
         }
     }
-    let section = progress::section(drains);
-    for line in section.notes.iter().chain(&section.problems) {
+    let section = drains::section(drains);
+    for line in [section.notices(), section.problems()].concat() {
         text.push_str(&format!("  {line}\n"));
     }
     text

@@ -1,8 +1,8 @@
 //! `drain`, `undrain` and `remove`, of a disk or of a dataserver.
 
-use super::progress::{DrainProgress, command, name_device};
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail};
+use quarry_admin::subsystems::drains::{DrainProgress, command, name_device};
 use quarry_client::Client;
 use quarry_common::map::Topology;
 use quarry_common::wire::meta::retirement::{Device, DrainPhase, Retirements};

@@ -1,13 +1,12 @@
 //! Checks that the cluster has backups, and that a restore drill has tested them recently.
 
-use super::leader::View;
-use super::report::{Check, Finding};
 use crate::commands::backup::place::Target;
 use crate::context::Context;
 use crate::error;
 use crate::output::format::counted;
 use crate::parse::path::escaped;
 use anyhow::{Result, anyhow};
+use quarry_admin::doctor::{Check, Finding, View};
 use quarry_backup::repository::drills::{self, DrillState, Source};
 use quarry_common::Code;
 use quarry_common::time::{Nanos, rounded};
@@ -182,8 +181,8 @@ fn judge(state: &DrillState, target: &str, now: Nanos) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use super::super::report::Status;
     use super::*;
+    use quarry_admin::doctor::Status;
     use quarry_backup::format::drill::DrillRecord;
     use quarry_backup::format::ids::BackupId;
 

@@ -1,25 +1,13 @@
 //! `quarry doctor`: checks this machine, its paths to the servers, and the cluster.
-//!
-//! `leader` and `probe` collect the facts. The modules named after checks turn them into findings, which `report`
-//! prints.
 
 mod backups;
-mod certificates;
-mod clocks;
-mod leader;
-mod limits;
-mod network;
-mod probe;
-mod report;
-mod versions;
 
 use crate::context::{Context, interruptible};
-use crate::error::{self, Reported};
+use crate::error::Reported;
 use anyhow::Result;
+use quarry_admin::doctor::{Check, Finding, Report, examine_cluster, of_this_machine};
 use quarry_client::ClientFile;
-use report::{Check, Finding, Report};
 use std::ffi::OsString;
-use std::path::Path;
 
 /// Check this machine and its cluster, and say what to fix
 ///
@@ -59,12 +47,12 @@ impl Doctor {
     }
 
     async fn examine(&self, context: &Context) -> Result<Vec<Finding>> {
-        let mut findings = limits::of_this_machine();
+        let mut findings = of_this_machine();
         if self.local {
             return Ok(findings);
         }
         let view = match ClientFile::find(context.cluster.as_deref()) {
-            Ok((path, file)) => Box::pin(examine_cluster(&path, &file, &mut findings)).await?,
+            Ok((path, file)) => examine_cluster(&path, &file, &mut findings).await?,
             Err(error) => {
                 let remedy = "name a client file with --cluster FILE, or check only this machine with --local";
                 findings.push(Finding::problem(Check::Cluster, error.text, remedy));
@@ -74,35 +62,4 @@ impl Doctor {
         findings.extend(Box::pin(backups::check(context, view.as_ref(), &self.backup)).await);
         Ok(findings)
     }
-}
-
-/// Asks the leader and probes every server that is known. Returns the leader's view, if there is one.
-async fn examine_cluster(
-    path: &Path,
-    file: &ClientFile,
-    findings: &mut Vec<Finding>,
-) -> Result<Option<leader::View>> {
-    let (view, servers) = match Box::pin(leader::View::fetch(file)).await {
-        Ok(view) => {
-            findings.extend(view.findings(path));
-            let servers = view.servers();
-            (Some(view), servers)
-        }
-        Err(error) => {
-            findings.extend(leader::unavailable(error::text(&error)));
-            (None, leader::metaservers_without(file, &error))
-        }
-    };
-    // Connecting may have renewed the certificate.
-    let identity = view.as_ref().map_or(file, |view| &view.file).identity()?;
-    let own = certificates::Own::of(path, &identity, view.as_ref())?;
-    let probes = Box::pin(probe::all(identity, servers)).await?;
-    let known = view.as_ref().and_then(|view| view.certificates.as_ref());
-    findings.extend(certificates::check(&own, known, &probes));
-    findings.extend(network::check(&probes));
-    findings.extend(limits::of_servers(&probes));
-    findings.extend(clocks::check(&probes));
-    let level = view.as_ref().map(|view| view.status.versions.level);
-    findings.extend(versions::check(&probes, level));
-    Ok(view)
 }

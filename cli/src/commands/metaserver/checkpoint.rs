@@ -1,11 +1,11 @@
 //! `quarry metaserver checkpoint`: writes a checkpoint of the metadata, or changes their schedule.
 
-use crate::commands::recovery_status::{checkpoint_json, schedule_json};
 use crate::context::Context;
 use crate::error::UsageError;
 use crate::output::format::{counted, exactly, human, local};
 use crate::parse::value;
 use anyhow::{Result, bail};
+use quarry_admin::subsystems::recovery::{checkpoint_json, schedule_json};
 use quarry_client::Client;
 use quarry_common::retention::Retention;
 use quarry_common::wire::meta::recovery::{self, CheckpointSchedule, ScheduleStatus};
@@ -60,7 +60,7 @@ impl Checkpoint {
                     return Err(UsageError::new(text).into());
                 }
                 let new = CheckpointSchedule {
-                    dir: crate::server::text(&dir)?,
+                    dir: quarry_deploy::server::text(&dir)?,
                     every_seconds,
                     keep: self.keep.map_or(KEEP.into(), |keep| keep.to_string()),
                 };

@@ -1,10 +1,10 @@
 //! `quarry metaserver restore-status` and `confirm-restore`: checks a restored cluster, and lets it delete data again.
 
-use crate::commands::recovery_status::restore_json;
 use crate::context::Context;
 use crate::output::format::{counted, local};
 use crate::parse::path::escaped;
 use anyhow::{Context as _, Result, bail};
+use quarry_admin::subsystems::recovery::restore_json;
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::fsck::{FileUse, Kept};

@@ -1,14 +1,14 @@
 //! `quarry metaserver add`, `remove`, `transfer-leader` and `status`: changes and shows the Raft group.
 
-use crate::commands::status::Role;
 use crate::context::Context;
 use crate::output::table::Table;
-use crate::parse::address::{Address, METASERVER_PORT};
-use crate::server::config_dir::{MetaserverFiles, metaservers_toml};
 use anyhow::{Result, bail};
+use quarry_admin::status::Role;
 use quarry_client::Client;
+use quarry_command::parse::address::{Address, METASERVER_PORT};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::MetaserverStatus;
+use quarry_deploy::server::config_dir::{MetaserverFiles, metaservers_toml};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 

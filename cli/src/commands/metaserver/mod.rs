@@ -1,14 +1,12 @@
 //! `quarry metaserver`: runs a metaserver and manages the cluster's set of metaservers.
 
-mod bootstrap_marker;
 mod checkpoint;
 mod confirm;
 mod members;
 mod restore;
 mod run;
 
-pub use bootstrap_marker::BootstrapMarker;
-pub use run::{KEYS, Run};
+pub use run::Run;
 
 use crate::context::Context;
 use crate::context::runtime::run_client;

@@ -2,47 +2,19 @@
 
 mod join;
 
-use super::bootstrap_marker::BootstrapMarker;
 use crate::parse::value::setting;
-use crate::server;
 use anyhow::{Context as _, Result};
 use quarry_common::config::ConfigFile;
 use quarry_common::config::units::Unit;
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::input_file;
+use quarry_deploy::server;
+use quarry_deploy::server::bootstrap_marker::BootstrapMarker;
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use quarry_monitor::Exporter;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-
-/// The keys of a metaserver's configuration file.
-pub const KEYS: &[&str] = &[
-    "identity",
-    "authority",
-    "seed",
-    "listen",
-    "advertise",
-    "dir",
-    "metaservers",
-    "cache_mib",
-    "doom_grace_seconds",
-    "out_after_seconds",
-    "session_lease_seconds",
-    "down_after_seconds",
-    "flap_wait_seconds",
-    "audit_log",
-    "audit_log_max_mib",
-    "audit_log_keep",
-    "heartbeat_interval_ms",
-    "election_timeout_ms",
-    "commit_protocol",
-    "dashboard_listen",
-    "dashboard_url",
-    "dashboard_cert",
-    "dashboard_key",
-    "metrics_listen",
-];
 
 /// Flags of `quarry metaserver run`. Each one overrides the configuration key of the same name.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -210,7 +182,7 @@ impl Run {
             if let Some(links) = dashboard.as_ref().and_then(|running| running.link_issuer()) {
                 server.set_dashboard(links);
             }
-            crate::server::announce_ready(&format!("metaserver at {address}"))?;
+            quarry_deploy::server::announce_ready(&format!("metaserver at {address}"))?;
             stopped.await;
             drop(dashboard);
             Ok(server.stop().await?)
@@ -222,7 +194,7 @@ impl Run {
     /// # Errors
     /// `Configuration` for an unknown or missing key, a wrong type or an invalid value.
     pub fn settings(&self) -> Result<Settings> {
-        let mut file = ConfigFile::read(self.config.as_deref(), KEYS)?;
+        let mut file = ConfigFile::read(self.config.as_deref(), server::METASERVER_KEYS)?;
         file.set("listen", self.listen.clone());
         file.set("advertise", self.advertise.clone());
         file.set("cache_mib", self.cache_mib);
@@ -330,7 +302,7 @@ mod tests {
         let at = |name: &str| folder.path().join(name);
         let (now, hour) = (SystemTime::now(), Duration::from_secs(3_600));
         let authority = Authority::create(ClusterId([1; 16]), now - 48 * hour).unwrap();
-        crate::server::bootstrap::save_authority(&authority, &at("a")).unwrap();
+        quarry_deploy::server::bootstrap::save_authority(&authority, &at("a")).unwrap();
         let name = PeerName::metaserver(authority.cluster(), ServerId(1));
         let identity = authority.issue(&name, 24 * hour, now - 47 * hour).unwrap();
         identity.save(&at("i")).unwrap();
@@ -358,7 +330,7 @@ mod tests {
             "dashboard_cert",
             "dashboard_key",
         ]) {
-            assert!(KEYS.contains(&key), "{key}");
+            assert!(server::METASERVER_KEYS.contains(&key), "{key}");
             let flag = command.get_arguments().find(|arg| arg.get_id() == key);
             let flag = flag.unwrap_or_else(|| panic!("{key} is no flag"));
             assert_eq!(
@@ -366,6 +338,6 @@ mod tests {
                 format!("QUARRY_{}", key.to_uppercase()).as_str()
             );
         }
-        assert_eq!(KEYS.len(), table.len() + 8);
+        assert_eq!(server::METASERVER_KEYS.len(), table.len() + 8);
     }
 }

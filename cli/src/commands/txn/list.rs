@@ -1,8 +1,8 @@
 //! `quarry txn list`: shows the transactions across shards that have not finished.
 
-use crate::commands::shard::joined;
 use crate::context::Context;
 use crate::error::Failures;
+use crate::output::format::joined;
 use crate::output::table::Table;
 use anyhow::{Result, anyhow};
 use quarry_client::Client;

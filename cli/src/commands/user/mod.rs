@@ -1,12 +1,12 @@
 //! `quarry user`: manages users and issues their client files.
 
-pub mod ids;
 mod key;
 pub mod show;
 
 use crate::context::Context;
 use anyhow::{Context as _, Result, anyhow};
 use clap::Subcommand;
+use quarry_admin::user_ids;
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::User as Account;
@@ -204,10 +204,11 @@ impl User {
 impl Add {
     async fn send(&self, client: &Client) -> Result<ClientFile> {
         let (name, accounts) = (&self.name, client.accounts().await?);
-        let default_uid = || ids::default_uid(&accounts, name, crate::os::account::uid_of(name));
+        let default_uid =
+            || user_ids::default_uid(&accounts, name, crate::os::account::uid_of(name));
         let uid = self.uid.unwrap_or_else(default_uid);
         let gids = match self.gids.is_empty() {
-            true => vec![ids::default_gid(&accounts, name, uid)?],
+            true => vec![user_ids::default_gid(&accounts, name, uid)?],
             false => self.gids.clone(),
         };
         let user = Account {

@@ -3,7 +3,7 @@
 use super::leader::View;
 use super::probe::{Probe, Server};
 use super::report::{Check, Finding, or_ok};
-use crate::output::format::counted;
+use crate::text::format::counted;
 use anyhow::Result;
 use quarry_common::identity::renewal::RenewalStatus;
 use quarry_common::identity::{Identity, Stage, Validity};

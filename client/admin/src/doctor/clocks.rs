@@ -2,7 +2,7 @@
 
 use super::probe::{Probe, reached};
 use super::report::{Check, Finding, THIS_MACHINE, or_ok};
-use crate::output::format::counted;
+use crate::text::format::counted;
 use quarry_common::time::rounded;
 use std::time::Duration;
 

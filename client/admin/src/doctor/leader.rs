@@ -2,9 +2,10 @@
 
 use super::probe::Server;
 use super::report::{Check, Finding};
-use crate::commands::status::{self, ClusterReport};
-use crate::context::no_leader::{NoLeader, require_quorum};
-use crate::output::format::counted;
+use crate::health;
+use crate::no_leader::{NoLeader, require_quorum};
+use crate::status::ClusterReport;
+use crate::text::format::counted;
 use anyhow::Result;
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::identity::renewal::RenewalStatus;
@@ -20,16 +21,15 @@ const REQUEST_WAIT: Duration = Duration::from_secs(20);
 
 /// The leader's reports, and the state of the connection to it.
 pub struct View {
+    /// The report behind `quarry status`.
     pub status: ClusterReport,
-    /// The problems that `quarry status` lists.
-    problems: Vec<String>,
     /// `None` if the leader cannot list them, as in release 0.1.0.
     pub certificates: Option<Certificates>,
     /// All schedules, each with the path of its directory. Only admins may list them.
     pub schedules: quarry_common::Result<Vec<(Vec<u8>, Schedule)>>,
     /// The client file, with the newest certificate.
     pub file: ClientFile,
-    pub renewal: Option<RenewalStatus>,
+    pub(super) renewal: Option<RenewalStatus>,
     /// Advice, if the client file lists too few of the current metaservers.
     outdated: Option<String>,
 }
@@ -39,18 +39,16 @@ impl View {
     ///
     /// # Errors
     /// [`NoLeader`], or the error of a request.
-    pub async fn fetch(file: &ClientFile) -> Result<View> {
+    pub(super) async fn fetch(file: &ClientFile) -> Result<View> {
         let options = Options {
             meta_deadline: REQUEST_WAIT,
             ..Options::default()
         };
         let ask = async {
             let client = Box::pin(Client::connect_with(file.clone(), options)).await?;
-            let status = Box::pin(ClusterReport::of(&client)).await?;
-            let problems = serde_json::from_value(status::json(&status)?["problems"].take())?;
+            let status = ClusterReport::of(&client).await?;
             Ok(View {
                 status,
-                problems,
                 certificates: Box::pin(client.certificates()).await.ok(),
                 schedules: Box::pin(client.schedules(None)).await,
                 file: client.renewed_file(),
@@ -58,11 +56,11 @@ impl View {
                 outdated: client.outdated(),
             })
         };
-        require_quorum(file, Box::pin(ask)).await
+        require_quorum(file, ask).await
     }
 
     /// All servers of the cluster.
-    pub fn servers(&self) -> Vec<Server> {
+    pub(super) fn servers(&self) -> Vec<Server> {
         let metaservers = self.status.metaservers.iter().map(|one| Server {
             role: ServerRole::Metaserver,
             id: one.id,
@@ -82,15 +80,16 @@ impl View {
     }
 
     /// The findings about the cluster's health, and about the client file at `path`.
-    pub fn findings(&self, path: &Path) -> Vec<Finding> {
-        let health = match self.problems.first() {
+    pub(super) fn findings(&self, path: &Path) -> Vec<Finding> {
+        let problems = health::problems(&self.status.health().conditions);
+        let health = match problems.first() {
             None => {
                 let leader = self.status.report.leader;
                 let text = format!("metaserver {leader} leads, and reports no problems");
                 Finding::ok(Check::Cluster, text)
             }
             Some(first) => {
-                let count = counted(self.problems.len() as u64, "problem", "problems");
+                let count = counted(problems.len() as u64, "problem", "problems");
                 let text = format!("the leader reports {count}, starting with: {first}");
                 let remedy = "run 'quarry status', which lists each one with its remedy";
                 Finding::problem(Check::Cluster, text, remedy)

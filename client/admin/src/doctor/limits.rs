@@ -2,7 +2,7 @@
 
 use super::probe::{Probe, reached};
 use super::report::{Check, Finding, THIS_MACHINE, or_ok};
-use crate::output::format::{counted, grouped, human};
+use crate::text::format::{counted, grouped, human};
 use quarry_common::net::BUFFER_LEN;
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use rustix::process::{Resource, getrlimit};

@@ -2,7 +2,7 @@
 
 use super::probe::{ETHERNET_MTU, Failure, Probe, Server, reached};
 use super::report::{Check, Finding, or_ok};
-use crate::output::format::counted;
+use crate::text::format::counted;
 use quarry_common::net::PathMtu;
 use quarry_common::wire::meta::Liveness;
 use quarry_common::{Code, Error};

@@ -1,6 +1,11 @@
 //! Findings, and their text and JSON forms.
 
-use crate::output::format::counted;
+#![allow(
+    missing_docs,
+    reason = "variants and fields are named as in the output"
+)]
+
+use crate::text::format::counted;
 use serde_json::{Value, json};
 
 /// The subject of findings about the machine that runs the command.

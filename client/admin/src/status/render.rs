@@ -1,23 +1,12 @@
 //! Renders a [`Summary`] as text.
 
-use super::summary::{PoolSummary, Rebuild, Server, State, Summary};
-use crate::output::format::{counted, human};
-use crate::output::table::Table;
+use super::state::State;
+use super::summary::{PoolSummary, Rebuild, Server, Summary};
+use crate::text::format::{counted, human};
+use crate::text::table::Table;
 use indicatif::HumanDuration;
 use std::fmt::Write;
 use std::time::Duration;
-
-impl State {
-    fn word(self) -> &'static str {
-        match self {
-            State::Up => "up",
-            State::Unknown => "unknown",
-            State::Down => "down",
-            State::Out => "out",
-            State::Replaced => "replaced",
-        }
-    }
-}
 
 /// Renders the status screen.
 pub fn text(summary: &Summary) -> String {

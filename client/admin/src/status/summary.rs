@@ -1,14 +1,13 @@
-//! Derives the problems, notices and figures of `quarry status`. The text and `--json` both render
-//! this one value.
+//! The output of `quarry status`. The text and `--json` both render this one value.
 
+use super::state::{State, server_state, state};
 use super::{ClusterReport, versions};
-use crate::commands::disk::{available, disks, is_replaced, used};
-use crate::output::format::{counted, grouped, human};
+use crate::health::{notices, problems};
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
-use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
-use quarry_common::map::{DiskState, Pool};
+use quarry_common::map::Pool;
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::health::{disks, has_reported, is_out, is_replaced, used};
 use quarry_common::wire::meta::admin::PgCounts;
 use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
@@ -16,9 +15,6 @@ use quarry_common::wire::meta::{
 };
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
-
-/// Disk usage, in per cent, from which a disk is reported as a problem.
-const NEARLY_FULL: u64 = 90;
 
 /// The health and usage of a cluster.
 #[derive(Debug, Serialize)]
@@ -69,20 +65,6 @@ pub struct Metaserver {
     pub answers: bool,
     /// Its release when it was last reached.
     pub version: Option<String>,
-}
-
-/// The state of a server or a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    Up,
-    /// The leader was elected too recently to know.
-    Unknown,
-    Down,
-    /// Down for so long that its data is being, or has been, rebuilt elsewhere.
-    Out,
-    /// A disk that another disk has replaced.
-    Replaced,
 }
 
 /// A dataserver.
@@ -176,20 +158,16 @@ impl Summary {
         } = cluster;
         let averages = Averages::of(report);
         let sections = || cluster.sections.iter();
-        let mut problems = problems(cluster);
-        problems.extend(sections().flat_map(|section| section.problems.clone()));
-        let mut notices = notices(report);
-        notices.extend(sections().flat_map(|section| section.notes.clone()));
-        notices.extend(versions::notice(versions));
+        let health = cluster.health();
         let (metaservers, servers) = (metaservers.iter(), report.servers.iter());
         let pools = report.pools.iter();
         Summary {
             cluster: report.cluster.to_string(),
             epoch: report.epoch,
             feature_level: versions.level,
-            healthy: problems.is_empty() && not_heard_yet(report) == 0,
-            problems,
-            notices,
+            healthy: health.is_healthy(),
+            problems: problems(&health.conditions),
+            notices: notices(&health.conditions),
             leader: report.leader,
             leads_for_ms: report.leads_for_ms,
             metaservers: metaservers.map(|one| metaserver(one, versions)).collect(),
@@ -214,6 +192,7 @@ impl Summary {
 
 /// A metaserver's role, as the leader sees it. The serialized names are part of the `--json` interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[allow(missing_docs, reason = "`label` describes the variants")]
 pub enum Role {
     #[serde(rename = "leads")]
     Leader,
@@ -268,8 +247,7 @@ fn metaserver(one: &MetaserverStatus, versions: &Servers) -> Metaserver {
 }
 
 fn server(server: &ServerStatus, versions: &Servers) -> Server {
-    // A disk that has not reported yet has a capacity of zero.
-    let known = server.disks.iter().any(|disk| disk.report.total > 0);
+    let known = server.disks.iter().any(has_reported);
     let sum = |of: fn(&DiskStatus) -> u64| known.then(|| server.disks.iter().map(of).sum());
     let disk = |disk: &DiskStatus| Disk {
         disk: disk.disk,
@@ -289,27 +267,9 @@ fn server(server: &ServerStatus, versions: &Servers) -> Server {
         state: server_state(server),
         heard_ms_ago: server.heard_ms_ago,
         disks: server.disks.iter().map(disk).collect(),
-        used: sum(|disk| used(disk).0),
+        used: sum(used),
         total: sum(|disk| disk.report.total),
         version: versions::version(versions, ServerRole::Dataserver, server.server),
-    }
-}
-
-fn is_out(disk: &DiskStatus) -> bool {
-    disk.state == DiskState::Out
-}
-
-fn server_state(server: &ServerStatus) -> State {
-    let is_out = !server.disks.is_empty() && server.disks.iter().all(is_out);
-    state(server.serves, is_out)
-}
-
-fn state(serves: Liveness, is_out: bool) -> State {
-    match (serves, is_out) {
-        (Liveness::Up, _) => State::Up,
-        (Liveness::Unknown | Liveness::Down, true) => State::Out,
-        (Liveness::Unknown, false) => State::Unknown,
-        (Liveness::Down, false) => State::Down,
     }
 }
 
@@ -361,237 +321,6 @@ fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
         waiting_groups: of(|counts| counts.filling).saturating_sub(groups),
         begins_in_ms: out_in.min().filter(|_| in_use && !report.none_goes_out),
         held_back,
-    }
-}
-
-/// Lists the problems, each with its remedy.
-fn problems(cluster: &ClusterReport) -> Vec<String> {
-    let ClusterReport {
-        report,
-        metaservers,
-        warnings,
-        ..
-    } = cluster;
-    let mut found = Vec::new();
-    for one in metaservers {
-        if one.votes && one.standing.is_none() {
-            found.push(format!(
-                "metaserver {} ({}) is not responding: start it, or check its log",
-                one.id, one.address
-            ));
-        }
-    }
-    found.extend(warnings.iter().cloned());
-    if report.servers.is_empty() {
-        // This explains every PG problem, so omit those.
-        found.push(
-            "no dataserver has registered: start them with 'quarry dataserver run'".to_owned(),
-        );
-        return found;
-    }
-    let pools = report.pools.iter();
-    let chunk_len = pools.map(|(_, pool, _)| u64::from(pool.chunk_len_max));
-    let chunk_len = chunk_len.max().unwrap_or(0);
-    for server in &report.servers {
-        let mut sections = cluster.sections.iter();
-        let is_planned = sections.any(|section| section.has_maintenance_of(server.server));
-        if server_state(server) == State::Down && !is_planned {
-            found.push(format!(
-                "dataserver {} is down, {}: start it, or check its log",
-                named(server),
-                heard(server)
-            ));
-        }
-    }
-    // Disks that are out are being, or have been, rebuilt. The PG counts cover them.
-    for (server, disk) in disks(report).filter(|(_, disk)| !is_out(disk)) {
-        let name = disk_named(server, disk);
-        let is_up = disk.serves == Liveness::Up;
-        if let Some(why) = &disk.report.failed {
-            found.push(format!("{name} has failed: {why}"));
-        } else if let Some(ms) = disk.returns_in_ms {
-            found.push(format!(
-                "{name} is flapping (it went down repeatedly) and will rejoin in {} s: check the server's log",
-                ms.div_ceil(1000)
-            ));
-        } else if disk.serves == Liveness::Down && server.serves == Liveness::Up {
-            found.push(format!(
-                "{name} is down although its server is up: check the server's log"
-            ));
-        } else if let Some(available) = is_up
-            .then(|| available(disk))
-            .filter(|available| *available < chunk_len)
-        {
-            found.push(format!(
-                "{name} is full: {} available for files ({CLIENT_FREE_PERCENT}% is reserved for \
-                 repair), less than one {} chunk: add disks, or remove files that are in no \
-                 snapshot (their space is freed within about {} minutes)",
-                human(available),
-                human(chunk_len),
-                FREED_AFTER.as_secs() / 60
-            ));
-        } else if is_up && used(disk).1 >= NEARLY_FULL {
-            found.push(format!(
-                "{name} is {}% full: add disks or remove files",
-                used(disk).1
-            ));
-        }
-        if disk.report.lost > 0 {
-            found.push(format!(
-                "{name} is missing {} chunks that no other disk has: its server's log lists them; \
-                 restore the affected files from a backup",
-                disk.report.lost
-            ));
-        }
-    }
-    for (id, pool, counts) in &report.pools {
-        let groups = |count: u32, what: &str| {
-            let all = u64::from(pool.pg_count);
-            format!(
-                "pool {id} '{}': {} of {} PGs {what}",
-                pool.name,
-                grouped(count.into()),
-                grouped(all)
-            )
-        };
-        if let Some(scheme) = pool.redundancy.scheme() {
-            let problems = fragment_problems(scheme, counts).into_iter();
-            let problems = problems.filter(|(count, _)| pool.in_use && *count > 0);
-            found.extend(problems.map(|(count, what)| groups(count, &what)));
-            continue;
-        }
-        if counts.unwritable > 0 {
-            found.push(groups(
-                counts.unwritable,
-                "accept no writes: too few of their disks are up; restart the servers that are down",
-            ));
-        }
-        if pool.in_use && counts.copies[0] > 0 {
-            found.push(groups(
-                counts.copies[0],
-                "have chunks with no replica up: restart the servers that are down",
-            ));
-        }
-        if pool.in_use && counts.copies[1] > 0 && pool.redundancy.members() > 1 {
-            found.push(groups(
-                counts.copies[1],
-                "have chunks with one replica left: restart the servers that are down, and stop no others",
-            ));
-        }
-        let whole = pool.redundancy.members();
-        let fewer: u32 = counts.copies.iter().take(whole).skip(2).sum();
-        // PGs for which there are too few disks are reported below.
-        if pool.in_use && fewer > counts.degraded {
-            let what = format!(
-                "have chunks with fewer than {whole} replicas up: restart the servers that are down, or wait for the rebuild"
-            );
-            found.push(groups(fewer, &what));
-        }
-        if counts.degraded > 0 {
-            found.push(groups(
-                counts.degraded,
-                "are missing a replica: there are too few disks; start or add some",
-            ));
-        }
-    }
-    found
-}
-
-/// The problems that groups of an erasure pool can have, each with the number of groups that have it.
-fn fragment_problems(scheme: Scheme, counts: &PgCounts) -> [(u32, String); 4] {
-    let (needed, all) = (scheme.data(), scheme.fragments());
-    let restart = "restart the servers that are down";
-    let fewer: u32 = counts.copies[2..=scheme.parity()].iter().sum();
-    [
-        (
-            counts.copies[0],
-            format!("cannot be read, with fewer than {needed} of {all} fragments up: {restart}"),
-        ),
-        (
-            counts.copies[1],
-            format!(
-                "have only the {needed} fragments up that a read needs: {restart}, and stop no others"
-            ),
-        ),
-        (
-            if fewer > counts.degraded { fewer } else { 0 },
-            format!("have fewer than {all} fragments up: {restart}, or wait for the rebuild"),
-        ),
-        (
-            counts.degraded,
-            format!("cannot be rebuilt, because {scheme} needs {all} hosts: start or add some"),
-        ),
-    ]
-}
-
-/// Counts the dataservers whose state this leader does not know yet.
-fn not_heard_yet(report: &Report) -> usize {
-    let states = report.servers.iter().map(server_state);
-    states.filter(|state| *state == State::Unknown).count()
-}
-
-/// Lists conditions that are worth knowing but put no data at risk.
-fn notices(report: &Report) -> Vec<String> {
-    let mut found = Vec::new();
-    let unknown = not_heard_yet(report);
-    if unknown > 0 {
-        found.push(format!(
-            "metaserver {} became leader {:.1} s ago: no heartbeat yet from {unknown} of {}",
-            report.leader,
-            report.leads_for_ms as f64 / 1000.0,
-            counted(report.servers.len() as u64, "dataserver", "dataservers")
-        ));
-    }
-    // A pool that is not in use has no chunks.
-    let is_whole = report.pools.iter().all(|(_, pool, counts)| {
-        let fewer = &counts.copies[..pool.redundancy.copies()];
-        !pool.in_use || fewer.iter().all(|groups| *groups == 0)
-    });
-    let held = match is_whole {
-        true => "its data is fully replicated elsewhere",
-        false => "its data is being rebuilt elsewhere, as far as space allows",
-    };
-    for server in &report.servers {
-        if server_state(server) == State::Out {
-            found.push(format!(
-                "dataserver {} is out: {held}; restart or replace it",
-                named(server)
-            ));
-            continue;
-        }
-        // A disk that is up again is about to rejoin.
-        let is_away =
-            |disk: &DiskStatus| disk.serves != Liveness::Up && disk.returns_in_ms.is_none();
-        let gone = server.disks.iter().filter(|disk| is_out(disk));
-        for disk in gone.filter(|disk| is_away(disk) && !is_replaced(server, disk)) {
-            let why = match &disk.report.failed {
-                Some(why) => format!(" ({why})"),
-                None => String::new(),
-            };
-            found.push(format!(
-                "{} is out{why}: {held}; repair or replace it",
-                disk_named(server, disk)
-            ));
-        }
-    }
-    found
-}
-
-fn named(server: &ServerStatus) -> String {
-    format!("{} ({}, {})", server.server, server.host, server.address)
-}
-
-fn disk_named(server: &ServerStatus, disk: &DiskStatus) -> String {
-    format!(
-        "disk {} ({} on {})",
-        disk.disk, disk.report.path, server.host
-    )
-}
-
-fn heard(server: &ServerStatus) -> String {
-    match server.heard_ms_ago {
-        None => "no heartbeat since the leader was elected".to_owned(),
-        Some(ms) => format!("last heartbeat {:.1} s ago", ms as f64 / 1000.0),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::summary::Rebuild;
 use super::*;
+use crate::health::{Condition, Verdict};
 use quarry_common::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId, ServerId};
 use quarry_common::map::{DiskState, Redundancy};
 use quarry_common::map::{FailureDomain, Pool};
@@ -9,6 +10,7 @@ use quarry_common::time::Nanos;
 use quarry_common::version::{Build, FeatureLevel};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::wire::meta::admin::PgCounts;
+use quarry_common::wire::meta::retirement::Maintenance;
 use quarry_common::wire::meta::servers::{Handshake, ServerInfo, ServerRole};
 use quarry_common::wire::meta::{DiskStatus, Liveness, RaftProgress, ServerStatus};
 use std::collections::BTreeMap;
@@ -183,7 +185,13 @@ fn a_dataserver_in_maintenance_may_be_down() {
         mark_down(server, 9_000);
     }
     cluster.sections.push(super::Section {
-        json: vec![("maintenance", serde_json::json!([{"server": 1}]))],
+        conditions: vec![Condition::Maintenance {
+            window: Maintenance {
+                server: ServerId(1),
+                until: Nanos(0),
+                left_ms: 0,
+            },
+        }],
         ..Default::default()
     });
     let found = problems(&cluster);
@@ -197,8 +205,10 @@ fn a_section_adds_lines_keys_and_problems() {
     cluster.sections.push(super::Section {
         json: vec![("scrub", Value::from(7))],
         lines: vec![("scrub", "never".to_owned())],
-        problems: vec!["2 bad replicas".to_owned()],
-        notes: Vec::new(),
+        conditions: vec![Condition::BadReplicas {
+            disks: vec![DiskId(1)],
+            bad: 2,
+        }],
     });
     let (text, json) = (text(&cluster), json(&cluster));
     assert!(text.contains("\nscrub: never\n"), "{text}");
@@ -625,4 +635,32 @@ fn an_erasure_pool_is_described_in_fragments() {
         );
         assert!(text(&with(copies)).contains(line));
     }
+}
+
+#[test]
+fn each_more_serious_condition_takes_over_the_verdict() {
+    let mut cluster = several(3);
+    let mut expect = |verdict, change: fn(&mut ClusterReport)| {
+        change(&mut cluster);
+        let health = cluster.health();
+        assert_eq!(health.verdict, verdict, "{health:?}");
+        assert_eq!(health.is_healthy(), verdict <= Verdict::Notice);
+    };
+    expect(Verdict::Healthy, |_| {});
+    expect(Verdict::Notice, |c| c.versions.level = FeatureLevel::V1);
+    expect(Verdict::NewLeader, |c| {
+        c.report.servers[0].serves = Liveness::Unknown
+    });
+    expect(Verdict::Problem, |c| mark_down(&mut c.report.servers[1], 1));
+    expect(Verdict::SeveralProblems, |c| c.warnings.push("x".into()));
+    expect(Verdict::UnderReplicated, |c| {
+        c.report.pools[0].2.copies[2] = 1
+    });
+    expect(Verdict::Rebuilding, |c| c.report.pools[0].2.rebuilding = 1);
+    expect(Verdict::Unwritable, |c| c.report.pools[0].2.unwritable = 1);
+    expect(Verdict::Unreadable, |c| c.report.pools[0].2.copies[0] = 1);
+    expect(Verdict::DataLost, |c| {
+        c.report.servers[2].disks[0].report.lost = 1
+    });
+    expect(Verdict::NoDataservers, |c| c.report.servers.clear());
 }

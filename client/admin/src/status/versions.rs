@@ -1,5 +1,6 @@
 //! What `quarry status` reports about the servers' versions.
 
+use crate::health::Condition;
 use quarry_common::ids::ServerId;
 use quarry_common::upgrade::Upgrade;
 use quarry_common::wire::meta::servers::{ServerRole, Servers};
@@ -13,22 +14,17 @@ pub fn version(servers: &Servers, role: ServerRole, id: ServerId) -> Option<Stri
 }
 
 /// Describes an unfinished upgrade. It puts no data at risk, so it is not a problem.
-pub fn notice(servers: &Servers) -> Option<String> {
+pub fn notice(servers: &Servers) -> Option<Condition> {
     // A server that was skipped at the last upgrade keeps its old version for ever.
     let reached = servers.servers.iter().filter(|one| one.error.is_none());
     let seen = reached.flat_map(|server| &server.seen);
     let versions: BTreeSet<&str> = seen.map(|seen| seen.build.version.as_str()).collect();
     if versions.len() > 1 {
-        return Some(format!(
-            "the servers run different versions ({}): see 'quarry upgrade status'",
-            Vec::from_iter(versions).join(", ")
-        ));
+        let versions = versions.into_iter().map(str::to_owned).collect();
+        return Some(Condition::MixedVersions { versions });
     }
     let upgrade = Upgrade::of(servers);
-    upgrade.is_pending().then(|| {
-        format!(
-            "the upgrade to feature level {} is not finalized: see 'quarry upgrade status'",
-            upgrade.target()
-        )
+    upgrade.is_pending().then(|| Condition::UpgradePending {
+        target: upgrade.target(),
     })
 }

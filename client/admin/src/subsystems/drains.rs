@@ -1,7 +1,8 @@
 //! Describes drains and maintenance windows, for the commands that start them, `disk list` and `status`.
 
-use crate::commands::status::Section;
-use crate::output::format::{counted, human, local, rfc3339};
+use super::Section;
+use crate::health::Condition;
+use crate::text::format::{counted, human, rfc3339};
 use quarry_client::Client;
 use quarry_common::time::rounded;
 use quarry_common::wire::meta::retirement::{
@@ -138,16 +139,6 @@ pub fn command(verb: &str, device: Device) -> String {
     }
 }
 
-/// A maintenance window in one line.
-pub fn maintenance_text(window: &Maintenance) -> String {
-    format!(
-        "dataserver {} is in maintenance for {}, until {}: no rebuild starts while it is down",
-        window.server,
-        rounded(Duration::from_millis(window.left_ms)),
-        local(window.until)
-    )
-}
-
 /// A maintenance window for programs.
 pub fn maintenance_json(window: &Maintenance) -> Value {
     json!({
@@ -162,17 +153,22 @@ pub fn section(list: &Retirements) -> Section {
     let mut section = Section::default();
     let mut drains = Vec::new();
     for drain in &list.drains {
-        let progress = DrainProgress::of(list, Device::Disk(drain.disk));
-        section.notes.push(progress.text());
-        if let Some(obstacle) = progress.obstacle() {
-            let text = format!("the drain of disk {} is waiting: {obstacle}", drain.disk);
-            section.problems.push(text);
+        let disk = drain.disk;
+        let progress = DrainProgress::of(list, Device::Disk(disk));
+        section.conditions.push(Condition::Draining {
+            disk,
+            progress: progress.text(),
+        });
+        if let Some(obstacle) = progress.obstacle().map(str::to_owned) {
+            section
+                .conditions
+                .push(Condition::DrainBlocked { disk, obstacle });
         }
         drains.push(progress.json());
     }
-    section
-        .notes
-        .extend(list.maintenance.iter().map(maintenance_text));
+    for &window in &list.maintenance {
+        section.conditions.push(Condition::Maintenance { window });
+    }
     let windows = list.maintenance.iter().map(maintenance_json);
     section.json = vec![
         ("drains", drains.into()),
@@ -185,8 +181,13 @@ pub fn section(list: &Retirements) -> Section {
 ///
 /// # Errors
 /// The request fails.
-pub async fn status_section(client: &Client) -> quarry_common::Result<Section> {
+pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Section> {
     Ok(section(&client.retirements().await?))
+}
+
+/// A maintenance window in one line.
+pub fn maintenance_text(window: &Maintenance) -> String {
+    Condition::Maintenance { window: *window }.message()
 }
 
 #[cfg(test)]
@@ -233,11 +234,11 @@ mod tests {
     #[test]
     fn only_a_drain_that_waits_is_a_problem() {
         let mut list = two_disks();
-        assert_eq!(section(&list).problems.len(), 0);
+        assert_eq!(section(&list).problems().len(), 0);
         list.drains[1].obstacle = Some("add a host first".into());
         let waiting = section(&list);
         assert_eq!(
-            waiting.problems,
+            waiting.problems(),
             ["the drain of disk 4 is waiting: add a host first"]
         );
         assert_eq!(waiting.json[0].1[1]["seconds_left"], Value::Null);

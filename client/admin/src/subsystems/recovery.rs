@@ -1,7 +1,8 @@
 //! The section of `quarry status` on checkpoints and on an unconfirmed restore.
 
-use crate::commands::status::Section;
-use crate::output::format::{exactly, rfc3339};
+use super::Section;
+use crate::health::Condition;
+use crate::text::format::{exactly, rfc3339};
 use quarry_client::Client;
 use quarry_common::Result;
 use quarry_common::time::{Nanos, rounded};
@@ -21,7 +22,7 @@ const CONVERTING_AGE_MAX: Duration = Duration::from_secs(25 * 3_600);
 ///
 /// # Errors
 /// The request fails.
-pub async fn status_section(client: &Client) -> Result<Section> {
+pub(crate) async fn status_section(client: &Client) -> Result<Section> {
     let status = client.recovery_status().await?;
     let mut section = section(&status);
     let map = client.map();
@@ -30,7 +31,7 @@ pub async fn status_section(client: &Client) -> Result<Section> {
         let age = status
             .newest
             .map(|newest| status.now.since(newest.taken_at));
-        section.problems.extend(age.and_then(conversion_problem));
+        section.conditions.extend(age.and_then(conversion_problem));
     }
     Ok(section)
 }
@@ -64,24 +65,18 @@ fn section(status: &RecoveryStatus) -> Section {
         section.lines.push(("checkpoint", text));
     }
     section
-        .problems
+        .conditions
         .extend(schedule.and_then(|schedule| schedule_problem(schedule, status.now)));
     if status.restore.as_ref().is_some_and(|restore| restore.held) {
-        section.problems.push(
-            "the metadata was restored, and no space is freed until that is confirmed: check it with 'quarry \
-             metaserver restore-status', then run 'quarry metaserver confirm-restore'"
-                .into(),
-        );
+        section.conditions.push(Condition::RestoreUnconfirmed);
     }
     section
 }
 
-fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<String> {
-    if let Some((_, why)) = &status.failure {
-        return Some(format!(
-            "the scheduled checkpoint failed ({why}): every metaserver must be able to write to {}",
-            status.schedule.dir
-        ));
+fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<Condition> {
+    let dir = status.schedule.dir.clone();
+    if let Some((_, cause)) = status.failure.clone() {
+        return Some(Condition::CheckpointFailed { dir, cause });
     }
     let waited = now.since(
         status
@@ -90,24 +85,12 @@ fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<String> {
             .map_or(status.set_at, |last| last.taken_at),
     );
     let every = Duration::from_secs(status.schedule.every_seconds.into());
-    (waited > 2 * every + OVERDUE_MARGIN).then(|| {
-        format!(
-            "no scheduled checkpoint has finished for {}: check that {} responds on the leader",
-            rounded(waited),
-            status.schedule.dir
-        )
-    })
+    (waited > 2 * every + OVERDUE_MARGIN).then_some(Condition::CheckpointOverdue { dir, waited })
 }
 
 /// The problem of a cluster with erasure coding whose newest checkpoint has this age.
-fn conversion_problem(age: Duration) -> Option<String> {
-    (age > CONVERTING_AGE_MAX).then(|| {
-        format!(
-            "the newest checkpoint is {} old, and restoring it may lose files that were converted to or from \
-             erasure coding since: schedule checkpoints with 'quarry metaserver checkpoint DIR --every 1h'",
-            rounded(age)
-        )
-    })
+fn conversion_problem(age: Duration) -> Option<Condition> {
+    (age > CONVERTING_AGE_MAX).then_some(Condition::CheckpointPredatesConversion { age })
 }
 
 /// A checkpoint in JSON.
@@ -154,7 +137,7 @@ mod tests {
     fn erasure_coding_needs_a_daily_checkpoint() {
         let hours = |count: u64| Duration::from_secs(count * 3_600);
         assert_eq!(conversion_problem(hours(24) + OVERDUE_MARGIN), None);
-        assert!(conversion_problem(hours(26)).is_some_and(|text| text.contains("--every")));
+        assert!(conversion_problem(hours(26)).is_some_and(|one| one.message().contains("--every")));
     }
 
     #[test]
@@ -180,6 +163,9 @@ mod tests {
         });
         assert!(schedule_problem(&status, at(7_801)).is_none());
         status.failure = Some((at(7_800), "no space".into()));
-        assert!(schedule_problem(&status, at(7_801)).is_some_and(|text| text.contains("no space")));
+        assert!(
+            schedule_problem(&status, at(7_801))
+                .is_some_and(|one| one.message().contains("no space"))
+        );
     }
 }

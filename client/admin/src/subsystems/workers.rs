@@ -1,8 +1,10 @@
 //! Shows the servers' background work and overload: briefly in the status, and in full with `--workers` and `--json`.
 
 use super::Section;
-use crate::output::format::{counted, grouped, human};
-use crate::output::table::Table;
+use crate::future::LocalFuture;
+use crate::health::Condition;
+use crate::text::format::{counted, grouped, human};
+use crate::text::table::Table;
 use indicatif::HumanDuration;
 use quarry_client::Client;
 use quarry_common::duration::format_duration;
@@ -20,22 +22,21 @@ const PROBLEM_AFTER_MS: u64 = 300_000;
 /// A server counts as overloaded for this long after it refused a request.
 const OVERLOADED_FOR_MS: u64 = 60_000;
 
-/// Overloaded servers that the notice names.
-const NAMED_MAX: usize = 5;
-
 /// Fetches the section of the status.
-pub(super) async fn status_section(client: &Client) -> quarry_common::Result<Section> {
+pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Section> {
     Ok(section(&client.workers().await?))
 }
 
 /// Fetches and renders every worker.
-pub(super) async fn list(client: &Client) -> quarry_common::Result<String> {
-    match client.workers().await {
-        Err(error) if error.code == quarry_common::Code::NotSupported => {
-            Ok(format!("the workers cannot be listed: {error}\n"))
+pub fn list(client: &Client) -> LocalFuture<'_, quarry_common::Result<String>> {
+    Box::pin(async move {
+        match client.workers().await {
+            Err(error) if error.code == quarry_common::Code::NotSupported => {
+                Ok(format!("the workers cannot be listed: {error}\n"))
+            }
+            servers => Ok(table(&servers?)),
         }
-        servers => Ok(table(&servers?)),
-    }
+    })
 }
 
 fn is_stale(server: &ServerWorkers) -> bool {
@@ -78,8 +79,7 @@ fn section(servers: &[ServerWorkers]) -> Section {
             ("overload", overload.collect()),
         ],
         lines: vec![("workers", overview(servers))],
-        problems: problems(servers),
-        notes: overloaded(servers).into_iter().collect(),
+        conditions: failing(servers).chain(overloaded(servers)).collect(),
     }
 }
 
@@ -110,53 +110,37 @@ fn overview(servers: &[ServerWorkers]) -> String {
 }
 
 /// One problem for each kind of worker that keeps failing.
-fn problems(servers: &[ServerWorkers]) -> Vec<String> {
-    let mut by_name = BTreeMap::new();
+fn failing(servers: &[ServerWorkers]) -> impl Iterator<Item = Condition> {
+    let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (server, worker) in all(servers).filter(|(server, _)| !is_stale(server)) {
         if let (Some(ms), Some(error)) = (worker.failing_ms, &worker.last_error)
             && ms >= PROBLEM_AFTER_MS
         {
-            let first = || {
-                let (place, lasted) = (place(server, worker), span(ms));
-                let text = format!(
-                    "worker '{}' of {place} has been failing for {lasted}: {}",
-                    worker.name, error.text
-                );
-                (text, 0)
-            };
-            by_name.entry(&worker.name).or_insert_with(first).1 += 1;
+            let failures = by_name.entry(&worker.name).or_default();
+            failures.push((server, worker.disk, ms, error));
         }
     }
-    let problem = |(text, count): (String, u64)| match count - 1 {
-        0 => format!("{text}; check that server's log"),
-        more => format!("{text}; 'quarry status --workers' lists {more} more"),
-    };
-    by_name.into_values().map(problem).collect()
+    by_name.into_iter().map(|(name, failures)| {
+        let (server, disk, ms, error) = failures[0];
+        Condition::WorkerFailing {
+            name: name.clone(),
+            server: (server.role, server.id),
+            disk,
+            lasted: Duration::from_millis(ms),
+            cause: error.text.clone(),
+            others: failures.len() - 1,
+        }
+    })
 }
 
-fn overloaded(servers: &[ServerWorkers]) -> Option<String> {
+fn overloaded(servers: &[ServerWorkers]) -> Option<Condition> {
     let is_recent = |server: &&ServerWorkers| {
         let last = server.report.refusals.last_ms_ago;
         last.is_some_and(|ms| ms.saturating_add(server.reported_ms_ago) < OVERLOADED_FOR_MS)
     };
     let recent = servers.iter().filter(is_recent);
-    let mut named: Vec<String> = recent.map(|s| format!("{} {}", s.role, s.id)).collect();
-    let more = named.len().saturating_sub(NAMED_MAX);
-    named.truncate(NAMED_MAX);
-    named.extend((more > 0).then(|| format!("{more} more")));
-    (!named.is_empty()).then(|| {
-        format!(
-            "overloaded in the last minute: {}; clients back off and retry",
-            named.join(", ")
-        )
-    })
-}
-
-fn place(server: &ServerWorkers, worker: &WorkerReport) -> String {
-    match worker.disk {
-        Some(disk) => format!("disk {disk} on {} {}", server.role, server.id),
-        None => format!("{} {}", server.role, server.id),
-    }
+    let servers: Vec<_> = recent.map(|server| (server.role, server.id)).collect();
+    (!servers.is_empty()).then_some(Condition::Overloaded { servers })
 }
 
 fn span(ms: u64) -> HumanDuration {
@@ -305,7 +289,7 @@ mod tests {
             line.starts_with("4; working: backfill (2); failing: trash (2)"),
             "{line}"
         );
-        assert!(section.problems.is_empty() && section.notes.is_empty());
+        assert!(section.problems().is_empty() && section.notices().is_empty());
         let table = table(&servers);
         for part in ["5% of the time", "3 of 20 PGs", "bad sector"] {
             assert!(table.contains(part), "{table}");
@@ -323,13 +307,13 @@ mod tests {
             server.report.refusals.last_ms_ago = Some(0);
         }
         let found = section(&servers);
-        assert_eq!((found.problems.len(), found.notes.len()), (1, 1));
-        assert!(found.problems[0].contains("disk 1 on dataserver 1"));
+        assert_eq!((found.problems().len(), found.notices().len()), (1, 1));
+        assert!(found.problems()[0].contains("disk 1 on dataserver 1"));
         for server in &mut servers {
             server.reported_ms_ago = OVERLOADED_FOR_MS;
         }
         let found = section(&servers);
-        assert!(found.problems.is_empty() && found.notes.is_empty());
+        assert!(found.problems().is_empty() && found.notices().is_empty());
         assert_eq!(found.json[0].1[0]["state"], "unknown");
     }
 }

@@ -96,6 +96,12 @@ pub fn mode_text(kind: FileKind, mode: u16) -> String {
     text
 }
 
+/// `1,2,3`, as `--on` takes it.
+pub fn joined<T: ToString>(ids: &[T]) -> String {
+    let ids: Vec<String> = ids.iter().map(T::to_string).collect();
+    ids.join(",")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

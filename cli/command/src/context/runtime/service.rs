@@ -1,6 +1,7 @@
 //! The async runtime for commands that serve until a signal arrives.
 
 use anyhow::Result;
+use quarry_admin::future::LocalFuture;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::pin::Pin;
 use std::time::Duration;
@@ -33,6 +34,13 @@ fn raise_file_limit() {
 /// # Errors
 /// Returns the error of `body`.
 pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
+    run_boxed(Box::new(|stopped| Box::pin(body(stopped))))
+}
+
+/// The work of a server, boxed so that the runtime is compiled once.
+type Body<'a> = Box<dyn FnOnce(Stopped) -> LocalFuture<'a, Result<()>> + 'a>;
+
+fn run_boxed(body: Body<'_>) -> Result<()> {
     quarry_common::telemetry::init(false);
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()

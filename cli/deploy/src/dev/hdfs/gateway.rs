@@ -1,8 +1,8 @@
 //! Creates the users and directories that Hadoop jobs need in a development cluster, and starts its gateway.
 
-use crate::commands::user::ids;
 use crate::server::Stopped;
 use anyhow::{Context as _, Result};
+use quarry_admin::user_ids;
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::Code;
 use quarry_common::wire::meta::account::GATEWAY_GROUP;
@@ -83,11 +83,11 @@ async fn prepare(admin: &Client) -> Result<(ClientFile, String)> {
 
 async fn add_user(admin: &Client, name: &str, groups: &[String]) -> Result<(User, ClientFile)> {
     let accounts = admin.accounts().await?;
-    let uid = ids::default_uid(&accounts, name, None);
+    let uid = user_ids::default_uid(&accounts, name, None);
     let user = User {
         name: name.to_owned(),
         uid,
-        gids: vec![ids::default_gid(&accounts, name, uid)?],
+        gids: vec![user_ids::default_gid(&accounts, name, uid)?],
         admin: false,
     };
     let file = admin.add_user_to_groups(user.clone(), groups).await?;

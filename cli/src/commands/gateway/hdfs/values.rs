@@ -1,6 +1,6 @@
 //! Parsers for the values of the flags. Each accepts surrounding whitespace.
 
-use crate::parse::address::Address;
+use quarry_command::parse::address::Address;
 use quarry_hdfs::Network;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 

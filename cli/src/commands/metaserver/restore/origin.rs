@@ -1,8 +1,8 @@
 //! Finds out what the SOURCE of a restore is.
 
 use crate::commands::metaserver::Run;
-use crate::parse::address::Address;
 use anyhow::{Context as _, Result, bail};
+use quarry_command::parse::address::Address;
 use quarry_common::identity::Authority;
 use quarry_metaserver::recovery::{Header, Source, newest_checkpoint};
 use quarry_metaserver::{MetaserverConfig, has_state};

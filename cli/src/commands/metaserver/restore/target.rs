@@ -1,11 +1,11 @@
 //! The directory that a restore fills. The configuration is written last, so an interrupted restore cannot be started.
 
-use crate::parse::address::Address;
-use crate::server::config_dir::write;
-use crate::server::enrolment::{AUTHORITY, IDENTITY};
 use anyhow::{Context as _, Result, bail};
 use quarry_client::{ClientFile, MetaAddress};
+use quarry_command::parse::address::Address;
 use quarry_common::durable;
+use quarry_deploy::server::config_dir::write;
+use quarry_deploy::server::enrolment::{AUTHORITY, IDENTITY};
 use quarry_metaserver::recovery::{Header, Restored};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;

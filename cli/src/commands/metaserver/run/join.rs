@@ -2,12 +2,12 @@
 
 use super::{Run, Settings};
 use crate::error::UsageError;
-use crate::parse::address::METASERVER_PORT;
-use crate::server::enrolment::{self, AUTHORITY, IDENTITY};
-use crate::server::metrics;
 use anyhow::{Result, bail};
+use quarry_command::parse::address::METASERVER_PORT;
 use quarry_common::identity::JoinToken;
 use quarry_common::wire::meta::join::NewServer;
+use quarry_deploy::server::enrolment::{self, AUTHORITY, IDENTITY};
+use quarry_deploy::server::metrics;
 use quarry_metaserver::MetaserverConfig;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! The output of `quarry scrub status`.
 
 use super::summary::{self, percent_done};
-use crate::output::format::{grouped, human, local, rfc3339};
-use crate::output::table::Table;
+use crate::text::format::{grouped, human, local, rfc3339};
+use crate::text::table::Table;
 use quarry_common::time::{Nanos, rounded};
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubRun, ScrubStatus};
@@ -50,47 +50,6 @@ fn progress(disk: &DiskScrub, now: Nanos) -> String {
     }
 }
 
-/// The summary, a table of the disks, and the problems.
-pub fn text(status: &ScrubStatus) -> String {
-    let head = [
-        "disk",
-        "server",
-        "state",
-        "verified since",
-        "found",
-        "bad now",
-        "requested scrub",
-    ];
-    let mut table = Table::new(&head, &[0, 1, 4, 5]);
-    let mut errors = Vec::new();
-    for disk in &status.disks {
-        let mut row = vec![
-            disk.disk.to_string(),
-            disk.server.to_string(),
-            state(disk).to_owned(),
-        ];
-        row.extend(match &disk.report {
-            Some(report) => {
-                let error = report.error.as_ref();
-                errors.extend(error.map(|error| format!("disk {}: {error}", disk.disk)));
-                let since = report
-                    .verified_since
-                    .map_or_else(|| "never".to_owned(), local);
-                [since, grouped(report.found), grouped(report.bad)]
-            }
-            None => ["?"; 3].map(str::to_owned),
-        });
-        row.push(progress(disk, status.now));
-        table.row(row);
-    }
-    let mut text = format!("scrub: {}\n{}", summary::line(status), table.text());
-    for line in errors.into_iter().chain(summary::problems(status)) {
-        text.push_str(&line);
-        text.push('\n');
-    }
-    text
-}
-
 /// One disk.
 pub fn disk_json(disk: &DiskScrub, now: Nanos) -> Value {
     let report = disk.report.as_ref();
@@ -122,10 +81,58 @@ pub fn disk_json(disk: &DiskScrub, now: Nanos) -> Value {
     })
 }
 
-/// The totals, and each disk.
-pub fn json(status: &ScrubStatus) -> Value {
-    let mut all = summary::json(status);
-    let disks = status.disks.iter();
-    all["disks"] = disks.map(|disk| disk_json(disk, status.now)).collect();
-    all
+/// The output of `quarry scrub status`.
+pub struct Report<'a>(pub &'a ScrubStatus);
+
+impl Report<'_> {
+    /// The summary, a table of the disks, and the problems.
+    pub fn text(&self) -> String {
+        let status = self.0;
+        let head = [
+            "disk",
+            "server",
+            "state",
+            "verified since",
+            "found",
+            "bad now",
+            "requested scrub",
+        ];
+        let mut table = Table::new(&head, &[0, 1, 4, 5]);
+        let mut errors = Vec::new();
+        for disk in &status.disks {
+            let mut row = vec![
+                disk.disk.to_string(),
+                disk.server.to_string(),
+                state(disk).to_owned(),
+            ];
+            row.extend(match &disk.report {
+                Some(report) => {
+                    let error = report.error.as_ref();
+                    errors.extend(error.map(|error| format!("disk {}: {error}", disk.disk)));
+                    let since = report
+                        .verified_since
+                        .map_or_else(|| "never".to_owned(), local);
+                    [since, grouped(report.found), grouped(report.bad)]
+                }
+                None => ["?"; 3].map(str::to_owned),
+            });
+            row.push(progress(disk, status.now));
+            table.row(row);
+        }
+        let mut text = format!("scrub: {}\n{}", summary::line(status), table.text());
+        for line in errors.into_iter().chain(summary::problems(status)) {
+            text.push_str(&line);
+            text.push('\n');
+        }
+        text
+    }
+
+    /// The totals, and each disk.
+    pub fn json(&self) -> Value {
+        let status = self.0;
+        let mut all = summary::json(status);
+        let disks = status.disks.iter();
+        all["disks"] = disks.map(|disk| disk_json(disk, status.now)).collect();
+        all
+    }
 }

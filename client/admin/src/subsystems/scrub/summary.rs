@@ -1,46 +1,25 @@
 //! The state of scrubbing in one line, and its problems, for `quarry status` and `quarry scrub status`.
 
-use crate::commands::status::Section;
-use crate::output::format::{counted, exactly, local, rfc3339};
+use crate::health::Condition;
+use crate::health::condition::named;
+use crate::subsystems::Section;
+use crate::text::format::{exactly, local, rfc3339};
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubReport, ScrubStatus};
 use serde_json::{Value, json};
 
-/// The limit on the disks that one message names.
-const NAMED_MAX: usize = 8;
-
 /// What scrubbing adds to `quarry status`.
 ///
 /// # Errors
 /// Those of the request.
-pub async fn status_section(client: &Client) -> quarry_common::Result<Section> {
+pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Section> {
     let status = client.scrub_status().await?;
     Ok(Section {
         json: vec![("scrub", json(&status))],
         lines: vec![("scrub", line(&status))],
-        problems: problems(&status),
-        notes: Vec::new(),
+        conditions: conditions(&status),
     })
-}
-
-/// `disk 3`, or `disks 1, 2, 5`.
-pub fn named(disks: &[DiskId]) -> String {
-    let ids: Vec<String> = disks
-        .iter()
-        .take(NAMED_MAX)
-        .map(DiskId::to_string)
-        .collect();
-    match disks.len() {
-        1 => format!("disk {}", ids[0]),
-        ..=NAMED_MAX => format!("disks {}", ids.join(", ")),
-        count => format!("disks {} and {} more", ids.join(", "), count - NAMED_MAX),
-    }
-}
-
-/// `1 bad replica`, or `5 bad replicas`.
-pub fn bad_replicas(count: u64) -> String {
-    counted(count, "bad replica", "bad replicas")
 }
 
 fn reports(status: &ScrubStatus) -> impl Iterator<Item = &ScrubReport> {
@@ -96,35 +75,30 @@ pub fn line(status: &ScrubStatus) -> String {
     }
 }
 
-/// Bad replicas and overdue disks, each with its remedy.
-pub fn problems(status: &ScrubStatus) -> Vec<String> {
-    let mut problems = Vec::new();
+/// Bad replicas and overdue disks.
+fn conditions(status: &ScrubStatus) -> Vec<Condition> {
+    let mut found = Vec::new();
     let disks = disks_where(status, |report| report.bad > 0);
     let bad: u64 = reports(status).map(|report| report.bad).sum();
     let lost: u64 = reports(status).map(|report| report.lost).sum();
-    if bad > 0 {
-        let remedy = match lost {
-            0 => "repair is automatic, and 'quarry scrub status' shows what remains".to_owned(),
-            _ => format!(
-                "no disk has a good replica for {lost} of them, and 'quarry fsck' names the files"
-            ),
-        };
-        problems.push(format!(
-            "{} on {}: {remedy}",
-            bad_replicas(bad),
-            named(&disks)
-        ));
+    match (bad, lost) {
+        (0, _) => {}
+        (_, 0) => found.push(Condition::BadReplicas { disks, bad }),
+        _ => found.push(Condition::LostReplicas { disks, bad, lost }),
     }
-    let overdue = disks_where(status, |report| report.is_overdue);
-    if !overdue.is_empty() {
-        problems.push(format!(
-            "some data on {} was not verified within {}: scrubbing catches up by itself, unless 'quarry scrub \
-             status' shows an error",
-            named(&overdue),
-            exactly(status.interval_seconds)
-        ));
+    let disks = disks_where(status, |report| report.is_overdue);
+    if !disks.is_empty() {
+        found.push(Condition::ScrubOverdue {
+            disks,
+            interval_seconds: status.interval_seconds,
+        });
     }
-    problems
+    found
+}
+
+/// The messages of the problems.
+pub fn problems(status: &ScrubStatus) -> Vec<String> {
+    crate::health::problems(&conditions(status))
 }
 
 /// The totals of the cluster.

@@ -3,8 +3,10 @@
 //! The request is in the replicated state and the progress is on the disks, so waiting only polls the status.
 
 use super::render::disk_json;
-use super::summary::{bad_replicas, named, percent_done};
-use crate::output::format::{counted, human};
+use super::summary::percent_done;
+use crate::future::LocalFuture;
+use crate::health::condition::{bad_replicas, named};
+use crate::text::format::{counted, human};
 use anyhow::Result;
 use indicatif::ProgressBar;
 use quarry_client::Client;
@@ -199,11 +201,15 @@ impl Outcome {
 ///
 /// # Errors
 /// Those of the requests.
-pub async fn start_and_wait(
+pub fn start_and_wait(
     client: &Client,
     disk: Option<DiskId>,
     show_progress: bool,
-) -> Result<Outcome> {
+) -> LocalFuture<'_, Result<Outcome>> {
+    Box::pin(follow(client, disk, show_progress))
+}
+
+async fn follow(client: &Client, disk: Option<DiskId>, show_progress: bool) -> Result<Outcome> {
     let begun = Instant::now();
     let mut status = client.change_scrub(ScrubChange::Start(disk)).await?;
     let mut waiter = Waiter::new(&status, disk, begun);

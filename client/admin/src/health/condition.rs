@@ -1,0 +1,548 @@
+//! Every condition that the health of a cluster can list, with its verdict and its message.
+
+#![allow(missing_docs, reason = "the messages describe the variants and fields")]
+
+use super::verdict::{Severity, Verdict};
+use crate::text::format::{counted, exactly, grouped, human, joined, local};
+use indicatif::HumanDuration;
+use quarry_client::escaped;
+use quarry_common::ids::{DiskId, PoolId, ServerId, ShardId};
+use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
+use quarry_common::map::Redundancy;
+use quarry_common::time::rounded;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::balance::BalanceLimit;
+use quarry_common::wire::meta::retirement::Maintenance;
+use quarry_common::wire::meta::servers::ServerRole;
+use std::fmt;
+use std::time::Duration;
+
+/// The limit on the disks that one message names.
+const DISKS_MAX: usize = 8;
+
+/// The limit on the servers that one message names.
+const SERVERS_MAX: usize = 5;
+
+pub const READ_ENCRYPTION_OFF: &str =
+    "read encryption is off: large reads cross the network unencrypted";
+
+const RESTORE_UNCONFIRMED: &str = "the metadata was restored, and no space is freed until that is confirmed: check it \
+     with 'quarry metaserver restore-status', then run 'quarry metaserver confirm-restore'";
+
+/// A problem, or a notice.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Condition {
+    MetaserverDown {
+        server: ServerId,
+        address: String,
+    },
+    /// A warning that the leader has worded.
+    LeaderWarning {
+        text: String,
+    },
+    NoDataservers,
+    DataserverDown {
+        server: Dataserver,
+        heard_ms_ago: Option<u64>,
+    },
+    DataserverOut {
+        server: Dataserver,
+        is_rebuilt: bool,
+    },
+    AwaitingHeartbeats {
+        leader: ServerId,
+        leads_for_ms: u64,
+        silent: usize,
+        all: usize,
+    },
+    Disk {
+        disk: DiskId,
+        path: String,
+        host: String,
+        fault: DiskFault,
+    },
+    /// `count` of the placement groups of a pool have a fault.
+    Pgs {
+        pool: PoolId,
+        name: String,
+        redundancy: Redundancy,
+        count: u32,
+        all: u32,
+        fault: PgFault,
+    },
+    ShardMoving {
+        shard: ShardId,
+        target: Vec<ServerId>,
+    },
+    CheckpointFailed {
+        dir: String,
+        cause: String,
+    },
+    CheckpointOverdue {
+        dir: String,
+        waited: Duration,
+    },
+    CheckpointPredatesConversion {
+        age: Duration,
+    },
+    RestoreUnconfirmed,
+    Draining {
+        disk: DiskId,
+        progress: String,
+    },
+    DrainBlocked {
+        disk: DiskId,
+        obstacle: String,
+    },
+    Maintenance {
+        window: Maintenance,
+    },
+    BalancingPaused,
+    Uneven {
+        pool: PoolId,
+        limit: BalanceLimit,
+    },
+    ConversionFailed {
+        chunks: u64,
+    },
+    BadReplicas {
+        disks: Vec<DiskId>,
+        bad: u64,
+    },
+    /// Scrubbing found bad replicas, of which `lost` cannot be repaired.
+    LostReplicas {
+        disks: Vec<DiskId>,
+        bad: u64,
+        lost: u64,
+    },
+    ScrubOverdue {
+        disks: Vec<DiskId>,
+        interval_seconds: u32,
+    },
+    /// A background worker keeps failing, as do `others` of the same name.
+    WorkerFailing {
+        name: String,
+        server: (ServerRole, ServerId),
+        disk: Option<DiskId>,
+        lasted: Duration,
+        cause: String,
+        others: usize,
+    },
+    Overloaded {
+        servers: Vec<(ServerRole, ServerId)>,
+    },
+    ReadEncryptionOff,
+    /// The request for a subsystem's state failed.
+    StateUnknown {
+        subject: &'static str,
+        cause: String,
+    },
+    MixedVersions {
+        versions: Vec<String>,
+    },
+    UpgradePending {
+        target: FeatureLevel,
+    },
+}
+
+impl Condition {
+    /// The least that this condition means for the cluster as a whole.
+    pub fn verdict(&self) -> Verdict {
+        match self {
+            Condition::Disk { fault, .. } => fault.verdict(),
+            Condition::Pgs { fault, .. } => fault.verdict(),
+            Condition::NoDataservers => Verdict::NoDataservers,
+            Condition::LostReplicas { .. } => Verdict::DataLost,
+            Condition::MetaserverDown { .. }
+            | Condition::LeaderWarning { .. }
+            | Condition::DataserverDown { .. }
+            | Condition::CheckpointFailed { .. }
+            | Condition::CheckpointOverdue { .. }
+            | Condition::CheckpointPredatesConversion { .. }
+            | Condition::RestoreUnconfirmed
+            | Condition::DrainBlocked { .. }
+            | Condition::BadReplicas { .. }
+            | Condition::ScrubOverdue { .. }
+            | Condition::WorkerFailing { .. } => Verdict::Problem,
+            Condition::AwaitingHeartbeats { .. } => Verdict::NewLeader,
+            Condition::DataserverOut { .. }
+            | Condition::ShardMoving { .. }
+            | Condition::Draining { .. }
+            | Condition::Maintenance { .. }
+            | Condition::BalancingPaused
+            | Condition::Uneven { .. }
+            | Condition::ConversionFailed { .. }
+            | Condition::Overloaded { .. }
+            | Condition::ReadEncryptionOff
+            | Condition::StateUnknown { .. }
+            | Condition::MixedVersions { .. }
+            | Condition::UpgradePending { .. } => Verdict::Notice,
+        }
+    }
+
+    /// Whether an operator should act on it.
+    pub fn is_problem(&self) -> bool {
+        self.verdict().severity() >= Severity::Warning
+    }
+
+    /// One line for people, with the remedy.
+    pub fn message(&self) -> String {
+        match self {
+            Condition::MetaserverDown { server, address } => format!(
+                "metaserver {server} ({address}) is not responding: start it, or check its log"
+            ),
+            Condition::LeaderWarning { text } => text.clone(),
+            Condition::NoDataservers => {
+                "no dataserver has registered: start them with 'quarry dataserver run'".to_owned()
+            }
+            Condition::DataserverDown {
+                server,
+                heard_ms_ago,
+            } => format!(
+                "{server} is down, {}: start it, or check its log",
+                heard(*heard_ms_ago)
+            ),
+            Condition::DataserverOut { server, is_rebuilt } => format!(
+                "{server} is out: {}; restart or replace it",
+                whereabouts(*is_rebuilt)
+            ),
+            Condition::AwaitingHeartbeats {
+                leader,
+                leads_for_ms,
+                silent,
+                all,
+            } => format!(
+                "metaserver {leader} became leader {:.1} s ago: no heartbeat yet from {silent} of {}",
+                *leads_for_ms as f64 / 1000.0,
+                counted(*all as u64, "dataserver", "dataservers")
+            ),
+            Condition::Disk {
+                disk,
+                path,
+                host,
+                fault,
+            } => format!("disk {disk} ({path} on {host}) {}", fault.text()),
+            Condition::Pgs {
+                pool,
+                name,
+                redundancy,
+                count,
+                all,
+                fault,
+            } => format!(
+                "pool {pool} '{name}': {} of {} PGs {}",
+                grouped((*count).into()),
+                grouped((*all).into()),
+                fault.text(*redundancy)
+            ),
+            Condition::ShardMoving { shard, target } => {
+                format!("shard {shard} is moving to metaservers {}", joined(target))
+            }
+            Condition::CheckpointFailed { dir, cause } => format!(
+                "the scheduled checkpoint failed ({cause}): every metaserver must be able to write to {dir}"
+            ),
+            Condition::CheckpointOverdue { dir, waited } => format!(
+                "no scheduled checkpoint has finished for {}: check that {dir} responds on the leader",
+                rounded(*waited)
+            ),
+            Condition::CheckpointPredatesConversion { age } => format!(
+                "the newest checkpoint is {} old, and restoring it may lose files that were converted to or from \
+                 erasure coding since: schedule checkpoints with 'quarry metaserver checkpoint DIR --every 1h'",
+                rounded(*age)
+            ),
+            Condition::RestoreUnconfirmed => RESTORE_UNCONFIRMED.to_owned(),
+            Condition::Draining { progress, .. } => progress.clone(),
+            Condition::DrainBlocked { disk, obstacle } => {
+                format!("the drain of disk {disk} is waiting: {obstacle}")
+            }
+            Condition::Maintenance { window } => format!(
+                "dataserver {} is in maintenance for {}, until {}: no rebuild starts while it is down",
+                window.server,
+                rounded(Duration::from_millis(window.left_ms)),
+                local(window.until)
+            ),
+            Condition::BalancingPaused => {
+                "balancing is paused: 'quarry balance resume' continues it".to_owned()
+            }
+            Condition::Uneven { limit, .. } => {
+                format!("the disks cannot fill evenly: {}", limit_text(limit))
+            }
+            Condition::ConversionFailed { chunks } => format!(
+                "{} could not be converted: 'quarry convert status' has the cause",
+                counted(*chunks, "chunk", "chunks")
+            ),
+            Condition::BadReplicas { disks, bad } => format!(
+                "{} on {}: repair is automatic, and 'quarry scrub status' shows what remains",
+                bad_replicas(*bad),
+                named(disks)
+            ),
+            Condition::LostReplicas { disks, bad, lost } => format!(
+                "{} on {}: no disk has a good replica for {lost} of them, and 'quarry fsck' names the files",
+                bad_replicas(*bad),
+                named(disks)
+            ),
+            Condition::ScrubOverdue {
+                disks,
+                interval_seconds,
+            } => format!(
+                "some data on {} was not verified within {}: scrubbing catches up by itself, unless 'quarry scrub \
+                 status' shows an error",
+                named(disks),
+                exactly(*interval_seconds)
+            ),
+            Condition::WorkerFailing {
+                name,
+                server,
+                disk,
+                lasted,
+                cause,
+                others,
+            } => {
+                let (role, id) = server;
+                let disk = disk.map(|disk| format!("disk {disk} on "));
+                let remedy = match others {
+                    0 => "check that server's log".to_owned(),
+                    _ => format!("'quarry status --workers' lists {others} more"),
+                };
+                format!(
+                    "worker '{name}' of {}{role} {id} has been failing for {}: {cause}; {remedy}",
+                    disk.unwrap_or_default(),
+                    HumanDuration(*lasted)
+                )
+            }
+            Condition::Overloaded { servers } => format!(
+                "overloaded in the last minute: {}; clients back off and retry",
+                named_servers(servers)
+            ),
+            Condition::ReadEncryptionOff => {
+                format!("{READ_ENCRYPTION_OFF} (to undo: 'quarry cluster read-encryption on')")
+            }
+            Condition::StateUnknown { subject, cause } => {
+                format!("the state of {subject} is unknown: {cause}")
+            }
+            Condition::MixedVersions { versions } => format!(
+                "the servers run different versions ({}): see 'quarry upgrade status'",
+                versions.join(", ")
+            ),
+            Condition::UpgradePending { target } => format!(
+                "the upgrade to feature level {target} is not finalized: see 'quarry upgrade status'"
+            ),
+        }
+    }
+}
+
+/// The dataserver that a condition is about.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Dataserver {
+    pub id: ServerId,
+    pub host: String,
+    pub address: String,
+}
+
+impl fmt::Display for Dataserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "dataserver {} ({}, {})",
+            self.id, self.host, self.address
+        )
+    }
+}
+
+/// What is wrong with a disk.
+#[derive(Clone, Debug, PartialEq)]
+pub enum DiskFault {
+    Failed {
+        cause: String,
+    },
+    Flapping {
+        returns_in_ms: u64,
+    },
+    Down,
+    Full {
+        available: u64,
+        chunk_len: u64,
+    },
+    NearlyFull {
+        percent: u64,
+    },
+    LostChunks {
+        count: u64,
+    },
+    Out {
+        cause: Option<String>,
+        is_rebuilt: bool,
+    },
+}
+
+impl DiskFault {
+    fn verdict(&self) -> Verdict {
+        match self {
+            DiskFault::LostChunks { .. } => Verdict::DataLost,
+            DiskFault::Failed { .. }
+            | DiskFault::Flapping { .. }
+            | DiskFault::Down
+            | DiskFault::Full { .. }
+            | DiskFault::NearlyFull { .. } => Verdict::Problem,
+            DiskFault::Out { .. } => Verdict::Notice,
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            DiskFault::Failed { cause } => format!("has failed: {cause}"),
+            DiskFault::Flapping { returns_in_ms } => format!(
+                "is flapping (it went down repeatedly) and will rejoin in {} s: check the server's log",
+                returns_in_ms.div_ceil(1000)
+            ),
+            DiskFault::Down => {
+                "is down although its server is up: check the server's log".to_owned()
+            }
+            DiskFault::Full {
+                available,
+                chunk_len,
+            } => format!(
+                "is full: {} available for files ({CLIENT_FREE_PERCENT}% is reserved for \
+                 repair), less than one {} chunk: add disks, or remove files that are in no \
+                 snapshot (their space is freed within about {} minutes)",
+                human(*available),
+                human(*chunk_len),
+                FREED_AFTER.as_secs() / 60
+            ),
+            DiskFault::NearlyFull { percent } => {
+                format!("is {percent}% full: add disks or remove files")
+            }
+            DiskFault::LostChunks { count } => format!(
+                "is missing {count} chunks that no other disk has: its server's log lists them; \
+                 restore the affected files from a backup"
+            ),
+            DiskFault::Out { cause, is_rebuilt } => {
+                let cause = cause.as_ref().map(|cause| format!(" ({cause})"));
+                format!(
+                    "is out{}: {}; repair or replace it",
+                    cause.unwrap_or_default(),
+                    whereabouts(*is_rebuilt)
+                )
+            }
+        }
+    }
+}
+
+/// What is wrong with a placement group.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum PgFault {
+    Unwritable,
+    Unavailable,
+    LastReplica,
+    Reduced,
+    TooFewDisks,
+}
+
+impl PgFault {
+    fn verdict(self) -> Verdict {
+        match self {
+            PgFault::Unavailable => Verdict::Unreadable,
+            PgFault::Unwritable => Verdict::Unwritable,
+            PgFault::LastReplica | PgFault::Reduced => Verdict::UnderReplicated,
+            PgFault::TooFewDisks => Verdict::Problem,
+        }
+    }
+
+    fn text(self, redundancy: Redundancy) -> String {
+        let (restart, all) = ("restart the servers that are down", redundancy.members());
+        match (self, redundancy.scheme()) {
+            (PgFault::Unwritable, _) => {
+                format!("accept no writes: too few of their disks are up; {restart}")
+            }
+            (PgFault::Unavailable, None) => format!("have chunks with no replica up: {restart}"),
+            (PgFault::Unavailable, Some(scheme)) => format!(
+                "cannot be read, with fewer than {} of {all} fragments up: {restart}",
+                scheme.data()
+            ),
+            (PgFault::LastReplica, None) => {
+                format!("have chunks with one replica left: {restart}, and stop no others")
+            }
+            (PgFault::LastReplica, Some(scheme)) => format!(
+                "have only the {} fragments up that a read needs: {restart}, and stop no others",
+                scheme.data()
+            ),
+            (PgFault::Reduced, None) => format!(
+                "have chunks with fewer than {all} replicas up: {restart}, or wait for the rebuild"
+            ),
+            (PgFault::Reduced, Some(_)) => {
+                format!("have fewer than {all} fragments up: {restart}, or wait for the rebuild")
+            }
+            (PgFault::TooFewDisks, None) => {
+                "are missing a replica: there are too few disks; start or add some".to_owned()
+            }
+            (PgFault::TooFewDisks, Some(scheme)) => {
+                format!("cannot be rebuilt, because {scheme} needs {all} hosts: start or add some")
+            }
+        }
+    }
+}
+
+fn heard(ms_ago: Option<u64>) -> String {
+    match ms_ago {
+        None => "no heartbeat since the leader was elected".to_owned(),
+        Some(ms) => format!("last heartbeat {:.1} s ago", ms as f64 / 1000.0),
+    }
+}
+
+fn whereabouts(is_rebuilt: bool) -> &'static str {
+    match is_rebuilt {
+        true => "its data is fully replicated elsewhere",
+        false => "its data is being rebuilt elsewhere, as far as space allows",
+    }
+}
+
+fn named_servers(servers: &[(ServerRole, ServerId)]) -> String {
+    let first = servers.iter().take(SERVERS_MAX);
+    let mut named: Vec<String> = first.map(|(role, id)| format!("{role} {id}")).collect();
+    let more = servers.len() - named.len();
+    named.extend((more > 0).then(|| format!("{more} more")));
+    named.join(", ")
+}
+
+/// `disk 3`, or `disks 1, 2, 5`.
+pub fn named(disks: &[DiskId]) -> String {
+    let ids: Vec<String> = disks
+        .iter()
+        .take(DISKS_MAX)
+        .map(DiskId::to_string)
+        .collect();
+    match disks.len() {
+        1 => format!("disk {}", ids[0]),
+        ..=DISKS_MAX => format!("disks {}", ids.join(", ")),
+        count => format!("disks {} and {} more", ids.join(", "), count - DISKS_MAX),
+    }
+}
+
+/// `1 bad replica`, or `5 bad replicas`.
+pub fn bad_replicas(count: u64) -> String {
+    counted(count, "bad replica", "bad replicas")
+}
+
+/// Why a pool cannot be balanced, with the remedy.
+pub fn limit_text(limit: &BalanceLimit) -> String {
+    match limit {
+        BalanceLimit::Host(host) => format!(
+            "replicas go to different hosts, so host {} cannot use all its capacity; add disks to other hosts",
+            escaped(host.as_bytes())
+        ),
+        BalanceLimit::Rack(rack) => format!(
+            "replicas span two racks, so rack {} cannot use all its capacity; add disks to other racks",
+            escaped(rack.as_bytes())
+        ),
+        BalanceLimit::DiskFull(disk) => format!(
+            "disk {disk} is nearly full with less than its share; remove other data from its file system"
+        ),
+        BalanceLimit::TooFewGroups => {
+            "the placement groups are too few for these disks; see 'quarry pg split'".into()
+        }
+        BalanceLimit::TooManyGroups => {
+            "the pool has too many placement groups for the balancer, so hashing alone places them"
+                .into()
+        }
+    }
+}

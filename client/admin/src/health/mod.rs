@@ -1,0 +1,50 @@
+//! The health model. There is no IO here.
+//!
+//! To add a condition, add a variant to [`Condition`], give it a verdict and a message in the same file, and report it
+//! from `status/checks.rs` or from its subsystem. `quarry status`, `quarry doctor` and the dashboard then show it.
+
+pub(crate) mod condition;
+mod verdict;
+
+pub use condition::{Condition, Dataserver, DiskFault, PgFault, READ_ENCRYPTION_OFF};
+pub use verdict::{Severity, Verdict};
+
+use quarry_common::wire::meta::Status;
+
+/// The health of a cluster that has a leader.
+#[derive(Clone, Debug)]
+pub struct Health {
+    /// The most serious state that holds.
+    pub verdict: Verdict,
+    /// Everything to report, in the order in which it is shown.
+    pub conditions: Vec<Condition>,
+}
+
+impl Health {
+    pub(crate) fn new(status: &Status, conditions: Vec<Condition>) -> Health {
+        let implied: Vec<Verdict> = conditions.iter().map(Condition::verdict).collect();
+        Health {
+            verdict: Verdict::of(status, &implied),
+            conditions,
+        }
+    }
+
+    /// Whether there are no problems, and the leader knows the state of every dataserver.
+    pub fn is_healthy(&self) -> bool {
+        self.conditions
+            .iter()
+            .all(|one| one.verdict() <= Verdict::Notice)
+    }
+}
+
+/// The messages of the conditions on which an operator should act.
+pub fn problems(conditions: &[Condition]) -> Vec<String> {
+    let problems = conditions.iter().filter(|one| one.is_problem());
+    problems.map(Condition::message).collect()
+}
+
+/// The messages of the conditions that put no data at risk.
+pub fn notices(conditions: &[Condition]) -> Vec<String> {
+    let notices = conditions.iter().filter(|one| !one.is_problem());
+    notices.map(Condition::message).collect()
+}

@@ -1,0 +1,36 @@
+//! The subsystems that add a section to the status, each from a request of its own, and their detailed reports.
+
+pub mod balance;
+pub(crate) mod conversion;
+pub mod drains;
+pub(crate) mod read_encryption;
+pub mod recovery;
+pub mod scrub;
+pub mod shards;
+pub mod workers;
+
+use crate::health::{self, Condition};
+use serde_json::Value;
+
+/// What one subsystem adds to the status.
+#[derive(Debug, Default)]
+pub struct Section {
+    /// Top-level keys of `--json`.
+    pub json: Vec<(&'static str, Value)>,
+    /// Lines of the overview, each with its label.
+    pub lines: Vec<(&'static str, String)>,
+    /// Its problems and notices.
+    pub conditions: Vec<Condition>,
+}
+
+impl Section {
+    /// The messages of its problems.
+    pub fn problems(&self) -> Vec<String> {
+        health::problems(&self.conditions)
+    }
+
+    /// The messages of its notices.
+    pub fn notices(&self) -> Vec<String> {
+        health::notices(&self.conditions)
+    }
+}
