@@ -1,0 +1,8 @@
+//! Commands for accounts, certificates and keys.
+
+pub mod cert;
+pub mod group;
+pub mod keys;
+pub mod server;
+pub mod user;
+pub mod whoami;

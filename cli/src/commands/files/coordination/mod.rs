@@ -1,0 +1,5 @@
+//! Transactions, counters and locks.
+
+pub mod counter;
+pub mod lock;
+pub mod txn;

@@ -1,0 +1,120 @@
+//! `quarry df`: shows the cluster's capacity and free space.
+
+use crate::context::Context;
+use crate::files::glob::expand;
+use crate::output::format::human;
+use crate::output::table::Table;
+use crate::parse::path::RemotePath;
+use anyhow::Result;
+use clap::ArgAction;
+use serde_json::json;
+use std::ffi::OsString;
+
+/// Show the capacity and free space, in bytes of file data before replication
+#[derive(Debug, clap::Args)]
+#[command(disable_help_flag = true, args_override_self = true)]
+pub struct Df {
+    /// Print sizes such as 1.5G
+    #[arg(short = 'h', long, overrides_with_all = ["kibibytes", "mebibytes"])]
+    human_readable: bool,
+    /// Print sizes in units of 1,024 bytes (the default)
+    #[arg(short = 'k', short_alias = 'P', overrides_with = "mebibytes")]
+    kibibytes: bool,
+    /// Print sizes in units of 1,048,576 bytes
+    #[arg(short = 'm')]
+    mebibytes: bool,
+    /// Show the number of files instead of space
+    #[arg(short, long)]
+    inodes: bool,
+    /// Count file data as this pool stores it, by name or number [default: the replicated pool]
+    #[arg(long, conflicts_with = "paths")]
+    pool: Option<String>,
+    /// Print help
+    #[arg(long, action = ArgAction::Help)]
+    help: Option<bool>,
+    /// Files in the cluster. All share the same space
+    #[arg(value_name = "FILE")]
+    paths: Vec<OsString>,
+}
+
+impl Df {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// A file does not exist, or a request to the cluster fails.
+    pub async fn run(self, context: &Context) -> Result<()> {
+        let paths = RemotePath::parse_all(&self.paths)?;
+        let space = context.ask(async |client| {
+            if let Some(wanted) = &self.pool {
+                let status = client.status().await?;
+                let redundancy =
+                    crate::commands::admin::storage::pool::find(&status, wanted)?.redundancy;
+                return Ok(quarry_client::Space::at(&status, redundancy));
+            }
+            for path in expand(client, &paths).await? {
+                client.stat(path.bytes()).await?;
+            }
+            Ok(client.space().await?)
+        });
+        let space = Box::pin(space).await?;
+        if context.json {
+            return context.print_json(&json!({
+                "total": space.total,
+                "used": space.total.saturating_sub(space.free),
+                "available": space.free,
+                "inodes": space.files - space.files_free,
+            }));
+        }
+        let (total, free, unit, columns) = match (self.inodes, self.human_readable, self.mebibytes)
+        {
+            (true, ..) => (
+                space.files,
+                space.files_free,
+                1,
+                ["Inodes", "IUsed", "IFree", "IUse%"],
+            ),
+            (_, true, _) => (
+                space.total,
+                space.free,
+                1,
+                ["Size", "Used", "Avail", "Use%"],
+            ),
+            (.., true) => (
+                space.total,
+                space.free,
+                1 << 20,
+                ["1M-blocks", "Used", "Available", "Use%"],
+            ),
+            _ => (
+                space.total,
+                space.free,
+                1 << 10,
+                ["1K-blocks", "Used", "Available", "Use%"],
+            ),
+        };
+        let used = total.saturating_sub(free);
+        let number = |value: u64| match self.human_readable {
+            true => human(value),
+            false => value.div_ceil(unit).to_string(),
+        };
+        let percent = match total {
+            0 => "-".to_owned(),
+            _ => format!("{}%", (u128::from(used) * 100).div_ceil(u128::from(total))),
+        };
+        let mut table = Table::new(&[&["Filesystem"], &columns[..]].concat(), &[1, 2, 3, 4]);
+        table.row(vec![
+            "quarry:///".to_owned(),
+            number(total),
+            number(used),
+            number(free),
+            percent,
+        ]);
+        let lines = table.text();
+        context.print(
+            &lines
+                .split_inclusive('\n')
+                .map(str::trim_start)
+                .collect::<String>(),
+        )
+    }
+}

@@ -1,0 +1,193 @@
+//! `quarry backup list` and `quarry backup show`: list backups and their contents.
+
+use super::create::json;
+use super::place::{Password, Target};
+use crate::commands::files::inspect::ls::{JsonList, Line, show_long};
+use crate::context::Context;
+use crate::error::Reported;
+use crate::output::format::{counted, grouped, human, local};
+use crate::output::table::Table;
+use crate::parse::path::{RemotePath, escaped, join};
+use anyhow::Result;
+use quarry_backup::format::entry::{Entry, Node};
+use quarry_backup::repository::blobs::Blobs;
+use quarry_backup::repository::{ListedBackup, Repository};
+use quarry_backup::restore::find;
+use quarry_common::acl;
+use quarry_common::wire::meta::Attr;
+use serde_json::json;
+use std::ffi::OsString;
+use std::sync::Arc;
+
+/// List the backups in a repository
+#[derive(Debug, clap::Args)]
+pub struct List {
+    #[command(flatten)]
+    password: Password,
+    /// Backup repository
+    target: OsString,
+}
+
+impl List {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// Repository errors; [`Reported`] if a backup is damaged.
+    pub async fn run(self, context: &Context) -> Result<()> {
+        let target = Target::parse(&self.target);
+        let list = async |repository: Arc<_>| Ok(Repository::backups(&repository).await?);
+        let backups = target.whole()?.open(context, &self.password, list).await?;
+        let is_damaged = backups.iter().any(|backup| backup.manifest.is_err());
+        match context.json {
+            true => {
+                let shown = backups.iter().map(|backup| match &backup.manifest {
+                    Ok(manifest) => json(&backup.id, manifest),
+                    Err(error) => json!({ "id": backup.id.as_str(), "damaged": error.text }),
+                });
+                context.print_json(&shown.collect())?;
+            }
+            false => context.print(&text(&backups))?,
+        }
+        match is_damaged {
+            true => Err(Reported.into()),
+            false => Ok(()),
+        }
+    }
+}
+
+fn text(backups: &[ListedBackup]) -> String {
+    let head = ["id", "started", "directory", "files", "size", "new"];
+    let mut table = Table::new(&head, &[3, 4, 5]);
+    for backup in backups {
+        table.row(match &backup.manifest {
+            Ok(manifest) => {
+                let below = manifest.below();
+                vec![
+                    backup.id.to_string(),
+                    local(manifest.begun),
+                    escaped(&manifest.path),
+                    match manifest.unread.len() as u64 {
+                        0 => grouped(below.files),
+                        unread => {
+                            format!("{} ({} not read)", grouped(below.files), grouped(unread))
+                        }
+                    },
+                    human(below.bytes),
+                    human(manifest.added),
+                ]
+            }
+            Err(error) => vec![backup.id.to_string(), "damaged".into(), error.text.clone()],
+        });
+    }
+    table.text()
+}
+
+/// Keys of `ls --json` that a backup does not record.
+const UNKNOWN: [&str; 6] = ["stored", "links", "ctime", "atime", "btime", "data_version"];
+
+/// Show the details or contents of a backup
+///
+/// With PATH, lists that directory or file of the backup like 'quarry ls -l'. 'quarry backup restore' accepts the same
+/// paths. The size of a directory is the total size of all files below it.
+#[derive(Debug, clap::Args)]
+pub struct Show {
+    #[command(flatten)]
+    password: Password,
+    /// Backup repository; append :ID to select a backup [default: the newest]
+    target: OsString,
+    /// Directory or file in the backup, where / is the directory that was backed up [default: show totals only]
+    path: Option<OsString>,
+}
+
+impl Show {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// Repository errors.
+    pub async fn run(self, context: &Context) -> Result<()> {
+        let target = Target::parse(&self.target);
+        if let Some(path) = &self.path {
+            let path = RemotePath::parse(path)?;
+            return self.list(context, &target, path.trimmed()).await;
+        }
+        let find = async |repository| target.find(&repository).await;
+        let (id, manifest) = target.open(context, &self.password, find).await?;
+        if context.json {
+            return context.print_json(&json(&id, &manifest));
+        }
+        let below = manifest.below();
+        let mut text = format!(
+            "{id}\n  directory  {} of cluster {}\n  snapshot   {}\n  started    {}\n  ended      {}\n  contents   {}, \
+             {}, {}\n  new        {}\n",
+            escaped(&manifest.path),
+            manifest.cluster,
+            escaped(&manifest.snapshot.name),
+            local(manifest.begun),
+            local(manifest.ended),
+            counted(below.files, "file", "files"),
+            counted(below.directories, "directory", "directories"),
+            human(below.bytes),
+            human(manifest.added),
+        );
+        for unread in &manifest.unread {
+            let line = format!("  not read   {}: {}\n", escaped(&unread.path), unread.why);
+            text.push_str(&line);
+        }
+        context.print(&text)
+    }
+
+    async fn list(&self, context: &Context, target: &Target, path: &[u8]) -> Result<()> {
+        let look = async |repository: Arc<Repository>| lines(target, &repository, path).await;
+        let lines = target.open(context, &self.password, look).await?;
+        if !context.json {
+            return show_long(context, &lines, None, false);
+        }
+        let mut list = JsonList::new(true);
+        for mut value in lines.iter().filter_map(Line::json) {
+            if let Some(fields) = value.as_object_mut() {
+                fields.retain(|key, _| !UNKNOWN.contains(&key.as_str()));
+            }
+            list.add(&value)?;
+        }
+        list.end()
+    }
+}
+
+/// What a directory of a backup has, or the one thing that is no directory. Reads only the directories on the way.
+async fn lines(target: &Target, repository: &Arc<Repository>, path: &[u8]) -> Result<Vec<Line>> {
+    let (_, manifest) = target.find(repository).await?;
+    let blobs = Blobs::load(repository).await?;
+    let found = find(&blobs, &manifest.root, path).await?;
+    let Node::Directory { contents, .. } = &found.node else {
+        return Ok(vec![line(path.to_vec(), path.to_vec(), &found)]);
+    };
+    let entries = blobs.entries(contents).await?;
+    let lines = entries.iter().map(|entry| {
+        let path = join(path, &entry.name);
+        line(entry.name.clone(), path, entry)
+    });
+    Ok(lines.collect())
+}
+
+fn line(name: Vec<u8>, path: Vec<u8>, entry: &Entry) -> Line {
+    let attr = entry.attr();
+    let (size, target) = match &entry.node {
+        Node::Directory { below, .. } => (below.bytes, None),
+        Node::Symlink(target) => (attr.size, Some(target.clone())),
+        _ => (attr.size, None),
+    };
+    let mut xattrs = entry.xattrs.iter();
+    Line {
+        name,
+        path,
+        kind: attr.kind,
+        attr: Some(Attr {
+            size,
+            // It is only known whether there are several.
+            links: 0,
+            has_acl: xattrs.any(|(name, _)| name == acl::ACCESS || name == acl::DEFAULT),
+            ..attr
+        }),
+        target,
+    }
+}

@@ -1,0 +1,6 @@
+//! Commands that keep and restore earlier states of files.
+
+pub mod backup;
+pub mod schedule;
+pub mod snapshot;
+pub mod undelete;

@@ -1,0 +1,131 @@
+//! Finds out what the SOURCE of a restore is.
+
+use crate::commands::servers::metaserver::Run;
+use anyhow::{Context as _, Result, bail};
+use quarry_command::parse::address::Address;
+use quarry_common::identity::Authority;
+use quarry_metaserver::recovery::{Header, Source, newest_checkpoint};
+use quarry_metaserver::{MetaserverConfig, has_state};
+use std::path::{Path, PathBuf};
+use toml::{Table, Value};
+
+/// The source of a restore.
+pub enum Origin {
+    /// A checkpoint file.
+    Checkpoint(PathBuf),
+    /// The state directory of a metaserver.
+    Survivor {
+        dir: PathBuf,
+        authority: PathBuf,
+        config: Option<Box<MetaserverConfig>>,
+    },
+}
+
+impl Origin {
+    /// Classifies `path`. `authority` is the value of `--authority`.
+    ///
+    /// # Errors
+    /// It is neither a checkpoint nor a metaserver's configuration or directory.
+    pub fn find(path: &Path, authority: Option<&Path>) -> Result<Origin> {
+        let found = path
+            .metadata()
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        if !found.is_dir() {
+            return match path
+                .extension()
+                .is_some_and(|extension| extension == "toml")
+            {
+                true => Origin::configured(path, authority),
+                false => Ok(Origin::Checkpoint(path.to_owned())),
+            };
+        }
+        let config = path.join(super::target::CONFIG);
+        if config.exists() {
+            return Origin::configured(&config, authority);
+        }
+        // `quarry cluster init` puts the state directory next to the configuration.
+        let beside = path.canonicalize()?.with_file_name(super::target::CONFIG);
+        if has_state(path) {
+            let is_this =
+                |origin: &Origin| origin.path().canonicalize().ok() == path.canonicalize().ok();
+            if let Some(origin) = Origin::configured(&beside, authority).ok().filter(is_this) {
+                return Ok(origin);
+            }
+            let Some(authority) = authority else {
+                bail!(
+                    "{} holds a metaserver's state but not its configuration: name its metaserver.toml instead, or pass \
+                     its authority.pem with --authority",
+                    path.display()
+                );
+            };
+            return Ok(Origin::Survivor {
+                dir: path.to_owned(),
+                authority: authority.to_owned(),
+                config: None,
+            });
+        }
+        newest_checkpoint(path)?.map(Origin::Checkpoint).with_context(|| {
+            format!(
+                "{} holds neither a complete checkpoint nor a metaserver: name a TARGET of 'quarry metaserver \
+                 checkpoint', or a survivor's metaserver.toml",
+                path.display()
+            )
+        })
+    }
+
+    fn configured(config: &Path, authority: Option<&Path>) -> Result<Origin> {
+        let settings = Run::from_file(config.to_owned()).settings()?;
+        Ok(Origin::Survivor {
+            dir: settings.server.dir.clone(),
+            authority: authority.map_or(settings.authority, Path::to_owned),
+            config: Some(Box::new(settings.server)),
+        })
+    }
+
+    /// The checkpoint or the state directory.
+    pub fn path(&self) -> &Path {
+        match self {
+            Origin::Checkpoint(path) | Origin::Survivor { dir: path, .. } => path,
+        }
+    }
+
+    /// Reads and verifies the source. `scratch` names a new directory for the copy of a survivor. Blocks.
+    ///
+    /// # Errors
+    /// The source is damaged or unreadable.
+    pub fn open(&self, scratch: impl FnOnce() -> Result<PathBuf>) -> Result<Source> {
+        Ok(match self {
+            Origin::Checkpoint(path) => Source::checkpoint(path)?,
+            Origin::Survivor { dir, authority, .. } => {
+                Source::survivor(dir, &Authority::load(authority)?, &scratch()?)?
+            }
+        })
+    }
+
+    /// The keys of the former configuration that differ from the defaults and still apply at `address`.
+    ///
+    /// # Errors
+    /// A value cannot be written in TOML.
+    pub fn settings(&self, header: &Header, address: &Address) -> Result<Table> {
+        let mut settings = Table::new();
+        for (key, value) in &header.settings {
+            settings.insert(key.clone(), Value::try_from(value)?);
+        }
+        if let Origin::Survivor {
+            config: Some(config),
+            ..
+        } = self
+        {
+            settings = Table::try_from(&**config)?;
+            if header.metaservers.get(&header.server) != Some(&address.text()) {
+                settings.remove("listen");
+            }
+        }
+        let defaults = Table::try_from(MetaserverConfig::new(address.listen(), PathBuf::new()))?;
+        settings.retain(|key, value| {
+            key == "audit_log"
+                || (key != "dir" && defaults.get(key).is_some_and(|usual| usual != value))
+        });
+        Ok(settings)
+    }
+}
