@@ -10,6 +10,10 @@ mod files;
 mod os;
 mod output;
 mod parse;
+#[cfg(test)]
+#[cfg(all(feature = "servers", feature = "mount"))]
+#[cfg(all(feature = "hdfs", feature = "nbd", feature = "s3"))]
+mod reference;
 
 use clap::Parser;
 use quarry_command::{context, error};
