@@ -1,7 +1,8 @@
 //! Turns the cluster's status into metrics.
 
 use quarry_common::map::{DiskState, Pool};
-use quarry_common::wire::meta::admin::{DiskStatus, Liveness, PgCounts, ServerStatus, Status};
+use quarry_common::wire::health::{Shortfall, has_reported, is_out, is_replaced};
+use quarry_common::wire::meta::admin::{DiskStatus, Liveness, PgCounts, Status};
 use quarry_monitor::Series;
 use quarry_monitor::catalog::{self, Metric};
 
@@ -44,13 +45,6 @@ fn set_up(out: &mut Series<'_>, metric: &'static Metric, liveness: Liveness) {
     }
 }
 
-/// Whether the disk is out and a newer one uses its directory. It then needs no attention.
-fn is_replaced(server: &ServerStatus, disk: &DiskStatus) -> bool {
-    let is_successor =
-        |other: &DiskStatus| other.disk > disk.disk && other.report.path == disk.report.path;
-    disk.state == DiskState::Out && server.disks.iter().any(is_successor)
-}
-
 fn collect_disk(disk: &DiskStatus, out: &mut Series<'_>) {
     set_up(out, &catalog::CLUSTER_DISK_UP, disk.serves);
     let state = match disk.state {
@@ -60,9 +54,8 @@ fn collect_disk(disk: &DiskStatus, out: &mut Series<'_>) {
     };
     out.with("state", state)
         .set(&catalog::CLUSTER_DISK_STATE, true);
-    // The capacity is zero until the disk has reported to this leader.
     let report = &disk.report;
-    if disk.state != DiskState::Out && report.total > 0 {
+    if !is_out(disk) && has_reported(disk) {
         out.set(&catalog::CLUSTER_DISK_SIZE, report.total);
         out.set(&catalog::CLUSTER_DISK_FREE, report.free);
         out.set(&catalog::CLUSTER_DISK_CHUNKS, report.chunks);
@@ -71,19 +64,13 @@ fn collect_disk(disk: &DiskStatus, out: &mut Series<'_>) {
 }
 
 fn pg_states(pool: &Pool, counts: &PgCounts) -> [(&'static str, u32); 6] {
-    // A pool that is not in use has no chunks that could lack a replica.
-    let wanted = match pool.in_use {
-        true => pool.redundancy.copies(),
-        false => 0,
-    };
-    let lacking = &counts.copies[..wanted.min(counts.copies.len())];
-    let with = |replicas: usize| lacking.get(replicas).copied().unwrap_or(0);
+    let shortfall = Shortfall::of(pool, counts);
     [
         ("clean", counts.clean),
         ("rebuilding", counts.rebuilding),
         ("unwritable", counts.unwritable),
-        ("under_replicated", lacking.iter().sum()),
-        ("last_replica", with(1)),
-        ("unavailable", with(0)),
+        ("under_replicated", shortfall.total()),
+        ("last_replica", shortfall.last_replica),
+        ("unavailable", shortfall.unavailable),
     ]
 }
