@@ -3,17 +3,13 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quarry_common::identity::Authority;
-use quarry_common::sync::lock;
-use quarry_common::{Code, Error, Result, input_file};
-use rustls::ServerConfig;
+use quarry_common::{Code, Error, Result};
+use quarry_monitor::tls::{Certificate, parse, read_pem};
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio_rustls::TlsAcceptor;
 
 /// How long a certificate from the cluster's CA is valid. It is replaced after two thirds of that.
@@ -50,13 +46,7 @@ impl CertificateFiles {
     }
 
     fn load(&self) -> Result<CertifiedKey> {
-        let read = |path: &Path| match input_file::read(path) {
-            Ok(file) => Ok(file.text),
-            Err(error) => {
-                let text = format!("cannot read {} for the dashboard: {error}", path.display());
-                Err(Error::new(Code::Configuration, text))
-            }
-        };
+        let read = |path| read_pem(path, "the dashboard");
         parse(&read(&self.chain)?, &read(&self.key)?).map_err(|why| {
             let (chain, key) = (self.chain.display(), self.key.display());
             let text = format!("cannot use dashboard_cert {chain} with dashboard_key {key}: {why}");
@@ -65,48 +55,38 @@ impl CertificateFiles {
     }
 }
 
-fn parse(chain: &str, key: &str) -> Result<CertifiedKey, String> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty());
-    let chain = chain.ok_or("expected a certificate in PEM format ('BEGIN CERTIFICATE')")?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-        .map_err(|_| "expected a private key in PEM format, without a password")?;
-    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()).map_err(
-        |error| match error {
-            rustls::Error::InconsistentKeys(_) => {
-                "the key does not belong to the first certificate".to_owned()
-            }
-            error => error.to_string(),
-        },
-    )
-}
-
 /// The certificate in use.
+#[derive(Debug)]
 pub struct Certificates {
-    source: CertificateSource,
-    authority: Arc<Authority>,
-    /// With the time at which it was issued or read.
-    current: Mutex<(Arc<CertifiedKey>, SystemTime)>,
+    is_issued_by_cluster: bool,
+    reloader: Arc<Certificate>,
 }
 
 impl Certificates {
     pub fn new(source: CertificateSource, authority: Arc<Authority>) -> Result<Certificates> {
-        let now = SystemTime::now();
-        let current = Mutex::new((obtain(&source, &authority, now)?, now));
+        let is_issued_by_cluster = matches!(source, CertificateSource::Cluster(_));
+        let reloader = match source {
+            CertificateSource::Files(files) => {
+                Certificate::new(Duration::ZERO, move |_| files.load())
+            }
+            CertificateSource::Cluster(host) => Certificate::new(VALID / 3 * 2, move |now| {
+                let pem = authority.issue_for_web(&host, VALID, now)?;
+                parse(&pem, &pem).map_err(Error::bug)
+            }),
+        }?;
         Ok(Certificates {
-            source,
-            authority,
-            current,
+            is_issued_by_cluster,
+            reloader,
         })
     }
 
     pub fn is_issued_by_cluster(&self) -> bool {
-        matches!(self.source, CertificateSource::Cluster(_))
+        self.is_issued_by_cluster
     }
 
     /// The SHA-256 hash of the certificate in hexadecimal.
     pub fn fingerprint(&self) -> String {
-        let key = Arc::clone(&lock(&self.current).0);
+        let key = self.reloader.current();
         let suite = aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13();
         let (Some(suite), Some(certificate)) = (suite, key.cert.first()) else {
             return String::new();
@@ -120,65 +100,15 @@ impl Certificates {
         pairs.join(":")
     }
 
-    /// Replaces the certificate if that is due. After a failure the old one stays in use.
-    fn refresh(&self, now: SystemTime) -> Result<()> {
-        let age = now.duration_since(lock(&self.current).1);
-        if self.is_issued_by_cluster() && age.is_ok_and(|age| age < VALID / 3 * 2) {
-            return Ok(());
-        }
-        let key = obtain(&self.source, &self.authority, now)?;
-        *lock(&self.current) = (key, now);
-        Ok(())
-    }
-
-    /// Refreshes the certificate until it is dropped.
+    /// Refreshes the certificate until the future is dropped.
     pub async fn keep_current(&self) {
-        loop {
-            tokio::time::sleep(CHECK_EVERY).await;
-            if let Err(error) = self.refresh(SystemTime::now()) {
-                tracing::warn!("the dashboard keeps its previous certificate: {error}");
-            }
-        }
-    }
-}
-
-fn obtain(
-    source: &CertificateSource,
-    authority: &Authority,
-    now: SystemTime,
-) -> Result<Arc<CertifiedKey>> {
-    let key = match source {
-        CertificateSource::Files(files) => files.load()?,
-        CertificateSource::Cluster(host) => {
-            let pem = authority.issue_for_web(host, VALID, now)?;
-            parse(&pem, &pem).map_err(Error::bug)?
-        }
-    };
-    Ok(Arc::new(key))
-}
-
-impl std::fmt::Debug for Certificates {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        std::fmt::Debug::fmt(&self.source, f)
-    }
-}
-
-impl ResolvesServerCert for Certificates {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&lock(&self.current).0))
+        self.reloader.keep_current(CHECK_EVERY).await;
     }
 }
 
 /// Accepts TLS 1.2 and 1.3 with the current certificate.
-pub fn acceptor(certificates: &Arc<Certificates>) -> Result<TlsAcceptor> {
-    let resolver: Arc<Certificates> = Arc::clone(certificates);
-    let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| Error::bug(format!("cannot set up TLS for the dashboard: {error}")))?
-        .with_no_client_auth()
-        .with_cert_resolver(resolver);
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsAcceptor::from(Arc::new(config)))
+pub fn acceptor(certificates: &Certificates) -> Result<TlsAcceptor> {
+    certificates.reloader.https_acceptor()
 }
 
 /// 256 random bits, as text that fits a URL and a cookie.
@@ -193,6 +123,7 @@ pub fn random_token() -> Result<String> {
 mod tests {
     use super::*;
     use quarry_common::ids::ClusterId;
+    use std::time::SystemTime;
 
     fn authority() -> Arc<Authority> {
         Arc::new(Authority::create(ClusterId([1; 16]), SystemTime::now()).unwrap())
@@ -204,9 +135,9 @@ mod tests {
         let certificates = Certificates::new(source, authority()).unwrap();
         let (first, now) = (certificates.fingerprint(), SystemTime::now());
         assert_eq!(first.len(), 32 * 3 - 1);
-        certificates.refresh(now + VALID / 2).unwrap();
+        certificates.reloader.reload(now + VALID / 2).unwrap();
         assert_eq!(certificates.fingerprint(), first);
-        certificates.refresh(now + VALID / 4 * 3).unwrap();
+        certificates.reloader.reload(now + VALID / 4 * 3).unwrap();
         assert_ne!(certificates.fingerprint(), first);
     }
 

@@ -2,11 +2,15 @@
 //!
 //! A server, gateway or mount implements [`Source`] and runs [`publish`] as one of its tasks. An [`Exporter`] asks every
 //! source of its process for [`Samples`] on each scrape. Between scrapes only [`RequestMetrics`] and [`Counter`]s are
-//! updated. [`catalog`] defines every metric. Gateways accept their connections through [`tcp`].
+//! updated. [`catalog`] defines every metric.
+//!
+//! The gateways and the HTTP server accept their connections through [`tcp`], and reload certificates through `tls`.
 
 pub mod catalog;
 mod counter;
 mod exporter;
+#[doc(hidden)]
+pub mod gateway;
 mod histogram;
 pub mod http;
 mod process;
@@ -15,6 +19,8 @@ mod requests;
 mod samples;
 mod server;
 pub mod tcp;
+#[doc(hidden)]
+pub mod tls;
 
 pub use counter::Counter;
 pub use exporter::Exporter;

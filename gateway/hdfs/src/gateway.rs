@@ -5,13 +5,13 @@ use crate::blocks::BlockSizes;
 use crate::config::Config;
 use crate::datanode;
 use crate::error::{Class, Result};
-use crate::metrics::Metrics;
 use crate::namenode::SafeMode;
 use crate::peers::Peers;
 use crate::users::Users;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
+use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
 
 /// The client, the settings and the caches of a running gateway.

@@ -13,7 +13,6 @@ mod error;
 mod gateway;
 mod ipc;
 mod listener;
-mod metrics;
 mod namenode;
 mod peers;
 pub mod proto;

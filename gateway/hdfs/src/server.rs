@@ -5,13 +5,13 @@ use crate::config::Config;
 use crate::datanode;
 use crate::gateway::Gateway;
 use crate::listener;
-use crate::metrics::Metrics;
 use crate::namenode::SafeMode;
 use crate::peers::Peers;
 use crate::users::Users;
 use quarry_client::Client;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result};
+use quarry_monitor::gateway::Metrics;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -143,7 +143,7 @@ async fn refresh(gateway: Arc<Gateway>) {
         }
         was_failing = outcome.is_err();
         if !was_failing {
-            gateway.metrics.handle_refreshed();
+            gateway.metrics.handle_reached();
         }
     }
 }

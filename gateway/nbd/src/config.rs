@@ -1,6 +1,6 @@
 //! The settings and limits of a gateway.
 
-use crate::tls::{Tls, TlsFiles};
+use crate::tls::TlsFiles;
 use quarry_common::{Code, Error, Result};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -87,7 +87,7 @@ impl Config {
     /// `Configuration` for unusable TLS files, or for an address that other machines could reach without TLS.
     pub fn check(&self) -> Result<()> {
         match (&self.tls, &self.listen) {
-            (Some(files), _) => Tls::load(files.clone()).map(drop),
+            (Some(files), _) => files.server_config().map(drop),
             (None, Listen::Tcp(address)) if !address.ip().to_canonical().is_loopback() => {
                 let text = format!(
                     "cannot listen on {address} without TLS, because anyone who reaches it could read and \

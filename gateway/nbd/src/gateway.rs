@@ -2,9 +2,9 @@
 
 use crate::config::MEMORY_MAX;
 use crate::exports::Exports;
-use crate::metrics::Metrics;
 use crate::tls::Tls;
 use quarry_common::task::Stop;
+use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use tokio::sync::Semaphore;

@@ -40,7 +40,8 @@ pub(crate) async fn authenticate(
         match option {
             ClientOption::StartTls => {
                 send(&mut stream, &replies.ack()).await?;
-                let accepting = Box::pin(tls.acceptor().accept(stream));
+                let accepting =
+                    Box::pin(tokio_rustls::TlsAcceptor::from(tls.current()).accept(stream));
                 let encrypted: Stream = Box::new(accepting.await?);
                 return Ok((encrypted, flags));
             }

@@ -19,7 +19,6 @@ mod exports;
 mod gateway;
 mod handshake;
 mod listener;
-mod metrics;
 mod protocol;
 mod server;
 #[cfg(test)]

@@ -5,9 +5,8 @@ use crate::connection;
 use crate::exports::Volumes;
 use crate::gateway::Gateway;
 use crate::listener::Listener;
-use crate::tls::Tls;
+use crate::tls;
 use quarry_client::Client;
-use quarry_common::identity::Identity;
 use quarry_common::{Code, Error, Result};
 use quarry_monitor::BoxFuture;
 use std::sync::Arc;
@@ -44,17 +43,18 @@ impl Server {
     async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
         config.check()?;
         let own = client.file().identity()?;
-        let mut tls = None;
-        if let Some(files) = &config.tls {
-            files.check_foreign(&own)?;
-            tls = Some(Tls::load(files.clone())?);
-        }
+        let name = own.name().clone();
+        let tls = config
+            .tls
+            .clone()
+            .map(|files| tls::load(files, own))
+            .transpose()?;
         let (listener, address) = Listener::bind(&config.listen).await?;
         if tls.is_none() && matches!(address, Listen::Tcp(_)) {
             tracing::warn!(
                 "every program on this machine can use the files of user '{}' through {address}: on a \
                  shared machine, listen on a Unix socket",
-                own.name().id()
+                name.id()
             );
         }
         let volumes = Box::new(Volumes::new(client.clone(), &config));
@@ -62,7 +62,9 @@ impl Server {
         let stop = &gateway.stop;
         stop.spawn_cancellable("nbd metrics", gateway.metrics.publish());
         stop.spawn_cancellable("nbd probe", probe(Arc::clone(&gateway), client));
-        stop.spawn_cancellable("nbd tls", reload_tls(Arc::clone(&gateway), own));
+        if let Some(tls) = &gateway.tls {
+            stop.spawn_cancellable("nbd tls", tls.keep_current(RELOAD_INTERVAL));
+        }
         let accepting = connection::accept(Arc::clone(&gateway), listener);
         stop.spawn_cancellable("nbd listener", accepting);
         Ok(Server { gateway, address })
@@ -101,22 +103,5 @@ async fn probe(gateway: Arc<Gateway>, client: Client) {
         if Box::pin(client.refresh_map()).await.is_ok() {
             gateway.metrics.handle_reached();
         }
-    }
-}
-
-async fn reload_tls(gateway: Arc<Gateway>, own: Identity) {
-    let Some(tls) = &gateway.tls else {
-        return;
-    };
-    let mut was_failing = false;
-    loop {
-        sleep(RELOAD_INTERVAL).await;
-        let reloaded = tls.reload(&own);
-        match (&reloaded, was_failing) {
-            (Err(error), false) => tracing::warn!("keeping the previous TLS files: {error}"),
-            (Ok(()), true) => tracing::info!("the TLS files are usable again"),
-            _ => {}
-        }
-        was_failing = reloaded.is_err();
     }
 }

@@ -1,8 +1,8 @@
 //! TLS with client certificates, from files that are reloaded without a restart.
 
 use quarry_common::identity::Identity;
-use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, input_file};
+use quarry_monitor::tls::Reloader;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
@@ -10,8 +10,8 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
-use tokio_rustls::TlsAcceptor;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The PEM files of a gateway that requires TLS.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// Refuses the cluster's own CA. Each user and server has a certificate from it, revoked ones too, and all of them
     /// would get the rights of the gateway's user.
-    pub(crate) fn check_foreign(&self, own: &Identity) -> Result<()> {
+    fn check_foreign(&self, own: &Identity) -> Result<()> {
         let authorities: Vec<CertificateDer<'static>> = read_all(&self.client_ca, "a certificate")?;
         if !authorities.contains(own.authority()) {
             return Ok(());
@@ -39,7 +39,7 @@ impl TlsFiles {
         Err(unusable(&self.client_ca, why))
     }
 
-    fn server_config(&self) -> Result<Arc<ServerConfig>> {
+    pub(crate) fn server_config(&self) -> Result<ServerConfig> {
         let provider = Arc::new(aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
         for authority in read_all::<CertificateDer<'static>>(&self.client_ca, "a certificate")? {
@@ -73,7 +73,7 @@ impl TlsFiles {
         // A resumed session would skip the check for expiry and revocation.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Arc::new(config))
+        Ok(config)
     }
 }
 
@@ -91,30 +91,12 @@ fn read_all<T: PemObject>(path: &Path, what: &str) -> Result<Vec<T>> {
 }
 
 /// The TLS configuration in use.
-pub(crate) struct Tls {
-    files: TlsFiles,
-    current: Mutex<Arc<ServerConfig>>,
-}
+pub(crate) type Tls = Arc<Reloader<ServerConfig>>;
 
-impl Tls {
-    pub fn load(files: TlsFiles) -> Result<Tls> {
-        let current = Mutex::new(files.server_config()?);
-        Ok(Tls { files, current })
-    }
-
-    /// Reads the files again, for later connections. After an error the previous configuration stays in use.
-    pub fn reload(&self, own: &Identity) -> Result<()> {
-        self.files.check_foreign(own)?;
-        let config = self.files.server_config()?;
-        *self.current() = config;
-        Ok(())
-    }
-
-    pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(Arc::clone(&self.current()))
-    }
-
-    fn current(&self) -> MutexGuard<'_, Arc<ServerConfig>> {
-        lock(&self.current)
-    }
+/// Loads the files of a gateway with the identity `own`.
+pub(crate) fn load(files: TlsFiles, own: Identity) -> Result<Tls> {
+    Reloader::new(Duration::ZERO, move |_| {
+        files.check_foreign(&own)?;
+        files.server_config()
+    })
 }

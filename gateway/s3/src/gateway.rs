@@ -2,11 +2,11 @@
 
 use crate::auth::Keys;
 use crate::config::Config;
-use crate::metrics::Metrics;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::{Caller, User};
+use quarry_monitor::gateway::Metrics;
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {
@@ -14,7 +14,7 @@ pub(crate) struct Gateway {
     pub client: Client,
     pub config: Config,
     pub keys: Keys,
-    pub metrics: Metrics,
+    pub metrics: Arc<Metrics>,
     pub stop: Stop,
 }
 

@@ -25,7 +25,6 @@ mod host;
 mod key;
 mod listener;
 mod listing;
-mod metrics;
 mod multipart;
 mod object;
 mod server;

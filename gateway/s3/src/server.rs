@@ -5,13 +5,14 @@ use crate::config::Config;
 use crate::dispatch::Dispatcher;
 use crate::gateway::Gateway;
 use crate::host::Domains;
-use crate::listener::{self, Tls};
-use crate::metrics::{self, Metrics};
+use crate::listener::{self, tls};
 use crate::multipart;
 use quarry_client::Client;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error, Result};
+use quarry_monitor::gateway::Metrics;
+use quarry_monitor::tls::Certificate;
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use std::net::SocketAddr;
@@ -47,7 +48,11 @@ impl Server {
 
     async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
         config.check()?;
-        let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
+        let certificate = config.tls.clone().map(tls::load).transpose()?;
+        let tls = certificate
+            .as_ref()
+            .map(Certificate::https_acceptor)
+            .transpose()?;
         let keys = Box::pin(Keys::load(client.clone())).await?;
         Box::pin(check_root(&client, &config.root)).await?;
         let (socket, local_address) = listener::bind(config.listen)?;
@@ -55,15 +60,20 @@ impl Server {
             client,
             config,
             keys,
-            metrics: Metrics::default(),
+            metrics: Metrics::new(),
             stop: Stop::new(),
         });
         let (stop, shared) = (&gateway.stop, Arc::clone(&gateway));
         let refreshing = async move { Box::pin(shared.keys.keep_current()).await };
         stop.spawn_cancellable("s3 keys", refreshing);
-        stop.spawn_cancellable("s3 metrics", metrics::publish(Arc::clone(&gateway)));
-        if let Some(tls) = &tls {
-            stop.spawn_cancellable("s3 certificate", Arc::clone(tls).keep_current());
+        let watched = Arc::clone(&gateway);
+        let publishing = gateway.metrics.publish_with(move || watched.keys.age());
+        stop.spawn_cancellable("s3 metrics", publishing);
+        if let Some(certificate) = &certificate {
+            stop.spawn_cancellable(
+                "s3 certificate",
+                certificate.keep_current(tls::RELOAD_INTERVAL),
+            );
         }
         let expiring = multipart::expire_uploads(Arc::clone(&gateway));
         stop.spawn_cancellable("s3 upload expiry", Box::pin(expiring));

@@ -8,21 +8,15 @@ mod tests;
 pub use address::parse_listen;
 
 use crate::BoxFuture;
+use crate::tcp::Acceptor;
 use axum::Router;
 use quarry_common::{Code, Error, Result};
-use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::task::{self, JoinSet};
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
-
-/// The pause after a failed `accept`, which usually means that no file descriptor is left.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// The interval between warnings about refused connections, so that a flood cannot fill the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits of a server. A connection handles one request at a time.
 #[derive(Clone, Copy, Debug)]
@@ -107,68 +101,31 @@ impl Listener {
         let Listener { socket, address } = self;
         Box::pin(async move {
             match TcpListener::from_std(socket) {
-                Ok(socket) => accept(socket, address, router, tls, limits).await,
+                Ok(socket) => accept(socket, router, tls, limits).await,
                 Err(error) => tracing::error!("cannot serve HTTP on {address}: {error}"),
             }
         })
     }
 }
 
-async fn accept(
-    socket: TcpListener,
-    address: SocketAddr,
-    router: Router,
-    tls: Option<TlsAcceptor>,
-    limits: Limits,
-) {
-    let mut connections = Connections::default();
-    let mut warned_at: Option<Instant> = None;
+async fn accept(socket: TcpListener, router: Router, tls: Option<TlsAcceptor>, limits: Limits) {
+    let mut acceptor = Acceptor::new(socket, limits.connections, limits.connections_per_address);
+    // Dropping the set aborts the connections.
+    let mut connections = JoinSet::new();
     loop {
-        let problem = match socket.accept().await {
-            Ok((stream, peer)) => {
-                let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-                if connections.admits(peer.ip(), &limits) {
-                    let serving =
-                        connection::serve(stream, peer, router.clone(), tls.clone(), limits);
-                    connections.spawn(peer.ip(), Box::pin(serving));
-                    continue;
-                }
-                format!(
-                    "{peer} exceeds the limit of {} connections, or {} for each address",
-                    limits.connections, limits.connections_per_address
-                )
-            }
-            Err(error) => {
-                tokio::time::sleep(ACCEPT_BACKOFF).await;
-                error.to_string()
-            }
-        };
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            tracing::warn!("refusing HTTP connections on {address}: {problem}");
-            warned_at = Some(Instant::now());
-        }
-    }
-}
-
-/// The tasks of the open connections. Dropping this aborts them.
-#[derive(Default)]
-struct Connections {
-    tasks: JoinSet<()>,
-    peers: HashMap<task::Id, IpAddr>,
-}
-
-impl Connections {
-    fn admits(&mut self, peer: IpAddr, limits: &Limits) -> bool {
-        while let Some(ended) = self.tasks.try_join_next_with_id() {
-            let id = ended.map_or_else(|error| error.id(), |(id, ())| id);
-            self.peers.remove(&id);
-        }
-        let from_peer = self.peers.values().filter(|other| **other == peer).count();
-        self.peers.len() < limits.connections && from_peer < limits.connections_per_address
-    }
-
-    fn spawn(&mut self, peer: IpAddr, serving: BoxFuture<'static, ()>) {
-        let task = self.tasks.spawn(serving);
-        self.peers.insert(task.id(), peer);
+        let (stream, peer, slot) = acceptor.accept().await;
+        slot.establish();
+        while connections.try_join_next().is_some() {}
+        let serving = Box::pin(connection::serve(
+            stream,
+            peer,
+            router.clone(),
+            tls.clone(),
+            limits,
+        ));
+        connections.spawn(async move {
+            serving.await;
+            drop(slot);
+        });
     }
 }

@@ -1,4 +1,4 @@
-//! Accepts the TCP connections of a gateway, within limits on their number.
+//! Accepts TCP connections, within limits on their number.
 
 mod slots;
 
@@ -84,7 +84,11 @@ impl Acceptor {
                 .warned_at
                 .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
             {
-                tracing::warn!("refusing connections: {problem}");
+                let port = self
+                    .listener
+                    .local_addr()
+                    .map_or(0, |address| address.port());
+                tracing::warn!(port, "refusing connections: {problem}");
                 self.warned_at = Some(Instant::now());
             }
         }

@@ -10,6 +10,7 @@ use crate::error::{Class, Result};
 use crate::proto::*;
 use quarry_client::Client;
 use quarry_common::Code;
+use quarry_common::byte_path;
 use quarry_common::wire::meta::{Attr, FileKind};
 
 /// Entries per response, as in HDFS.
@@ -83,7 +84,7 @@ async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
 /// tools would loop through such a link.
 async fn link_target(directory: &Found, name: &[u8]) -> Result<Option<Attr>> {
     let client = &directory.client;
-    let target = match client.stat(&paths::join(&directory.path, name)).await {
+    let target = match client.stat(&byte_path::join(&directory.path, name)).await {
         Err(error) if matches!(error.code, Code::AccessDenied | Code::NameTooLong) => None,
         result => paths::if_present(result)?,
     };

@@ -7,6 +7,7 @@ use super::names::from_hadoop;
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use quarry_client::{Client, SNAPSHOT_FOLDER};
+use quarry_common::byte_path::{self, join};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::wire::meta::{Attr, FileKind, Read, ReadReply, View};
@@ -102,21 +103,9 @@ pub(super) async fn path_of(client: &Client, inode: InodeId) -> Result<Option<Ve
     }
 }
 
-/// Appends a name to an absolute path.
-pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    [
-        directory.strip_suffix(b"/").unwrap_or(directory),
-        b"/",
-        name,
-    ]
-    .concat()
-}
-
 /// Splits an absolute path into its directory and its last name. `/` has neither.
 pub(super) fn split(path: &[u8]) -> Option<(&[u8], &[u8])> {
-    let slash = path.iter().rposition(|byte| *byte == b'/')?;
-    let name = &path[slash + 1..];
-    (!name.is_empty()).then_some((&path[..slash.max(1)], name))
+    byte_path::split(path).filter(|(_, name)| !name.is_empty())
 }
 
 fn is_missing(error: &Error) -> bool {

@@ -4,6 +4,7 @@ use super::{once, paths};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
+use quarry_common::byte_path;
 use quarry_common::wire::meta::{Attr, Destination, FileKind, Step};
 use quarry_common::{Code, Error};
 
@@ -38,7 +39,7 @@ pub(super) async fn rename(call: &Call, request: RenameRequest) -> Result<Rename
         let existing = paths::if_present(call.client.stat(&to).await)?;
         let is_directory = existing.is_some_and(|attr| attr.kind == FileKind::Directory);
         let to = match is_directory {
-            true => paths::join(&to, name),
+            true => byte_path::join(&to, name),
             false => to,
         };
         if to == from {

@@ -5,9 +5,7 @@ mod chunks;
 mod handler;
 mod socket;
 mod stall;
-mod tls;
-
-pub(crate) use tls::Tls;
+pub(crate) mod tls;
 
 use crate::exchange::Peer;
 use crate::gateway::Gateway;
@@ -23,6 +21,7 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 /// Each item of user metadata is a header.
@@ -42,7 +41,7 @@ pub(crate) async fn accept(
     gateway: Arc<Gateway>,
     service: S3Service,
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<TlsAcceptor>,
 ) {
     let limits = &gateway.config.limits;
     let mut acceptor = Acceptor::new(listener, limits.connections, limits.connections_per_address);
@@ -66,7 +65,7 @@ pub(crate) async fn accept(
 }
 
 /// Serves a connection until it ends. Its errors concern only the client, so they are logged at debug level.
-async fn serve(handler: Handler, stream: TcpStream, tls: Option<Arc<Tls>>) {
+async fn serve(handler: Handler, stream: TcpStream, tls: Option<TlsAcceptor>) {
     let peer = Arc::clone(&handler.peer);
     let serving = Box::pin(serve_stream(handler, stream, tls));
     if let Some(Err(error)) = peer.slot.evicted.run_until_cancelled(serving).await {
@@ -78,7 +77,7 @@ async fn serve(handler: Handler, stream: TcpStream, tls: Option<Arc<Tls>>) {
 async fn serve_stream(
     handler: Handler,
     stream: TcpStream,
-    tls: Option<Arc<Tls>>,
+    tls: Option<TlsAcceptor>,
 ) -> io::Result<()> {
     let gateway = Arc::clone(&handler.gateway);
     let limits = &gateway.config.limits;
@@ -88,7 +87,7 @@ async fn serve_stream(
     let Some(tls) = tls else {
         return Box::pin(serve_requests(handler, socket)).await;
     };
-    let handshake = Box::pin(tls.acceptor().accept(socket));
+    let handshake = Box::pin(tls.accept(socket));
     let stream = tokio::select! {
         accepted = timeout(limits.handshake_timeout, handshake) => accepted??,
         () = gateway.stop.stopped() => return Ok(()),

@@ -1,7 +1,7 @@
 //! A gateway's Prometheus metrics and readiness.
 
+use crate::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
 use quarry_common::sync::lock;
-use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The counters of a gateway.
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub struct Metrics {
+    /// The requests of clients.
     pub requests: RequestMetrics,
+    /// The bytes sent to clients.
     pub read_bytes: Counter,
+    /// The bytes received from clients.
     pub written_bytes: Counter,
-    /// Attached connections that ended with a network or protocol error.
+    /// Transfers that ended with a network or protocol error.
     pub transfer_errors: Counter,
     reached_at: Mutex<Instant>,
 }
@@ -38,7 +41,19 @@ impl Metrics {
 
     /// Answers scrapes and readiness probes until it is dropped.
     pub fn publish(self: &Arc<Self>) -> BoxFuture<'static, ()> {
-        quarry_monitor::publish(Published(Arc::clone(self)))
+        let metrics = Arc::clone(self);
+        self.publish_with(move || metrics.reached_at().elapsed())
+    }
+
+    /// The same for a gateway that measures the time since the cluster's last answer itself.
+    pub fn publish_with(
+        self: &Arc<Self>,
+        silence: impl Fn() -> Duration + Send + Sync + 'static,
+    ) -> BoxFuture<'static, ()> {
+        crate::publish(Published {
+            metrics: Arc::clone(self),
+            silence: Box::new(silence),
+        })
     }
 
     fn reached_at(&self) -> MutexGuard<'_, Instant> {
@@ -46,11 +61,14 @@ impl Metrics {
     }
 }
 
-struct Published(Arc<Metrics>);
+struct Published {
+    metrics: Arc<Metrics>,
+    silence: Box<dyn Fn() -> Duration + Send + Sync>,
+}
 
 impl Source for Published {
     fn collect(&self) -> BoxFuture<'_, Samples> {
-        let (metrics, mut samples) = (&self.0, Samples::default());
+        let (metrics, mut samples) = (&self.metrics, Samples::default());
         let mut out = samples.series();
         metrics.requests.collect(
             &mut out,
@@ -68,7 +86,7 @@ impl Source for Published {
     }
 
     fn readiness(&self) -> Result<(), String> {
-        let silence = self.0.reached_at().elapsed();
+        let silence = (self.silence)();
         if silence < SILENCE_MAX {
             return Ok(());
         }
