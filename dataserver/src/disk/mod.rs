@@ -401,17 +401,23 @@ impl Disk {
         self.0.shared.health.failure()
     }
 
-    /// Stops taking writes, ends those that wait, and makes the index durable, so that the next start is
-    /// quick. Writers of chunks that are still held are given a few seconds to end. The directory stays
-    /// locked until the last handle is gone. Blocks.
+    /// Stops taking writes, waits for the disk's threads, and makes the index durable, so that the next start is
+    /// quick. Dropping the last handle then closes the index and unlocks the directory at once. A chunk writer
+    /// that does not end within a few seconds keeps the directory locked, since it may still write. Blocks.
     pub fn stop(&self) -> Result<()> {
         self.0.shared.stopping.store(true, Ordering::Release);
         self.0.end_segment_writer();
         let until = Instant::now() + STOP_WAIT;
-        while self.0.shared.open_chunks.count() > 0 && Instant::now() < until {
+        let shared = &self.0.shared;
+        // A thread can hold the shared state, and so the lock, for longer than its chunk.
+        while shared.open_chunks.count() > 0 || Arc::strong_count(shared) > 1 {
+            if Instant::now() >= until {
+                tracing::warn!("stopping {} with unfinished chunks", self.path().display());
+                break;
+            }
             std::thread::sleep(Duration::from_millis(2));
         }
-        self.0.shared.index.flush()
+        shared.index.flush()
     }
 }
 

@@ -177,8 +177,8 @@ impl Task {
         match self.serve(&mut file, queue, outcome) {
             Some(reply) => {
                 file.close(&self.shared.buffers);
-                // Before the answer: whoever got it sees the chunk sealed, and may begin the next one.
-                drop((self.claim, self.room));
+                // Before the reply: its receiver sees the chunk sealed, and may begin another or close the disk.
+                drop(self);
                 answer(reply, Ok(()));
             }
             None => self.give_up(file, &path),

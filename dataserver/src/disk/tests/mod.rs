@@ -16,6 +16,7 @@ mod replica;
 mod salvage;
 mod small;
 mod speed;
+mod stop;
 
 use super::identity::DiskPaths;
 use super::*;
