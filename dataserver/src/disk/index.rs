@@ -28,11 +28,11 @@ mod tests;
 
 use self::keys::{COUNTS, FILE, IDENTITY, POSITION, SMALL, brief_key, key, kind_of, position_key};
 use self::removed::Removed;
-use super::entry::Entry;
-use super::health::{Health, io_error};
-use super::identity::DiskIdentity;
-use super::name::ChunkName;
-use super::segment_format::{RecordHead, SegmentId};
+use super::directory::health::{Health, io_error};
+use super::directory::identity::DiskIdentity;
+use super::format::entry::Entry;
+use super::format::name::ChunkName;
+use super::format::segment_format::{RecordHead, SegmentId};
 use quarry_common::checksum::Crc;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};

@@ -18,71 +18,47 @@
 //! Writes run on dedicated threads and are acknowledged once durable. A failed write or sync is
 //! final: the disk refuses further writes but keeps serving reads.
 
-mod chunk_file;
-mod chunk_format;
-mod compaction;
-pub mod contacts;
-mod data_file;
-mod delete;
-mod entry;
-mod frame;
-mod health;
-mod hold;
-mod identity;
+mod damage;
+pub(crate) mod directory;
+mod format;
 mod index;
-mod integrity;
-mod layout;
-mod listing;
-mod missing;
-pub(crate) mod mounts;
-mod name;
-mod new_directory;
-mod open_chunks;
-mod quarantine;
-mod reading;
+mod reads;
+mod reclaim;
 mod recovery;
-mod replica;
-mod salvage;
-mod segment;
-mod segment_format;
 mod shared;
-mod small_reads;
-mod small_writes;
-mod space;
 mod startup;
 #[cfg(test)]
 pub(crate) mod tests;
-mod trash;
-mod verification;
-pub(crate) mod volume;
-mod writer;
+mod writes;
 
-pub use hold::Hold;
-pub use identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
+pub use directory::contacts;
+
+pub(crate) use damage::integrity::{Batch, DeviceReader, Findings};
+pub use directory::identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
+pub(crate) use directory::new_directory::check_mounted;
+pub use directory::new_directory::check_new_directory;
+pub use directory::space::Space;
+pub use format::layout::Run;
+pub use format::name::{ChunkName, fragment_pool, is_storable};
 pub use index::Counts;
-pub(crate) use integrity::{Batch, DeviceReader, Findings};
-pub use layout::Run;
-pub use name::{ChunkName, fragment_pool, is_storable};
-pub(crate) use new_directory::check_mounted;
-pub use new_directory::check_new_directory;
-pub use reading::{ChunkData, ChunkLayout};
+pub use reads::reading::{ChunkData, ChunkLayout};
+pub use reclaim::hold::Hold;
+pub use reclaim::salvage::{DeletedChunk, Salvage};
 pub use recovery::Report;
-pub use replica::CopyWriter;
-pub use salvage::{DeletedChunk, Salvage};
-pub(crate) use small_writes::SmallChunk;
-pub use space::Space;
-pub use writer::ChunkWriter;
+pub use writes::replica::CopyWriter;
+pub(crate) use writes::small_writes::SmallChunk;
+pub use writes::writer::ChunkWriter;
 
-use compaction::Stuck;
-use entry::Entry;
-use open_chunks::ChunkGuard;
+use directory::volume::Volume;
+use format::entry::Entry;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, OpenNumber, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT};
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Kind, Result};
-use segment::SmallWrite;
+use reclaim::compaction::Stuck;
+use reclaim::trash::TRASH_AGE_MAX;
 use shared::Shared;
 use std::fs::File;
 use std::path::Path;
@@ -91,9 +67,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
-use trash::TRASH_AGE_MAX;
-use volume::Volume;
-use writer::Purpose;
+use writes::open_chunks::ChunkGuard;
+use writes::segment::SmallWrite;
+use writes::writer::Purpose;
 
 /// Limit on large chunks that clients write to one disk at once. Each takes a thread and a few MiB.
 pub const OPEN_CHUNKS_MAX: usize = 256;
@@ -227,7 +203,7 @@ impl Disk {
         let shared = &self.0.shared;
         shared.health.check()?;
         if shared.stopping.load(Ordering::Acquire) {
-            return Err(segment::stopped());
+            return Err(writes::segment::stopped());
         }
         let claim = shared.open_chunks.reserve(name);
         claim.ok_or_else(|| shared.used(name))
@@ -240,7 +216,7 @@ impl Disk {
     /// aside, can not be read or is not what it should be; `Malformed` for an impossible range.
     pub fn read(&self, pool: PoolId, chunk: ChunkId, offset: u32, len: u32) -> Result<ChunkData> {
         let name = ChunkName { pool, chunk };
-        reading::check_good(&self.0.shared, name)?;
+        reads::reading::check_good(&self.0.shared, name)?;
         self.read_any(name, offset, len)
     }
 
@@ -263,14 +239,14 @@ impl Disk {
 
     fn read_any(&self, name: ChunkName, offset: u32, len: u32) -> Result<ChunkData> {
         self.0.shared.note_io();
-        twice(|| reading::read(&self.0.shared, &self.0.read_buffers, name, offset, len))
+        twice(|| reads::reading::read(&self.0.shared, &self.0.read_buffers, name, offset, len))
     }
 
     /// What the file of a sealed large chunk holds; `None` for open and small chunks. Blocks.
     ///
     /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside.
     pub fn layout(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkLayout>> {
-        reading::layout(&self.0.shared, ChunkName { pool, chunk })
+        reads::reading::layout(&self.0.shared, ChunkName { pool, chunk })
     }
 
     /// Opens the file of a sealed large chunk, for reading only. Blocks.
@@ -278,7 +254,7 @@ impl Disk {
     /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside or can not be opened.
     pub fn open_file(&self, pool: PoolId, chunk: ChunkId) -> Result<File> {
         self.0.shared.note_io();
-        reading::open_file(&self.0.shared, ChunkName { pool, chunk })
+        reads::reading::open_file(&self.0.shared, ChunkName { pool, chunk })
     }
 
     /// How many sealed chunks there are, and their bytes; kept, not counted.
@@ -340,7 +316,7 @@ impl Disk {
         chunk: ChunkId,
         allowed: impl FnOnce() -> bool,
     ) -> Result<bool> {
-        delete::delete(&self.0.shared, ChunkName { pool, chunk }, allowed)
+        reclaim::delete::delete(&self.0.shared, ChunkName { pool, chunk }, allowed)
     }
 
     /// Which disk of which cluster this is.
@@ -362,7 +338,7 @@ impl Disk {
     ///
     /// Errors: those of the disk.
     pub fn confirm_start(&self) -> Result<()> {
-        identity::confirm(self.path(), self.0.shared.opens)
+        directory::identity::confirm(self.path(), self.0.shared.opens)
     }
 
     /// The number of the last start that was registered; 0 if there was none or it was lost.

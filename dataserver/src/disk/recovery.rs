@@ -18,17 +18,17 @@ pub use examine::part_of;
 
 pub(super) use self::examine::{FileState, examine};
 use self::records::{Found, read_with_gaps, scan};
-use super::chunk_file::ChunkFile;
-use super::data_file::Buffers;
-use super::entry::Entry;
-use super::health::{Health, io_error};
-use super::identity::{DiskIdentity, DiskPaths};
+use super::damage::quarantine::Quarantine;
+use super::directory::data_file::Buffers;
+use super::directory::health::{Health, io_error};
+use super::directory::identity::{DiskIdentity, DiskPaths};
+use super::format::entry::Entry;
+use super::format::name::ChunkName;
+use super::format::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
 use super::index::{Index, SegmentState};
-use super::name::ChunkName;
-use super::quarantine::Quarantine;
-use super::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
+use super::reclaim::trash::Trash;
 use super::shared::{COPY_SUFFIX, chunk_path, owner, parse_segment, segment_path};
-use super::trash::Trash;
+use super::writes::chunk_file::ChunkFile;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -414,7 +414,10 @@ impl Recovery<'_> {
                 let entry = file.finish_at_flush(self.health)?;
                 file.close(self.buffers);
                 // Its name may never have been made durable by the start that a crash ended.
-                super::data_file::sync_directory(&self.paths.folder(name.folder()), self.health)?;
+                super::directory::data_file::sync_directory(
+                    &self.paths.folder(name.folder()),
+                    self.health,
+                )?;
                 report.files_finished += 1;
                 Ok(entry)
             }

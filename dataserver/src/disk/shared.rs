@@ -1,19 +1,19 @@
 //! The state that a disk's threads share.
 
-use super::chunk_format::Owner;
-use super::data_file::Buffers;
-use super::entry::Entry;
-use super::health::Health;
-use super::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
+use super::damage::integrity::RetiredSegments;
+use super::damage::missing::Missing;
+use super::damage::quarantine::Quarantine;
+use super::directory::data_file::Buffers;
+use super::directory::health::Health;
+use super::directory::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
+use super::directory::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
+use super::format::chunk_format::Owner;
+use super::format::entry::Entry;
+use super::format::name::ChunkName;
+use super::format::segment_format::SegmentId;
 use super::index::Index;
-use super::integrity::RetiredSegments;
-use super::missing::Missing;
-use super::name::ChunkName;
-use super::open_chunks::OpenChunks;
-use super::quarantine::Quarantine;
-use super::segment_format::SegmentId;
-use super::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
-use super::trash::Trash;
+use super::reclaim::trash::Trash;
+use super::writes::open_chunks::OpenChunks;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::fs::File;

@@ -1,17 +1,17 @@
 //! Formats and opens a data directory.
 
-use super::data_file::{self, Buffers};
-use super::health::Health;
-use super::identity::{self, DiskIdentity, DiskPaths, State};
-use super::missing::Missing;
-use super::open_chunks::OpenChunks;
-use super::quarantine::Quarantine;
+use super::damage::missing::Missing;
+use super::damage::quarantine::Quarantine;
+use super::directory::data_file::{self, Buffers};
+use super::directory::health::Health;
+use super::directory::identity::{self, DiskIdentity, DiskPaths, State};
+use super::directory::space::{self, Space};
+use super::directory::volume::Volume;
+use super::reclaim::trash::Trash;
 use super::recovery::{Recovered, Recovery};
-use super::segment::{self, SegmentWriter};
 use super::shared::Shared;
-use super::space::{self, Space};
-use super::trash::Trash;
-use super::volume::Volume;
+use super::writes::open_chunks::OpenChunks;
+use super::writes::segment::{self, SegmentWriter};
 use super::{Disk, DiskInner, DiskOptions, OPEN_CHUNKS_MAX, SMALL_ROOM_LEN};
 use quarry_common::ids::{ClusterId, OpenNumber};
 use quarry_common::{Code, Error, Result};

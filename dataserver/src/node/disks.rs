@@ -1,6 +1,6 @@
 //! The set of disks of a dataserver, and their status reports.
 
-use crate::disk::volume::{self, Volume};
+use crate::disk::directory::volume::{self, Volume};
 use crate::disk::{Disk, Space};
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::DiskReport;

@@ -1,7 +1,7 @@
 //! Heartbeats report disk status to the metaservers, fetch the cluster map and keys, and renew the
 //! write lease.
 
-use crate::disk::contacts;
+use crate::disk::directory::contacts;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::disks::{DiskProbe, probe_disk};

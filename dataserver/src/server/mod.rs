@@ -11,7 +11,8 @@ mod reports;
 pub mod startup;
 
 use crate::config::DataserverConfig;
-use crate::disk::{Disk, contacts};
+use crate::disk::Disk;
+use crate::disk::directory::contacts;
 use crate::gc;
 use crate::metaservers::Metaservers;
 use crate::node::Node;

@@ -7,8 +7,9 @@
 
 use super::new_disks::{EmptyDirectory, Inventory, RecordedDisk};
 use crate::config::DataserverConfig;
+use crate::disk::directory::mounts;
 use crate::disk::{
-    Disk, DiskIdentity, DiskOptions, Space, State, check_mounted, mounts, nameless, replacing,
+    Disk, DiskIdentity, DiskOptions, Space, State, check_mounted, nameless, replacing,
 };
 use crate::node::disks::{Disks, report_of, share_capacity};
 use quarry_common::ids::{ClusterId, DiskId, OpenNumber, ServerId};

@@ -1,8 +1,8 @@
 //! The keys of the index. The [parent module](super) lists their layout.
 
-use crate::disk::entry::Entry;
-use crate::disk::name::ChunkName;
-use crate::disk::segment_format::SegmentId;
+use crate::disk::format::entry::Entry;
+use crate::disk::format::name::ChunkName;
+use crate::disk::format::segment_format::SegmentId;
 use quarry_common::ids::{ChunkId, PoolId};
 
 pub const IDENTITY: &[u8] = b"i";

@@ -1,7 +1,7 @@
 //! Tests that the cost of lookups and scans does not grow with the index.
 
 use super::*;
-use crate::disk::name::orders_of;
+use crate::disk::format::name::orders_of;
 use quarry_common::ids::{ChunkId, ClusterId, DiskId, PgId, PoolId};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{BlockBasedOptions, Cache};

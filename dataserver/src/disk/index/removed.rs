@@ -1,6 +1,6 @@
 //! Tracks the file entries that were removed since the last flush, and would reappear after a crash.
 
-use crate::disk::name::ChunkName;
+use crate::disk::format::name::ChunkName;
 use std::collections::HashMap;
 
 /// Limit on tracked removals. Beyond it, any chunk is assumed to be one.

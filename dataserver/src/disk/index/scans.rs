@@ -5,8 +5,8 @@
 
 use super::keys::{FILE, SMALL, group_key, parse_group_key, parse_key};
 use super::{Brief, Index};
-use crate::disk::entry::Entry;
-use crate::disk::name::{ChunkName, orders_of};
+use crate::disk::format::entry::Entry;
+use crate::disk::format::name::{ChunkName, orders_of};
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::pg_of;
 use quarry_common::{Result, codec};

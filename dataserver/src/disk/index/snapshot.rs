@@ -2,9 +2,9 @@
 
 use super::keys::{SMALL, key, parse_key, position_key};
 use super::{Index, SegmentState};
-use crate::disk::entry::Entry;
-use crate::disk::name::ChunkName;
-use crate::disk::segment_format::SegmentId;
+use crate::disk::format::entry::Entry;
+use crate::disk::format::name::ChunkName;
+use crate::disk::format::segment_format::SegmentId;
 use quarry_common::Result;
 use rocksdb::{Direction, IteratorMode, ReadOptions};
 

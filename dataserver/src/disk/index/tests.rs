@@ -2,7 +2,7 @@
 
 use super::keys::parse_key;
 use super::*;
-use crate::disk::name::orders_of;
+use crate::disk::format::name::orders_of;
 use quarry_common::ids::{ChunkId, ClusterId, DiskId, PoolId};
 use quarry_common::map::pg_of;
 

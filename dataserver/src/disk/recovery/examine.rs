@@ -1,11 +1,11 @@
 //! Determines the state of a chunk file from its contents alone.
 
-use crate::disk::chunk_file::Prefix;
-use crate::disk::chunk_format::{FOOTER_LEN_MAX, FlushRecord, Footer, Header, Owner};
-use crate::disk::entry::Entry;
-use crate::disk::health::{io_error, is_bad_sector};
-use crate::disk::layout::{self, SECTOR_LEN};
-use crate::disk::name::ChunkName;
+use crate::disk::directory::health::{io_error, is_bad_sector};
+use crate::disk::format::chunk_format::{FOOTER_LEN_MAX, FlushRecord, Footer, Header, Owner};
+use crate::disk::format::entry::Entry;
+use crate::disk::format::layout::{self, SECTOR_LEN};
+use crate::disk::format::name::ChunkName;
+use crate::disk::writes::chunk_file::Prefix;
 use quarry_common::checksum::{self, Crc};
 use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 use quarry_common::{Code, Result};

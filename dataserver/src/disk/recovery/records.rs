@@ -1,9 +1,9 @@
 //! Scans a segment's bytes for records.
 
-use crate::disk::health::is_bad_sector;
-use crate::disk::layout::SECTOR_LEN;
-use crate::disk::name::ChunkName;
-use crate::disk::segment_format::RecordHead;
+use crate::disk::directory::health::is_bad_sector;
+use crate::disk::format::layout::SECTOR_LEN;
+use crate::disk::format::name::ChunkName;
+use crate::disk::format::segment_format::RecordHead;
 use quarry_common::checksum::Crc;
 
 /// Reads by `read` what stands at `at`, in small pieces where a disk has bad sectors, which stay zeros; how many pieces.
@@ -93,7 +93,7 @@ pub fn scan(bytes: &[u8], nonce: u64, from: u64) -> Vec<Found> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::segment_format::BATCHES_AT;
+    use crate::disk::format::segment_format::BATCHES_AT;
     use quarry_common::ids::{ChunkId, PoolId};
 
     const NONCE: u64 = 0x1234_5678_9abc_def0;

@@ -1,7 +1,7 @@
 //! Tests of large chunks.
 
 use super::*;
-use crate::disk::layout::{DATA_AT, SECTOR_LEN};
+use crate::disk::format::layout::{DATA_AT, SECTOR_LEN};
 use quarry_common::ids::PgId;
 use quarry_common::limits::FLUSHES_MAX;
 

@@ -1,7 +1,7 @@
 //! Compaction reclaims mostly dead segments and loses no live chunk.
 
 use super::*;
-use crate::disk::segment_format::SegmentId;
+use crate::disk::format::segment_format::SegmentId;
 
 const LEN: usize = 20_000;
 const COUNT: u64 = 300;

@@ -1,8 +1,8 @@
 //! A scrub notices any damage to a chunk file or a live record, and nothing else.
 
 use super::*;
-use crate::disk::layout::SECTOR_LEN;
-use crate::disk::segment_format::{BATCHES_AT, RecordHead};
+use crate::disk::format::layout::SECTOR_LEN;
+use crate::disk::format::segment_format::{BATCHES_AT, RecordHead};
 use quarry_common::wire::data::inspect::Verdict;
 use quarry_common::wire::meta::CommittedChunk;
 use std::os::unix::fs::FileExt;

@@ -18,7 +18,7 @@ mod small;
 mod speed;
 mod stop;
 
-use super::identity::DiskPaths;
+use super::directory::identity::DiskPaths;
 use super::*;
 use bytes::Bytes;
 use quarry_common::checksum;

@@ -1,9 +1,9 @@
 //! Tests of recovery from crashes and damage.
 
 use super::*;
-use crate::disk::chunk_format::FOOTER_LEN_MAX;
-use crate::disk::layout::{DATA_AT, SECTOR_LEN};
-use crate::disk::segment_format::RecordHead;
+use crate::disk::format::chunk_format::FOOTER_LEN_MAX;
+use crate::disk::format::layout::{DATA_AT, SECTOR_LEN};
+use crate::disk::format::segment_format::RecordHead;
 use quarry_common::ids::PgId;
 
 /// A disk with sealed chunks 1 and 2 (large), 10 to 19 (small), stopped cleanly.

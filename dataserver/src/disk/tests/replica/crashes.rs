@@ -1,7 +1,7 @@
 //! Tests of replicas across crashes, stale indexes, deletion and compaction.
 
 use super::*;
-use crate::disk::segment_format::SegmentId;
+use crate::disk::format::segment_format::SegmentId;
 
 #[tokio::test]
 async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {

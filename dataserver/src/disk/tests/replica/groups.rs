@@ -1,7 +1,7 @@
 //! Tests of placement group listings.
 
 use super::*;
-use crate::disk::listing::Page;
+use crate::disk::reads::listing::Page;
 use quarry_common::ids::PgId;
 use quarry_common::map::pg_of;
 

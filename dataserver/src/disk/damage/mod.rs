@@ -1,0 +1,6 @@
+//! Finds and tracks bad and missing replicas.
+
+pub(super) mod integrity;
+pub(super) mod missing;
+pub(super) mod quarantine;
+pub(super) mod verification;

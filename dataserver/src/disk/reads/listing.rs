@@ -1,0 +1,178 @@
+//! Lists a disk's chunks: one, all, or those of a placement group.
+
+use crate::disk::format::name::{
+    ChunkName, FRAGMENT_INDEXES, fragment_pool, is_storable, orders_of,
+};
+use crate::disk::{ChunkInfo, ChunkKind, ChunkState, Disk};
+use quarry_common::Result;
+use quarry_common::ids::{ChunkId, PgId, PoolId};
+use quarry_common::map::{ClusterMap, pg_of};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// A page of a listing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// Chunks in the order of the group (see [`ChunkName::order`]).
+    pub chunks: Vec<(ChunkId, ChunkInfo)>,
+    /// Where the next page begins, if there is one.
+    pub next: Option<ChunkId>,
+}
+
+impl Disk {
+    /// What the disk knows of a chunk: `None` if nothing.
+    pub fn stat(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkInfo>> {
+        let name = ChunkName { pool, chunk };
+        let shared = &self.0.shared;
+        let (open, entry) = match shared.open_chunks.get(name) {
+            Some(durable) => (true, durable),
+            None => (false, shared.index.get(name)?.map(Arc::new)),
+        };
+        // A bad copy counts as nothing else while it is replaced.
+        let state = match shared.is_bad(name) {
+            true => ChunkState::SetAside,
+            false if open => ChunkState::Open,
+            false if entry.is_some() => ChunkState::Sealed,
+            false => return Ok(None),
+        };
+        Ok(Some(ChunkInfo::new(entry.as_deref(), state)))
+    }
+
+    /// Every chunk of the disk, in no order that means anything: the open and the set-aside ones in memory,
+    /// the sealed ones as they were when this was called. Blocks.
+    pub fn chunks(&self) -> impl Iterator<Item = Result<(ChunkName, ChunkInfo)>> {
+        let shared = &self.0.shared;
+        let open =
+            shared.open_chunks.all().into_iter().map(|(name, durable)| {
+                (name, ChunkInfo::new(durable.as_deref(), ChunkState::Open))
+            });
+        // Bad copies without an entry are known by their marks alone.
+        let quarantine = shared.quarantine.names().into_iter().filter_map(|name| {
+            match shared.index.contains(name) {
+                Ok(true) => None,
+                Ok(false) => Some(Ok((name, ChunkInfo::new(None, ChunkState::SetAside)))),
+                Err(error) => Some(Err(error)),
+            }
+        });
+        let sealed = shared.index.entries().map(|item| {
+            let (name, entry) = item?;
+            let state = match shared.is_bad(name) {
+                true => ChunkState::SetAside,
+                false => ChunkState::Sealed,
+            };
+            Ok((name, ChunkInfo::new(Some(&entry), state)))
+        });
+        open.map(Ok).chain(quarantine).chain(sealed)
+    }
+
+    /// Up to `limit` chunks of a group in any state, from `from` on: open ones with their durable length,
+    /// set-aside ones as such. Whatever was durable when this was called is in it. Blocks.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub fn group(
+        &self,
+        pool: PoolId,
+        (pg, pg_count): (PgId, u32),
+        from: Option<ChunkId>,
+        limit: usize,
+    ) -> Result<Page> {
+        let shared = &self.0.shared;
+        let order = |chunk| ChunkName { pool, chunk }.order();
+        let from = from.map_or((0, ChunkId(0)), |chunk| (order(chunk), chunk));
+        let is_ours = |name: &ChunkName| {
+            name.pool == pool
+                && pg_of(name.chunk, pg_count) == pg
+                && (name.order(), name.chunk) >= from
+        };
+        let mut found: BTreeMap<(u64, ChunkId), ChunkInfo> = BTreeMap::new();
+        // Open chunks before the index: a chunk that is sealed meanwhile is found in one of them.
+        for (name, durable) in shared.open_chunks.all() {
+            if is_ours(&name) {
+                let info = ChunkInfo::new(durable.as_deref(), ChunkState::Open);
+                found.insert((name.order(), name.chunk), info);
+            }
+        }
+        let bad = shared.quarantine.names().into_iter();
+        for name in bad.chain(shared.missing.names()) {
+            if is_ours(&name) {
+                let info = ChunkInfo::new(shared.index.get(name)?.as_ref(), ChunkState::SetAside);
+                found.insert((name.order(), name.chunk), info);
+            }
+        }
+        let sealed = shared.index.group(pool, orders_of(pg, pg_count), from);
+        for item in sealed.take(limit + 1) {
+            let (name, brief) = item?;
+            let info = ChunkInfo {
+                len: brief.len,
+                crc: brief.crc,
+                state: ChunkState::Sealed,
+                kind: match brief.small {
+                    true => ChunkKind::Small,
+                    false => ChunkKind::File,
+                },
+            };
+            let known = found.entry((name.order(), name.chunk)).or_insert(info);
+            // Being moved, replaced or deleted: what is there counts until it is not.
+            if known.state == ChunkState::Open && known.len <= info.len {
+                *known = info;
+            }
+        }
+        let mut chunks: Vec<(ChunkId, ChunkInfo)> = found
+            .into_iter()
+            .map(|((_, chunk), info)| (chunk, info))
+            .collect();
+        let next = chunks.get(limit).map(|(chunk, _)| *chunk);
+        chunks.truncate(limit);
+        Ok(Page { chunks, next })
+    }
+
+    /// The groups of a pool of which the disk has sealed chunks. Blocks.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub fn groups(&self, pool: PoolId, pg_count: u32) -> Result<Vec<PgId>> {
+        self.0.shared.index.groups(pool, pg_count)
+    }
+
+    /// The indexes under which the disk has fragments of a pool, in any state, ascending. Blocks.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub fn fragment_indexes(&self, pool: PoolId) -> Result<Vec<u8>> {
+        let shared = &self.0.shared;
+        // Open chunks before the index: a fragment that is sealed meanwhile is found in one of them.
+        let open = shared.open_chunks.all().into_iter().map(|(name, _)| name);
+        let mut indexes: BTreeSet<u8> = open
+            .chain(shared.quarantine.names())
+            .filter(|name| name.cluster_pool() == pool)
+            .filter_map(ChunkName::fragment_index)
+            .collect();
+        for index in (0..FRAGMENT_INDEXES).filter(|index| is_storable(pool, *index)) {
+            if !self.groups(fragment_pool(pool, index), 1)?.is_empty() {
+                indexes.insert(index);
+            }
+        }
+        Ok(indexes.into_iter().collect())
+    }
+
+    /// The pool numbers under which the disk stores a pool: its own, and the [`fragment_pool`] of each index. Blocks,
+    /// unless the map shows that the pool is replicated.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub(crate) fn stored_pools(&self, map: &ClusterMap, pool: PoolId) -> Result<Vec<PoolId>> {
+        let mut pools = vec![pool];
+        let known = map.topology.pools.get(&pool);
+        if known.is_none_or(|known| known.redundancy.scheme().is_some()) {
+            let indexes = self.fragment_indexes(pool)?.into_iter();
+            pools.extend(indexes.map(|index| fragment_pool(pool, index)));
+        }
+        Ok(pools)
+    }
+
+    /// Every chunk that was set aside; not those that are missing.
+    pub fn bad_copies(&self) -> Vec<ChunkName> {
+        self.0.shared.quarantine.names()
+    }
+}
