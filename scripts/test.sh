@@ -57,7 +57,14 @@ fi
 if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
 export NEXTEST_PROFILE=$profile
 runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/gate/isolate.sh'"
-selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}")
+skips=$(scripts/gate/skips.sh)
+skip_options=()
+if [ -n "$skips" ]; then
+  [[ " ${arguments[*]} " == *" -- "* ]] || skip_options=(--)
+  while read -r name _; do skip_options+=(--skip "$name"); done <<<"$skips"
+  trap 'printf "skipped on this machine:\n%s\n" "$skips" >&2' EXIT
+fi
+selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}" "${skip_options[@]}")
 if $needs_binary && [ $profile = full ]; then
   cargo nextest run --no-run "${selection[@]}"
   # Tests in modules named `long` may run release 0.1.0. Listing fails on an option that only `run` accepts.

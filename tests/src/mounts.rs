@@ -94,12 +94,16 @@ pub fn with_helpers(links: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Whether the kernel is of this version or a later one.
-pub fn is_linux_at_least(major: u32, minor: u32) -> bool {
+/// Fails on an older kernel. `scripts/gate/skips.sh` lists the tests that call this, and skips them there.
+pub fn require_linux(major: u32, minor: u32) -> Result<()> {
     let system = rustix::system::uname();
     let release = system.release().to_string_lossy();
     let numbers = release
         .split(['.', '-'])
         .map_while(|number| number.parse::<u32>().ok());
-    numbers.ge([major, minor])
+    anyhow::ensure!(
+        numbers.ge([major, minor]),
+        "this test needs Linux {major}.{minor}"
+    );
+    Ok(())
 }

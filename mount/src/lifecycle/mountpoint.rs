@@ -205,9 +205,8 @@ mod tests {
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();
         let options = MountOptions::default();
-        if !Path::new(DEVICE).exists() || !rustix::process::geteuid().is_root() {
-            return;
-        }
+        let can_mount = Path::new(DEVICE).exists() && rustix::process::geteuid().is_root();
+        assert!(can_mount, "this test needs root and {DEVICE}");
         let said = |place: &Path| check_mountpoint(place, &options).unwrap_err().text;
         assert!(said(&folder.path().join("none")).contains("mkdir -p"));
         assert!(said(&file).contains("not a directory"));

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::wire::meta::Op;
 use quarry_tests::cluster::Dev;
-use quarry_tests::mounts::{Mount, is_linux_at_least};
+use quarry_tests::mounts::{Mount, require_linux};
 use quarry_tests::run::wait_until;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -80,18 +80,20 @@ fn kernels_inodes() -> Result<u64> {
         .parse()?)
 }
 
-pub fn large_directories(dev: &Dev, mount: &Mount) -> Result<()> {
+pub fn changing_directories(dev: &Dev, mount: &Mount) -> Result<()> {
     make(dev, "/some", SOME)?;
     list_while_it_changes(&mount.at("some"), SOME)?;
-    fs::remove_dir_all(mount.at("some"))?;
+    Ok(fs::remove_dir_all(mount.at("some"))?)
+}
+
+pub fn large_directories(dev: &Dev, mount: &Mount) -> Result<()> {
+    require_linux(6, 18)?;
     make(dev, "/many", MANY)?;
     let before = kernels_inodes()?;
     list_while_it_changes(&mount.at("many"), MANY)?;
-    if is_linux_at_least(6, 18) {
-        // Each takes memory of the mount.
-        wait_until("the kernel forgets most of them", || {
-            Ok(kernels_inodes()? < before + MANY / 2)
-        })?;
-    }
+    // Each takes memory of the mount.
+    wait_until("the kernel forgets most of them", || {
+        Ok(kernels_inodes()? < before + MANY / 2)
+    })?;
     dev.ok(["rm", "-r", "/many"]).map(drop)
 }

@@ -26,7 +26,7 @@ mod unflushed;
 mod writeback;
 
 use anyhow::{Context, Result, ensure};
-use large::large_directories;
+use large::{changing_directories, large_directories};
 use mountpoints::{
     a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
     what_stands_in_the_way_is_told, where_it_goes,
@@ -46,7 +46,7 @@ use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::tool;
 use quarry_tests::scenarios;
-use rules::{rules, rules_of_containers};
+use rules::{rules, rules_of_containers, rules_of_id_mapping};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -226,6 +226,13 @@ fn directories_show_their_snapshots() -> Result<()> {
 }
 
 #[test]
+fn id_mapped_mounts_behave_as_on_a_local_disk() -> Result<()> {
+    let it = TwoMounts::start(1, &[], &["-o", "containers"])?;
+    rules_of_id_mapping(&it.local()?, it.one.path())?;
+    it.end()
+}
+
+#[test]
 fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
@@ -335,6 +342,7 @@ scenarios! {
     trees_are_the_same_through_commands_and_mounts: trees(&it.dev, it.scratch.path(), &it.one);
     system_calls_behave_as_on_a_local_disk: rules(&it.local()?, it.one.path());
     permissions_are_enforced: permissions::rights(&it.dev, it.scratch.path(), &it.local()?, &it.one);
+    large_directories_are_listed_while_they_change: changing_directories(&it.dev, &it.one);
     large_directories_are_listed_and_evicted: large_directories(&it.dev, &it.one);
     writes_from_two_mounts_reach_one_file: two_mounts(&it.one, &it.other);
     append_mode_can_be_toggled: append_that_comes_and_goes(&it.one, &it.other);

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::Dev;
-use quarry_tests::mounts::{Mount, is_linux_at_least};
+use quarry_tests::mounts::{Mount, require_linux};
 use quarry_tests::run::{tool, wait_until};
 use std::fs::File;
 use std::io::Write;
@@ -14,10 +14,7 @@ fn listeners() -> Result<usize> {
 
 #[test]
 fn writes_before_sync_survive_a_killed_mount() -> Result<()> {
-    if !is_linux_at_least(6, 18) {
-        println!("skipped: this kernel tells no FUSE server of sync(2)");
-        return Ok(());
-    }
+    require_linux(6, 18)?;
     let scratch = tempfile::tempdir()?;
     let mut dev = Dev::start(&scratch.path().join("cluster"), 3)?;
     let before = listeners()?;

@@ -1,7 +1,7 @@
 //! `-o writeback` answers for new directories without the cluster, and commits what it has answered.
 //! [`super::delegations`] tests recalls and failures.
 
-use super::rules::{rules, rules_of_containers};
+use super::rules::{rules, rules_of_containers, rules_of_id_mapping};
 use super::{TwoMounts, mounted};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::compare::assert_same;
@@ -172,6 +172,13 @@ mod long {
     fn system_calls_behave_as_on_a_local_disk() -> Result<()> {
         let it = TwoMounts::start(1, &[], &["-o", "allow_other,writeback"])?;
         rules(&it.local()?, it.one.path())?;
+        it.end()
+    }
+
+    #[test]
+    fn id_mapped_mounts_behave_as_on_a_local_disk() -> Result<()> {
+        let it = TwoMounts::start(1, &[], &["-o", "containers,writeback"])?;
+        rules_of_id_mapping(&it.local()?, it.one.path())?;
         it.end()
     }
 

@@ -156,9 +156,7 @@ async fn repair_goes_on_where_clients_have_to_stop() {
         ..OPTIONS
     };
     let disk = Disk::open(dir.path(), CLUSTER, options).unwrap();
-    if percent < 4 {
-        return;
-    }
+    assert!(percent >= 4, "this test needs 4 % of free space");
     assert_eq!(
         code(write(&disk, 1, &bytes(1, 100_000)).await),
         Code::DiskFull

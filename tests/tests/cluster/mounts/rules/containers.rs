@@ -3,7 +3,7 @@
 use super::Found;
 use super::rights::as_user;
 use anyhow::{Context, Result, ensure};
-use quarry_tests::mounts::is_linux_at_least;
+use quarry_tests::mounts::require_linux;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use std::fs::{self, File};
 use std::io::Read;
@@ -133,10 +133,7 @@ pub fn user_namespace(dir: &Path, found: &mut Found) -> Result<()> {
 }
 
 pub fn id_mapped(dir: &Path, found: &mut Found) -> Result<()> {
-    if !is_linux_at_least(6, 12) {
-        println!("skipped: this kernel maps no ids of FUSE mounts");
-        return Ok(());
-    }
+    require_linux(6, 12)?;
     let namespace = Namespace::new()?;
     let tree = namespace.map(dir)?;
     let seen = format!("/proc/{}/fd/{}", std::process::id(), tree.as_raw_fd());

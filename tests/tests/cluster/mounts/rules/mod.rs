@@ -63,13 +63,21 @@ pub fn rules(local: &Path, mount: &Path) -> Result<()> {
 /// The same in a mount for containers, and what holds only there.
 pub fn rules_of_containers(local: &Path, mount: &Path) -> Result<()> {
     rules(local, mount)?;
-    let more: [(&str, Rule); 4] = [
+    let more: [(&str, Rule); 3] = [
         ("a user with capabilities", containers::capable_user),
         ("a user namespace", containers::user_namespace),
-        ("an id-mapped mount", containers::id_mapped),
         ("overlays", containers::overlay),
     ];
     compare(local, mount, &more)
+}
+
+/// Compares an id-mapped view of a mount for containers with one of a local directory.
+pub fn rules_of_id_mapping(local: &Path, mount: &Path) -> Result<()> {
+    compare(
+        local,
+        mount,
+        &[("an id-mapped mount", containers::id_mapped)],
+    )
 }
 
 fn compare(local: &Path, mount: &Path, all: &[(&str, Rule)]) -> Result<()> {

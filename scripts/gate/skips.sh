@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Prints the tests that cannot run on this machine, one per line: a part of the name, and the reason.
+# scripts/test.sh skips and reports them. Run in any other way, they fail.
+set -euo pipefail
+
+needs_linux() {
+  printf '%s\n' "$1" "$(uname -r)" | sort --version-sort --check=quiet || echo "$2 needs Linux $1"
+}
+needs_linux 6.12 id_mapped_mounts_behave_as_on_a_local_disk
+needs_linux 6.18 writes_before_sync_survive_a_killed_mount
+needs_linux 6.18 large_directories_are_listed_and_evicted
+
+if [ "$(id -u)" != 0 ] || ! [ -e /dev/fuse ]; then
+  echo "mountpoint::tests::what_stands_in_the_way_is_told needs root and /dev/fuse"
+fi
+
+# The test needs 4 %, and other tests take some space meanwhile.
+read -r free total < <(stat --file-system --format '%a %b' "${TMPDIR:-/tmp}")
+if ((free * 100 < total * 8)); then
+  echo "repair_goes_on_where_clients_have_to_stop needs 8 % of free space in ${TMPDIR:-/tmp}"
+fi
