@@ -5,25 +5,24 @@
 
 pub mod aio;
 pub mod annotate;
-pub mod clocks;
 pub mod cluster;
 pub mod compare;
-pub mod damage;
 pub mod decoders;
 pub mod drill;
 pub mod erasure;
+mod faults;
 pub mod generator;
 pub mod hdfs;
 pub mod hosts;
 pub mod load;
 pub mod model;
 pub mod mounts;
-pub mod network;
-pub mod power;
 pub mod processes;
 pub mod run;
 pub mod runbook;
 pub mod sampler;
+
+pub use faults::{clocks, damage, network, power};
 
 /// Defines one test for each scenario. Every test gets a fixture of its own from `$start`, and ends it with its `end`
 /// method.

@@ -1,6 +1,6 @@
 //! One metaserver's files are damaged again and again under load. It must come back with the same state as the others.
 
-use crate::metaserver_recovery::{contents, directory, log};
+use crate::recovery::metaserver_recovery::{contents, directory, log};
 use anyhow::{Context, Result, bail, ensure};
 use quarry_metaserver::kv::{Family, KvRead, Rocks, RocksOptions};
 use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};

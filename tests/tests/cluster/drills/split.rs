@@ -1,7 +1,7 @@
 //! Placement groups split under load and their children move apart, with kills and a power cut in the middle. No byte
 //! is lost, and no chunk is leaked.
 
-use crate::splitting::{add_disk, groups, siblings_apart};
+use crate::storage::splitting::{add_disk, groups, siblings_apart};
 use anyhow::{Result, ensure};
 use quarry_client::{Client, Place};
 use quarry_common::ids::ChunkId;

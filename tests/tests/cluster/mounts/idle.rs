@@ -1,7 +1,7 @@
 //! An idle mount sends nothing, and is coherent from its next call on.
 
+use crate::mounts::caching::old_kernel::InUse;
 use crate::mounts::mounted;
-use crate::mounts::old_kernel::InUse;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Sandbox;
 use quarry_tests::mounts::Mount;

@@ -1,21 +1,15 @@
 //! Unmodified programs run on a mount as they do on a local disk.
 
+mod caching;
 mod delegations;
-mod full;
+mod faults;
 mod idle;
-mod invalidation;
 mod large;
-mod listings;
 mod locks;
 mod memory;
 mod model;
 mod mountpoints;
-mod old_kernel;
-mod outages;
-mod pages;
 mod permissions;
-mod races;
-mod revoked;
 mod rules;
 mod shards;
 mod snapshots;
@@ -26,18 +20,18 @@ mod unflushed;
 mod writeback;
 
 use anyhow::{Context, Result, ensure};
+use caching::pages::{
+    what_was_written_is_read, who_opens_a_changed_file_reads_what_it_is,
+    who_reads_meanwhile_leaves_no_old_pages,
+};
+use faults::outages::{
+    a_mount_whose_reads_wait_is_umounted, an_outage_is_waited_for_and_can_be_killed,
+    what_was_synced_survives_a_killed_mount,
+};
 use large::{changing_directories, large_directories};
 use mountpoints::{
     a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
     what_stands_in_the_way_is_told, where_it_goes,
-};
-use outages::{
-    a_mount_whose_reads_wait_is_umounted, an_outage_is_waited_for_and_can_be_killed,
-    what_was_synced_survives_a_killed_mount,
-};
-use pages::{
-    what_was_written_is_read, who_opens_a_changed_file_reads_what_it_is,
-    who_reads_meanwhile_leaves_no_old_pages,
 };
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
@@ -205,12 +199,12 @@ fn a_mount_is_unmounted_during_an_outage() -> Result<()> {
 
 #[test]
 fn a_full_cluster_says_so_and_loses_nothing() -> Result<()> {
-    full::a_full_cluster_says_so(tempfile::tempdir()?.path())
+    faults::full::a_full_cluster_says_so(tempfile::tempdir()?.path())
 }
 
 #[test]
 fn nothing_fails_while_servers_die_and_disks_are_rebuilt() -> Result<()> {
-    outages::programs_go_on_while_servers_die(tempfile::tempdir()?.path())
+    faults::outages::programs_go_on_while_servers_die(tempfile::tempdir()?.path())
 }
 
 /// What a directory was is in its `.snapshot`.
@@ -306,34 +300,34 @@ impl TwoMounts {
 // Cache coherence between mounts.
 scenarios! {
     it = TwoMounts::start(1, &[], &[]);
-    cached_metadata_is_requested_once: invalidation::what_is_cached_is_asked_for_once(it.one.path());
-    remote_changes_are_visible_at_once: invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
-    open_files_see_remote_writes: invalidation::open_files_see_what_others_write(&it.one, &it.other);
-    a_growing_log_reads_as_written: pages::a_log_that_grows_is_read_as_it_was_written(&it.one, &it.other);
+    cached_metadata_is_requested_once: caching::invalidation::what_is_cached_is_asked_for_once(it.one.path());
+    remote_changes_are_visible_at_once: caching::invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
+    open_files_see_remote_writes: caching::invalidation::open_files_see_what_others_write(&it.one, &it.other);
+    a_growing_log_reads_as_written: caching::pages::a_log_that_grows_is_read_as_it_was_written(&it.one, &it.other);
     unflushed_data_is_not_a_hole: unflushed::buffered_writes_count_as_data(&it.one)
         .and_then(|()| unflushed::dirty_pages_of_a_mapping_count_as_data(&it.one));
     temporary_files_are_freed: temporary::only_open_unnamed_files_count_towards_the_limit(it.one.path())
         .and_then(|()| temporary::an_unlinked_temporary_file_is_not_kept_for_undelete(&it.dev, &it.one));
-    cached_listings_are_correct: listings::kept_listings_are_right(&it.one, &it.other);
-    local_changes_look_the_same_on_every_mount: invalidation::own_changes_look_the_same_everywhere(&it.one, &it.other);
-    new_names_are_visible_in_a_busy_directory: races::names_are_seen_in_a_directory_that_is_busy(&it.one, &it.other);
-    superseded_attributes_are_not_cached: races::what_was_overtaken_is_not_believed(&it.one, &it.other);
-    attributes_are_committed_with_the_data: invalidation::attributes_go_with_the_bytes(&it.one, &it.other);
+    cached_listings_are_correct: caching::listings::kept_listings_are_right(&it.one, &it.other);
+    local_changes_look_the_same_on_every_mount: caching::invalidation::own_changes_look_the_same_everywhere(&it.one, &it.other);
+    new_names_are_visible_in_a_busy_directory: caching::races::names_are_seen_in_a_directory_that_is_busy(&it.one, &it.other);
+    superseded_attributes_are_not_cached: caching::races::what_was_overtaken_is_not_believed(&it.one, &it.other);
+    attributes_are_committed_with_the_data: caching::invalidation::attributes_go_with_the_bytes(&it.one, &it.other);
     a_continued_listing_revives_no_stale_entry:
-        invalidation::a_listing_that_goes_on_brings_nothing_old_back(&it.one, &it.other);
+        caching::invalidation::a_listing_that_goes_on_brings_nothing_old_back(&it.one, &it.other);
     // This mount receives no invalidations, so it makes the changes itself.
     a_continued_listing_revives_no_stale_entry_with_a_ttl:
-        it.with_third("ttl=60", |ttl| invalidation::a_listing_that_goes_on_brings_nothing_old_back(ttl, ttl));
+        it.with_third("ttl=60", |ttl| caching::invalidation::a_listing_that_goes_on_brings_nothing_old_back(ttl, ttl));
     a_strict_mount_sees_remote_changes:
-        it.with_third("strict", |strict| invalidation::changes_are_seen_at_once(it.one.path(), strict.path()));
+        it.with_third("strict", |strict| caching::invalidation::changes_are_seen_at_once(it.one.path(), strict.path()));
     a_strict_mount_sees_remote_writes:
-        it.with_third("strict", |strict| invalidation::open_files_see_what_others_write(&it.one, strict));
+        it.with_third("strict", |strict| caching::invalidation::open_files_see_what_others_write(&it.one, strict));
     a_strict_mount_reads_a_growing_log:
-        it.with_third("strict", |strict| pages::a_log_that_grows_is_read_as_it_was_written(&it.one, strict));
+        it.with_third("strict", |strict| caching::pages::a_log_that_grows_is_read_as_it_was_written(&it.one, strict));
     two_mounts_changing_one_directory_do_not_deadlock:
-        invalidation::two_that_change_one_directory_do_not_stop_each_other(&it.one, &it.other);
-    paths_in_use_survive_invalidations: invalidation::what_is_in_use_stays_while_names_change(&it.one, &it.other);
-    a_stopped_mount_delays_one_mutation: invalidation::a_stopped_mount_costs_a_second_once(&it.one, &it.other);
+        caching::invalidation::two_that_change_one_directory_do_not_stop_each_other(&it.one, &it.other);
+    paths_in_use_survive_invalidations: caching::invalidation::what_is_in_use_stays_while_names_change(&it.one, &it.other);
+    a_stopped_mount_delays_one_mutation: caching::invalidation::a_stopped_mount_costs_a_second_once(&it.one, &it.other);
 }
 
 // File system semantics, and mounting itself.

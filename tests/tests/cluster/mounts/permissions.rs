@@ -1,6 +1,6 @@
 //! The cluster evaluates access control lists as a local disk does, and open files survive a change of permissions.
 
-use crate::mounts::invalidation;
+use crate::mounts::caching::invalidation;
 use anyhow::{Context, Result, bail, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};

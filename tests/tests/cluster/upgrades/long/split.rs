@@ -1,7 +1,7 @@
 //! Clients of release 0.1.0 keep working while placement groups split and their children move apart.
 
 use super::{Released, first_release};
-use crate::splitting::{add_disk, groups, siblings_apart};
+use crate::storage::splitting::{add_disk, groups, siblings_apart};
 use crate::upgrades::{finalize, json, refused};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::mounts::Mount;

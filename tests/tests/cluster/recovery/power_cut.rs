@@ -220,7 +220,7 @@ impl Programs {
     fn start(folder: &Path) -> Result<Programs> {
         let mut command = Command::new(env::current_exe()?);
         command
-            .args(["--exact", "power_cut::programs_write_on_a_mount"])
+            .args(["--exact", "recovery::power_cut::programs_write_on_a_mount"])
             .args(["--ignored", "--nocapture"])
             .env(FOLDER, folder)
             .stdin(Stdio::null())

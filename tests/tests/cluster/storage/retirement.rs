@@ -110,7 +110,7 @@ impl Cluster {
             let disk = disks.iter().find(|disk| disk["disk"] == member["disk"])?;
             disk["server"].as_u64()
         };
-        for group in crate::splitting::groups(&self.servers)? {
+        for group in crate::storage::splitting::groups(&self.servers)? {
             let members = group["members"].as_array().context("members")?;
             let mut servers: Vec<u64> = members.iter().filter_map(server_of).collect();
             let count = servers.len();

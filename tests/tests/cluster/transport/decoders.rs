@@ -217,7 +217,7 @@ fn every_format_of_a_disk_is_pinned_beside_it() -> Result<()> {
 }
 
 /// What programs that are in use store and send.
-const PINNED: &str = include_str!("../formats.golden");
+const PINNED: &str = include_str!("../../formats.golden");
 
 #[test]
 fn encodings_match_the_golden_bytes() -> Result<()> {

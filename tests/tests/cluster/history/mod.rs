@@ -1,0 +1,6 @@
+//! Snapshots, undelete and backups.
+
+pub(super) mod backups;
+pub(super) mod snapshot_figures;
+pub(super) mod snapshots;
+pub(super) mod undelete;

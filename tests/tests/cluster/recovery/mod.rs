@@ -1,0 +1,9 @@
+//! Crashes and damage, and the tools that find and repair them.
+
+pub(super) mod checkpoints;
+pub(super) mod failover;
+pub(super) mod flipped_bits;
+pub(super) mod fsck;
+pub(super) mod metaserver_recovery;
+pub(super) mod power_cut;
+pub(super) mod scrub;

@@ -1,0 +1,12 @@
+//! The placement, conversion and collection of chunks, and the limits on space.
+
+pub(super) mod balance;
+pub(super) mod conversion;
+pub(super) mod erasure;
+pub(super) mod full_cluster;
+pub(super) mod gc;
+pub(super) mod merging;
+pub(super) mod quotas;
+pub(super) mod retirement;
+pub(super) mod small_files;
+pub(super) mod splitting;
