@@ -46,6 +46,9 @@ quarry_build_release() {
   scripts/at-fixed-path.sh cargo build --locked --release -p quarry-cli
 }
 
+# Prints the released versions.
+quarry_releases() { cut -d' ' -f1 tests/fixtures/releases.txt; }
+
 # Installs a Cargo subcommand into the cache, once, and puts it on PATH: quarry_tool NAME VERSION.
 # conda-forge's build takes seconds where micromamba is present; compiling takes about ten minutes.
 quarry_tool() {

@@ -2,7 +2,7 @@
 # Installs what is missing and runs the tests. Those of whole clusters need root.
 #
 #   scripts/test.sh                     unit tests, cluster tests and two short fault drills
-#   scripts/test.sh --full              also the other drills, upgrades from release 0.1.0, more fuzzing, pjdfstest, fsx,
+#   scripts/test.sh --full              also the other drills, upgrades from each release, more fuzzing, pjdfstest, fsx,
 #                                       git, SQLite and tar on a mount, and the package
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
@@ -67,9 +67,9 @@ fi
 selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}" "${skip_options[@]}")
 if $needs_binary && [ $profile = full ]; then
   cargo nextest run --no-run "${selection[@]}"
-  # Tests in modules named `long` may run release 0.1.0. Listing fails on an option that only `run` accepts.
+  # Tests in modules named `long` may run earlier releases. Listing fails on an option that only `run` accepts.
   if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *::long::* ]]; then
-    scripts/setup/first-release.sh >/dev/null
+    for release in $(quarry_releases); do scripts/setup/release.sh "$release" >/dev/null; done
   fi
 fi
 cargo nextest run "${selection[@]}"

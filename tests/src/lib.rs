@@ -18,6 +18,7 @@ pub mod load;
 pub mod model;
 pub mod mounts;
 pub mod processes;
+pub mod releases;
 pub mod run;
 pub mod runbook;
 pub mod sampler;

@@ -24,20 +24,6 @@ pub fn quarry() -> PathBuf {
     binary
 }
 
-/// The binary of release 0.1.0, which `scripts/setup/first-release.sh` builds.
-pub fn first_release() -> Result<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    let cache = cache.or_else(home).context("HOME is not set")?;
-    let binary = cache.join("quarry/releases/0.1.0/quarry");
-    ensure!(
-        binary.exists(),
-        "{} is missing: run scripts/setup/first-release.sh first",
-        binary.display()
-    );
-    Ok(binary)
-}
-
 /// For what takes as long as a busy machine needs.
 const LONG: Duration = Duration::from_secs(60);
 

@@ -50,7 +50,7 @@ case $* in
   moosefs) moosefs ;;
   seaweedfs) from_conda seaweedfs 4.18 weed ;;
   minio) from_conda minio-server 2025.01.20 minio ;;
-  first-release) "$scripts/setup/first-release.sh" --optimized ;;
+  first-release) "$scripts/setup/release.sh" 0.1.0 --optimized ;;
   *)
     echo "usage: $0 hdfs | moosefs | seaweedfs | minio | first-release" >&2
     exit 2

@@ -162,7 +162,7 @@ fn other_clients_recall_a_tree_and_outlast_its_holder() -> Result<()> {
 mod long {
     use super::*;
     use quarry_tests::processes::Processes;
-    use quarry_tests::run::first_release;
+    use quarry_tests::releases::Release;
 
     fn start(dir: &Path, lease_seconds: &str) -> Result<Processes<'static>> {
         let mut servers = Processes::init(dir, &Processes::free_addresses(2)?, None)?;
@@ -222,7 +222,7 @@ mod long {
     fn clients_of_the_first_release_recall_a_tree_and_wait_for_it() -> Result<()> {
         let scratch = tempfile::tempdir()?;
         let servers = start(&scratch.path().join("servers"), "60")?;
-        let program = first_release()?;
+        let program = Release::V0_1.binary()?;
         let old = |args: &[&str]| {
             let mut command = Command::new(&program);
             command.arg("--cluster").arg(servers.client_file());

@@ -6,7 +6,8 @@ use quarry_common::time::Nanos;
 use quarry_tests::clocks::FalseClock;
 use quarry_tests::mounts::Mount;
 use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::{first_release, ok, quarry, wait_until};
+use quarry_tests::releases::Release;
+use quarry_tests::run::{ok, quarry, wait_until};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -259,7 +260,7 @@ mod long {
     fn a_cluster_that_the_first_release_left_ahead_frees_space_and_regains_the_date() -> Result<()>
     {
         let mut cluster =
-            Cluster::start_servers(first_release()?, &SERVERS.map(|server| (server, 0)))?;
+            Cluster::start_servers(Release::V0_1.binary()?, &SERVERS.map(|server| (server, 0)))?;
         for ahead in [30 * DAY, 0] {
             cluster.set_servers(ahead)?;
             assert_eq!(cluster.hours_ahead()?, 30 * 24);

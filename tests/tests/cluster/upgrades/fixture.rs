@@ -1,19 +1,18 @@
-//! A stored cluster of release 0.1.0, made by `tests/fixtures/make.sh`, is opened by this release.
+//! A stored cluster of each release, made by `tests/fixtures/make.sh`, is opened by this release.
 
 use super::contents::{Contents, fixtures};
-use super::{CURRENT, finalize, json, refused};
+use super::{CURRENT, LATEST, finalize, json, refused};
 use anyhow::{Result, ensure};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
+use quarry_tests::releases::Release;
 use quarry_tests::run::{feed, ok, quarry, tool, wait_until};
 use rustix::fs::{Mode, OFlags, open};
 use std::fs;
 use std::io::Write;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
-
-const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
 
 /// The running fixture.
 struct Fixture {
@@ -39,10 +38,13 @@ fn clock_set_back_to(then: i64) -> Result<Vec<(&'static str, &'static str)>> {
 }
 
 impl Fixture {
-    fn start() -> Result<Fixture> {
+    fn start(release: Release) -> Result<Fixture> {
         let scratch = tempfile::tempdir()?;
         let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
-        let (dir, archive) = (disk.path(), fixtures().join("0.1.0.tar.gz"));
+        let (dir, archive) = (
+            disk.path(),
+            fixtures().join(format!("{}.tar.gz", release.version)),
+        );
         ok(Command::new("tar").arg("-xf").arg(archive).current_dir(dir))?;
         let made_at: i64 = fs::read_to_string(dir.join("made-at"))?.trim().parse()?;
         let mut contents = Contents::new(quarry(), dir);
@@ -52,7 +54,12 @@ impl Fixture {
         for (variable, value) in &contents.environment {
             cluster.set(variable, value);
         }
-        cluster.start_several(&SERVERS)?;
+        let mut servers = Vec::new();
+        for entry in fs::read_dir(dir.join("cluster"))? {
+            servers.push(entry?.file_name().to_string_lossy().into_owned());
+        }
+        servers.retain(|name| name.contains("server-"));
+        cluster.start_several(&servers)?;
         Ok(Fixture {
             cluster,
             contents,
@@ -62,29 +69,37 @@ impl Fixture {
     }
 }
 
-#[test]
-fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+fn restart(cluster: &mut Processes<'_>) -> Result<()> {
+    let servers = cluster.running();
+    servers.iter().try_for_each(|server| cluster.stop(server))?;
+    cluster.start_several(&servers)
+}
+
+quarry_tests::for_each_release!(the_release_opens_whole_before_and_after_finalizing);
+
+fn the_release_opens_whole_before_and_after_finalizing(release: Release) -> Result<()> {
+    let mut fixture = Fixture::start(release)?;
     let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
     contents.verify()?;
     wait_until("status shows a healthy cluster with its versions", || {
         let status = json(cluster, &["status"])?;
         let servers = [&status["metaservers"][0], &status["servers"][1]];
         let is_current = servers.iter().all(|server| server["version"] == CURRENT);
-        Ok(is_current && status["healthy"] == true && status["feature_level"] == 1)
+        Ok(is_current && status["healthy"] == true && status["feature_level"] == release.level)
     })?;
 
     let schedule = [
         "schedule", "add", "/", "--every", "365d", "--keep", "last=2",
     ];
-    let said = refused(cluster, &schedule)?;
-    ensure!(said.contains("upgrade finalize"), "{said}");
-    finalize(cluster)?;
+    if release.level == 1 {
+        let said = refused(cluster, &schedule)?;
+        ensure!(said.contains("upgrade finalize"), "{said}");
+    }
+    finalize(cluster, release)?;
     let again = json(cluster, &["upgrade", "finalize"])?;
     ensure!(again["changed"] == false, "{again}");
-    SERVERS.iter().try_for_each(|server| cluster.stop(server))?;
-    cluster.start_several(&SERVERS)?;
-    ensure!(json(cluster, &["status"])?["feature_level"] == 2);
+    restart(cluster)?;
+    ensure!(json(cluster, &["status"])?["feature_level"] == LATEST);
     contents.verify()?;
     contents.undelete()?;
     json(cluster, &schedule)?;
@@ -93,18 +108,52 @@ fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
 }
 
 #[test]
+fn stored_quotas_are_enforced_and_stored_parity_replaces_lost_fragments() -> Result<()> {
+    let mut fixture = Fixture::start(Release::V0_2)?;
+    let cluster = &mut fixture.cluster;
+    let said = refused(cluster, &["cp", "/more/cold/coded", "/more/limited/"])?;
+    ensure!(said.contains("quota"), "{said}");
+
+    let whole = cluster.ok(["cat", "/more/cold/coded"])?.stdout;
+    let located = json(cluster, &["locate", "/more/cold/coded"])?;
+    let extent = &located["extents"][0];
+    ensure!(extent["erasure"] == "2+2", "{located}");
+    for fragment in 0..2 {
+        let holder = &extent["replicas"][fragment];
+        ensure!(holder["fragment"] == fragment, "{located}");
+        cluster.kill(&format!("dataserver-{}", holder["server"]))?;
+    }
+    ensure!(cluster.ok(["cat", "/more/cold/coded"])?.stdout == whole);
+    Ok(())
+}
+
+#[test]
+fn a_stored_checkpoint_restores_every_shard() -> Result<()> {
+    let mut fixture = Fixture::start(Release::V0_2)?;
+    let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
+    cluster.kill("metaserver-1")?;
+    fs::remove_dir_all(cluster.folder("metaserver-1"))?;
+    let mut restore = contents.quarry(&["metaserver", "restore", "checkpoints"]);
+    restore.args(["--address", "127.0.0.1:7410", "--out"]);
+    ok(restore.arg(cluster.folder("metaserver-1")))?;
+    cluster.start("metaserver-1")?;
+    cluster.ok(["metaserver", "restore-status", "--wait"])?;
+    cluster.ok(["metaserver", "confirm-restore"])?;
+    contents.verify()
+}
+
+#[test]
 fn the_first_release_gets_a_second_shard_and_keeps_its_data_and_snapshots() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+    let mut fixture = Fixture::start(Release::V0_1)?;
     let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
     let said = refused(cluster, &["shard", "add"])?;
     ensure!(said.contains("upgrade finalize"), "{said}");
-    finalize(cluster)?;
+    finalize(cluster, Release::V0_1)?;
     ensure!(json(cluster, &["shard", "add", "--on", "1"])?["shard"] == 1);
     cluster.ok(["mkdir", "--shard", "1", "/new"])?;
     let fresh = "in the second shard\n".repeat(1_000);
     feed(&mut cluster.quarry(["put", "-", "/new/fresh"]), &fresh)?;
-    SERVERS.iter().try_for_each(|server| cluster.stop(server))?;
-    cluster.start_several(&SERVERS)?;
+    restart(cluster)?;
     contents.verify()?;
 
     // An old directory moves into the new shard, and the new one below a directory with old snapshots.
@@ -125,7 +174,7 @@ fn the_first_release_gets_a_second_shard_and_keeps_its_data_and_snapshots() -> R
 
 #[test]
 fn before_finalizing_a_purge_is_refused_and_closed_temporary_files_are_freed() -> Result<()> {
-    let fixture = Fixture::start()?;
+    let fixture = Fixture::start(Release::V0_1)?;
     let cluster = &fixture.cluster;
     let said = refused(cluster, &["undelete", "purge", "/"])?;
     ensure!(said.contains("quarry upgrade finalize"), "{said}");
@@ -150,7 +199,7 @@ fn before_finalizing_a_purge_is_refused_and_closed_temporary_files_are_freed() -
 
 #[test]
 fn only_an_admin_finalizes_and_must_name_a_dataserver_that_is_gone() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+    let mut fixture = Fixture::start(Release::V0_1)?;
     let cluster = &mut fixture.cluster;
     let anna = fixture.contents.dir.join("anna.toml");
     let anna = anna.to_string_lossy();

@@ -1,16 +1,21 @@
-//! Upgrades from release 0.1.0. The tests in `long` run that release, which `scripts/setup/first-release.sh` builds.
+//! Upgrades from each release. The tests in `long` run the releases, which `scripts/setup/release.sh` builds.
 
 mod contents;
 mod fixture;
 mod long;
 
 use anyhow::{Result, ensure};
+use quarry_common::version::FeatureLevel;
 use quarry_tests::processes::Processes;
+use quarry_tests::releases::Release;
 use quarry_tests::run::wait_until;
 use serde_json::Value;
 
 /// The version of this tree.
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
+
+/// The newest feature level of this tree.
+const LATEST: u64 = FeatureLevel::LATEST.0 as u64;
 
 /// Runs a command of this release with `--json`.
 fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
@@ -25,17 +30,17 @@ fn refused(cluster: &Processes<'_>, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stderr)?)
 }
 
-/// Waits until the leader has reached every server, and raises the level from 1 to 2.
-fn finalize(cluster: &Processes<'_>) -> Result<()> {
+/// Waits until the leader has reached every server, and raises the level from the release's, if there is a newer one.
+fn finalize(cluster: &Processes<'_>, release: Release) -> Result<()> {
     wait_until("the upgrade can be finalized", || {
         let status = json(cluster, &["upgrade", "status"])?;
-        ensure!(status["feature_level"] == 1, "{status}");
-        Ok(status["can_finalize"] == true)
+        ensure!(status["feature_level"] == release.level, "{status}");
+        Ok(status["can_finalize"] == (release.level < LATEST))
     })?;
     let done = json(cluster, &["upgrade", "finalize"])?;
-    ensure!(done["feature_level"] == 2, "{done}");
+    ensure!(done["feature_level"] == LATEST, "{done}");
     let status = json(cluster, &["upgrade", "status"])?;
-    ensure!(status["feature_level"] == 2, "{status}");
+    ensure!(status["feature_level"] == LATEST, "{status}");
     ensure!(status["can_roll_back"] == false, "{status}");
     Ok(())
 }

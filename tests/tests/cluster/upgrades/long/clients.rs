@@ -1,6 +1,6 @@
 //! The commands and mounts of each release work with the servers of the other.
 
-use super::{Released, first_release};
+use super::{Release, Released};
 use crate::upgrades::contents::Contents;
 use crate::upgrades::{finalize, json};
 use anyhow::{Result, ensure};
@@ -14,7 +14,11 @@ use std::process::Command;
 
 /// Writes with the commands and the mount of `writer`, and reads it back with both releases.
 fn exercise(released: &Released, writer: &Contents) -> Result<()> {
-    let (old, new) = (released.client(first_release()?), released.client(quarry()));
+    let release = released.release;
+    let (old, new) = (
+        released.client(release.binary()?),
+        released.client(quarry()),
+    );
     writer.run(&["create"])?;
     writer.run(&["change"])?;
     old.run(&["describe", "manifest"])?;
@@ -41,35 +45,39 @@ fn exercise(released: &Released, writer: &Contents) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn old_clients_work_with_new_servers_before_finalizing() -> Result<()> {
-    let mut released = Released::start()?;
+fn old_clients_work_with_new_servers_before_finalizing(release: Release) -> Result<()> {
+    let mut released = Released::start(release)?;
     released.restart_with(quarry())?;
-    exercise(&released, &released.client(first_release()?))
+    exercise(&released, &released.client(release.binary()?))
 }
 
-#[test]
-fn old_clients_work_with_new_servers_after_finalizing() -> Result<()> {
-    let mut released = Released::start()?;
+fn old_clients_work_with_new_servers_after_finalizing(release: Release) -> Result<()> {
+    let mut released = Released::start(release)?;
     released.restart_with(quarry())?;
-    finalize(&released.cluster)?;
-    exercise(&released, &released.client(first_release()?))
+    finalize(&released.cluster, release)?;
+    exercise(&released, &released.client(release.binary()?))
 }
 
-#[test]
-fn new_clients_work_with_old_servers() -> Result<()> {
-    let released = Released::start()?;
+fn new_clients_work_with_old_servers(release: Release) -> Result<()> {
+    let released = Released::start(release)?;
     exercise(&released, &released.client(quarry()))?;
     let status = json(&released.cluster, &["status"])?;
-    ensure!(status["feature_level"] == 1, "{status}");
-    ensure!(status["metaservers"][0]["version"] == "0.1.0", "{status}");
+    ensure!(status["feature_level"] == release.level, "{status}");
+    ensure!(
+        status["metaservers"][0]["version"] == release.version,
+        "{status}"
+    );
     Ok(())
 }
 
-#[test]
-fn an_old_mount_keeps_its_open_file_and_sees_changes_throughout_an_upgrade() -> Result<()> {
-    let mut released = Released::start()?;
-    let (old, new) = (released.client(first_release()?), released.client(quarry()));
+fn an_old_mount_keeps_its_open_file_and_sees_changes_throughout_an_upgrade(
+    release: Release,
+) -> Result<()> {
+    let mut released = Released::start(release)?;
+    let (old, new) = (
+        released.client(release.binary()?),
+        released.client(quarry()),
+    );
     let mount = Mount::new(old.quarry(&["mount"]), &old.dir.join("mnt"))?;
     let mut file = File::create(mount.at("open"))?;
     let mut written = Vec::new();
@@ -89,8 +97,15 @@ fn an_old_mount_keeps_its_open_file_and_sees_changes_throughout_an_upgrade() -> 
     step(1)?;
     released.restart_with(quarry())?;
     step(2)?;
-    finalize(&released.cluster)?;
+    finalize(&released.cluster, release)?;
     step(3)?;
     drop(file);
     mount.end()
 }
+
+quarry_tests::for_each_release!(
+    old_clients_work_with_new_servers_before_finalizing,
+    old_clients_work_with_new_servers_after_finalizing,
+    new_clients_work_with_old_servers,
+    an_old_mount_keeps_its_open_file_and_sees_changes_throughout_an_upgrade,
+);

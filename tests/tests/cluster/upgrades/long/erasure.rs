@@ -1,6 +1,6 @@
 //! Clients of release 0.1.0, which know nothing about fragments, keep working with erasure-coded files.
 
-use super::{Released, first_release};
+use super::{Release, Released};
 use crate::upgrades::contents::Contents;
 use crate::upgrades::{finalize, refused};
 use anyhow::{Result, ensure};
@@ -22,8 +22,11 @@ fn check(client: &Contents, path: &str, expected: &[u8]) -> Result<()> {
 
 #[test]
 fn old_clients_read_change_and_back_up_converted_files() -> Result<()> {
-    let mut released = Released::start_with(5)?;
-    let (old, new) = (released.client(first_release()?), released.client(quarry()));
+    let mut released = Released::start_with(Release::V0_1, 5)?;
+    let (old, new) = (
+        released.client(Release::V0_1.binary()?),
+        released.client(quarry()),
+    );
     let original = content(1, CONVERTIBLE_LEN);
     fs::write(old.dir.join("local"), &original)?;
     ok(&mut old.quarry(&["mkdir", "/cold"]))?;
@@ -34,7 +37,7 @@ fn old_clients_read_change_and_back_up_converted_files() -> Result<()> {
         &["pool", "create", "cold", "--erasure", "2+2"],
     )?;
     ensure!(said.contains("quarry upgrade finalize"), "{said}");
-    finalize(&released.cluster)?;
+    finalize(&released.cluster, Release::V0_1)?;
 
     // The mount has a map without the pool, and none of the data in its cache.
     let mount = Mount::new(old.quarry(&["mount"]), &old.dir.join("mnt"))?;

@@ -1,4 +1,4 @@
-//! Tests that run release 0.1.0 next to this one.
+//! Tests that run an earlier release next to this one.
 
 mod clients;
 mod erasure;
@@ -11,13 +11,14 @@ use super::contents::Contents;
 use anyhow::Result;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::first_release;
+use quarry_tests::releases::Release;
 use std::path::PathBuf;
 
 const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
 
-/// A small cluster that release 0.1.0 has created and runs.
+/// A small cluster that a release has created and runs.
 struct Released {
+    release: Release,
     cluster: Processes<'static>,
     servers: Vec<String>,
     disk: LoopDisk,
@@ -26,11 +27,11 @@ struct Released {
 
 impl Released {
     /// Starts the [`SERVERS`].
-    fn start() -> Result<Released> {
-        Released::start_with(SERVERS.len() - 1)
+    fn start(release: Release) -> Result<Released> {
+        Released::start_with(release, SERVERS.len() - 1)
     }
 
-    fn start_with(dataservers: usize) -> Result<Released> {
+    fn start_with(release: Release, dataservers: usize) -> Result<Released> {
         let mut servers = vec![SERVERS[0].to_owned()];
         servers.extend((1..=dataservers).map(|number| format!("dataserver-{number}")));
         let scratch = tempfile::tempdir()?;
@@ -38,10 +39,11 @@ impl Released {
         let addresses = Processes::free_addresses(servers.len())?;
         let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Here);
         cluster.keep_logs();
-        cluster.set_program(first_release()?);
+        cluster.set_program(release.binary()?);
         cluster.create(&addresses[..1], &addresses[1..], &[])?;
         cluster.start_several(&servers)?;
         Ok(Released {
+            release,
             cluster,
             servers,
             disk,

@@ -1,6 +1,6 @@
 //! After finalizing, servers of the first release are refused with the cause and the remedy, and nothing is lost.
 
-use super::{Released, first_release};
+use super::{Release, Released};
 use crate::upgrades::{finalize, json};
 use anyhow::{Result, ensure};
 use quarry_tests::processes::Processes;
@@ -8,9 +8,9 @@ use quarry_tests::run::{ok, quarry, wait_until};
 use std::fs::{self, File};
 use std::process::Stdio;
 
-/// Runs a stopped server with the first release, which must fail. Returns its log.
-pub fn exits(cluster: &mut Processes<'_>, server: &str) -> Result<String> {
-    cluster.set_program(first_release()?);
+/// Runs a stopped server with an earlier release, which must fail. Returns its log.
+pub fn exits(cluster: &mut Processes<'_>, server: &str, release: Release) -> Result<String> {
+    cluster.set_program(release.binary()?);
     let mut command = cluster.command(server);
     cluster.set_program(quarry());
     let log = cluster.folder(server).join("refused.log");
@@ -34,12 +34,12 @@ fn nothing_is_lost(cluster: &Processes<'_>) -> Result<()> {
 
 /// A cluster at level 2 with one file that the first release stored.
 fn finalized() -> Result<Released> {
-    let mut released = Released::start()?;
-    let client = released.client(first_release()?);
+    let mut released = Released::start(Release::V0_1)?;
+    let client = released.client(Release::V0_1.binary()?);
     fs::write(client.dir.join("file"), contents())?;
     ok(&mut client.quarry(&["put", "file", "/"]))?;
     released.restart_with(quarry())?;
-    finalize(&released.cluster)?;
+    finalize(&released.cluster, Release::V0_1)?;
     Ok(released)
 }
 
@@ -54,12 +54,12 @@ fn an_old_metaserver_does_not_open_a_finalized_state() -> Result<()> {
     let cluster = &mut released.cluster;
     // After a kill, the new level may be only in the log. The old release stops at that entry.
     cluster.kill("metaserver-1")?;
-    let log = exits(cluster, "metaserver-1")?;
+    let log = exits(cluster, "metaserver-1", Release::V0_1)?;
     ensure!(log.contains("use a newer quarry"), "{log}");
     cluster.start("metaserver-1")?;
 
     cluster.stop("metaserver-1")?;
-    let log = exits(cluster, "metaserver-1")?;
+    let log = exits(cluster, "metaserver-1", Release::V0_1)?;
     ensure!(log.contains("raft/applied has format 2"), "{log}");
     ensure!(log.contains("use a newer quarry"), "{log}");
     cluster.start("metaserver-1")?;
@@ -71,7 +71,7 @@ fn an_old_dataserver_exits_with_the_reason_and_status_shows_it() -> Result<()> {
     let mut released = finalized()?;
     let cluster = &mut released.cluster;
     cluster.stop("dataserver-2")?;
-    let log = exits(cluster, "dataserver-2")?;
+    let log = exits(cluster, "dataserver-2", Release::V0_1)?;
     let reason = "dataserver 2 is too old: quarry 0.1.0";
     ensure!(log.contains(reason) && log.contains("install"), "{log}");
     ensure!(status_reports(cluster, reason)?);
@@ -87,7 +87,7 @@ fn an_old_metaserver_cannot_join() -> Result<()> {
     let address = Processes::free_addresses(1)?.remove(0);
     let mut add = cluster.quarry(["metaserver", "add", &address, "--out"]);
     ok(add.arg(cluster.folder("metaserver-2")))?;
-    cluster.set_program(first_release()?);
+    cluster.set_program(Release::V0_1.binary()?);
     cluster.start("metaserver-2")?;
     let reason = "metaserver 2 is too old: quarry 0.1.0";
     wait_until("status names it", || status_reports(cluster, reason))?;

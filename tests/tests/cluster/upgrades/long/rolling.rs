@@ -1,7 +1,7 @@
 //! A rolling upgrade, a rollback and a second upgrade of six servers under load.
 
-use super::{first_release, refusals};
-use crate::upgrades::{CURRENT, finalize, json, refused};
+use super::{Release, refusals};
+use crate::upgrades::{CURRENT, LATEST, finalize, json, refused};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::{Drill, GAP_MAX, Setup, run_from};
 use quarry_tests::load::Plan;
@@ -30,18 +30,21 @@ fn followers_first(drill: &Drill) -> Result<Vec<String>> {
 }
 
 /// Checks that `upgrade status` shows exactly these servers as old, and that finalizing is refused because of them.
-fn expect_old(drill: &Drill, old: &BTreeSet<String>) -> Result<()> {
-    wait_until(&format!("only {old:?} run the first release"), || {
+fn expect_old(drill: &Drill, release: Release, old: &BTreeSet<String>) -> Result<()> {
+    wait_until(&format!("only {old:?} run {}", release.version), || {
         let status = json(&drill.cluster, &["upgrade", "status"])?;
-        ensure!(status["can_roll_back"] == true, "{status}");
+        ensure!(
+            status["can_roll_back"] == (release.level < LATEST),
+            "{status}"
+        );
         let servers = status["servers"].as_array().context("no servers")?;
         Ok(servers.iter().all(|server| {
             let role = server["role"].as_str().unwrap_or_default();
             let is_old = old.contains(&format!("{role}-{}", server["server"]));
-            server["version"] == if is_old { "0.1.0" } else { CURRENT }
+            server["version"] == if is_old { release.version } else { CURRENT }
         }))
     })?;
-    if old.is_empty() {
+    if old.is_empty() || release.level == LATEST {
         return Ok(());
     }
     let said = refused(&drill.cluster, &["upgrade", "finalize"])?;
@@ -51,8 +54,7 @@ fn expect_old(drill: &Drill, old: &BTreeSet<String>) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn no_operation_fails_during_an_upgrade_and_a_rollback() -> Result<()> {
+fn no_operation_fails_during_an_upgrade_and_a_rollback(release: Release) -> Result<()> {
     let setup = Setup {
         name: "rolling_upgrade",
         metaservers: 3,
@@ -60,22 +62,22 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback() -> Result<()> {
         plan: Plan::MIXED,
         settings: &[],
     };
-    run_from(first_release()?, setup, |drill| {
+    run_from(release.binary()?, setup, |drill| {
         // In the manual's order, so that the old leader replicates to new followers.
         let servers = [drill.dataservers(), followers_first(drill)?].concat();
         let mut old: BTreeSet<String> = servers.iter().cloned().collect();
-        expect_old(drill, &old)?;
+        expect_old(drill, release, &old)?;
         for server in servers {
             replace(drill, &server, quarry())?;
             old.remove(&server);
-            expect_old(drill, &old)?;
+            expect_old(drill, release, &old)?;
         }
 
         // The new leader replicates to old followers.
         for server in [drill.dataservers(), followers_first(drill)?].concat() {
-            replace(drill, &server, first_release()?)?;
+            replace(drill, &server, release.binary()?)?;
             old.insert(server);
-            expect_old(drill, &old)?;
+            expect_old(drill, release, &old)?;
         }
 
         // In the opposite order, with elections between the releases.
@@ -84,8 +86,11 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback() -> Result<()> {
             replace(drill, &server, quarry())?;
         }
         drill.load.begin_period();
-        finalize(&drill.cluster)?;
+        finalize(&drill.cluster, release)?;
         drill.load.wait_for_progress(3, GAP_MAX)?;
+        if release.level == LATEST {
+            return drill.end_period(GAP_MAX);
+        }
 
         let follower = followers_first(drill)?.remove(0);
         for (server, reason) in [
@@ -93,7 +98,7 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback() -> Result<()> {
             (&follower, "use a newer quarry"),
         ] {
             drill.cluster.stop(server)?;
-            let log = refusals::exits(&mut drill.cluster, server)?;
+            let log = refusals::exits(&mut drill.cluster, server, release)?;
             ensure!(log.contains(reason), "{log}");
             drill.cluster.start(server)?;
             drill.wait_until_clean()?;
@@ -101,3 +106,5 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback() -> Result<()> {
         drill.end_period(GAP_MAX)
     })
 }
+
+quarry_tests::for_each_release!(no_operation_fails_during_an_upgrade_and_a_rollback,);

@@ -1,6 +1,6 @@
 //! Clients of release 0.1.0 keep working while placement groups split and their children move apart.
 
-use super::{Released, first_release};
+use super::{Release, Released};
 use crate::storage::splitting::{add_disk, groups, siblings_apart};
 use crate::upgrades::{finalize, json, refused};
 use anyhow::{Context, Result, ensure};
@@ -35,13 +35,13 @@ fn check_files(mount: &Mount, dir: &str) -> Result<()> {
 
 #[test]
 fn old_mounts_and_commands_work_across_splits() -> Result<()> {
-    let mut released = Released::start()?;
+    let mut released = Released::start(Release::V0_1)?;
     released.restart_with(quarry())?;
     let said = refused(&released.cluster, &["pg", "split"])?;
     ensure!(said.contains("quarry upgrade finalize"), "{said}");
-    finalize(&released.cluster)?;
+    finalize(&released.cluster, Release::V0_1)?;
 
-    let old = released.client(first_release()?);
+    let old = released.client(Release::V0_1.binary()?);
     let mount = |name: &str| Mount::new(old.quarry(&["mount"]), &old.dir.join(name));
     // The reader has the map from before the splits, and none of the data in its cache.
     let (writer, reader) = (mount("writer")?, mount("reader")?);

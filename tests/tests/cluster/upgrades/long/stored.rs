@@ -1,8 +1,8 @@
 //! What one release has stored, the other opens whole.
 
-use super::{Released, SERVERS, first_release};
+use super::{Release, Released, SERVERS};
 use crate::upgrades::contents::Contents;
-use crate::upgrades::{finalize, json};
+use crate::upgrades::{LATEST, finalize, json};
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::{Dev, start_and_wait};
 use quarry_tests::compare::assert_same;
@@ -27,33 +27,41 @@ fn verify(client: &Contents) -> Result<()> {
     Ok(fs::remove_dir_all(fetched)?)
 }
 
-fn upgrade_after(end: impl FnOnce(&mut Processes<'_>) -> Result<()>) -> Result<()> {
-    let mut released = Released::start()?;
-    let (old, new) = (released.client(first_release()?), released.client(quarry()));
+fn upgrade_after(
+    release: Release,
+    end: impl FnOnce(&mut Processes<'_>) -> Result<()>,
+) -> Result<()> {
+    let mut released = Released::start(release)?;
+    let (old, new) = (
+        released.client(release.binary()?),
+        released.client(quarry()),
+    );
     store(&old)?;
     end(&mut released.cluster)?;
     released.restart_with(quarry())?;
     verify(&new)?;
-    finalize(&released.cluster)?;
+    finalize(&released.cluster, release)?;
     released.restart_with(quarry())?;
     verify(&new)?;
     new.undelete()
 }
 
-#[test]
-fn a_stopped_cluster_opens_whole() -> Result<()> {
-    upgrade_after(|cluster| SERVERS.iter().try_for_each(|server| cluster.stop(server)))
+fn a_stopped_cluster_opens_whole(release: Release) -> Result<()> {
+    upgrade_after(release, |cluster| {
+        SERVERS.iter().try_for_each(|server| cluster.stop(server))
+    })
 }
 
-#[test]
-fn a_killed_cluster_opens_whole() -> Result<()> {
-    upgrade_after(|cluster| cluster.kill_all(&SERVERS))
+fn a_killed_cluster_opens_whole(release: Release) -> Result<()> {
+    upgrade_after(release, |cluster| cluster.kill_all(&SERVERS))
 }
 
-#[test]
-fn the_first_release_opens_what_this_one_stored_before_finalizing() -> Result<()> {
-    let mut released = Released::start()?;
-    let (old, new) = (released.client(first_release()?), released.client(quarry()));
+fn the_release_opens_what_this_one_stored_before_finalizing(release: Release) -> Result<()> {
+    let mut released = Released::start(release)?;
+    let (old, new) = (
+        released.client(release.binary()?),
+        released.client(quarry()),
+    );
     released.restart_with(quarry())?;
     // The first part reaches the databases, and the second is replayed from the logs.
     make(&new.dir.join("tree"), 1, Scale::Medium)?;
@@ -63,16 +71,15 @@ fn the_first_release_opens_what_this_one_stored_before_finalizing() -> Result<()
     new.run(&["change"])?;
     old.run(&["describe", "manifest"])?;
     released.cluster.kill_all(&SERVERS)?;
-    released.restart_with(first_release()?)?;
+    released.restart_with(release.binary()?)?;
     verify(&old)?;
     old.undelete()
 }
 
-#[test]
-fn a_dev_cluster_keeps_its_level_until_it_is_finalized() -> Result<()> {
+fn a_dev_cluster_keeps_its_level_until_it_is_finalized(release: Release) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
-    let old = Contents::new(first_release()?, disk.path());
+    let old = Contents::new(release.binary()?, disk.path());
     let dir = disk.path().join("cluster");
     let mut process = start_and_wait(&mut old.quarry(&["dev", "--dir", "cluster"]))?;
     let filled = old.fill();
@@ -84,10 +91,17 @@ fn a_dev_cluster_keeps_its_level_until_it_is_finalized() -> Result<()> {
     // Only for the commands of its admin.
     let cluster = Processes::open(&dir, Net::Here);
     old.verify()?;
-    finalize(&cluster)?;
+    finalize(&cluster, release)?;
     dev.stop()?;
     dev.start_again()?;
-    ensure!(json(&cluster, &["status"])?["feature_level"] == 2);
+    ensure!(json(&cluster, &["status"])?["feature_level"] == LATEST);
     old.verify()?;
     dev.stop()
 }
+
+quarry_tests::for_each_release!(
+    a_stopped_cluster_opens_whole,
+    a_killed_cluster_opens_whole,
+    the_release_opens_what_this_one_stored_before_finalizing,
+    a_dev_cluster_keeps_its_level_until_it_is_finalized,
+);
