@@ -49,6 +49,16 @@ quarry_build_release() {
 # Prints the released versions.
 quarry_releases() { cut -d' ' -f1 tests/fixtures/releases.txt; }
 
+# Writes the rustdoc JSON of the libraries of the workspace in the current directory to the directory $1.
+quarry_scripts=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
+quarry_api_json() {
+  rm -rf "$1" "$CARGO_TARGET_DIR"/doc/quarry*
+  RUSTDOC=$quarry_scripts/gate/rustdoc-json.sh cargo doc --locked --workspace --no-deps --lib
+  mkdir -p "$1"
+  mv "$CARGO_TARGET_DIR"/doc/quarry_*.json "$1"
+  rm -f "$1"/quarry_{tests,python}.json
+}
+
 # Installs a Cargo subcommand into the cache, once, and puts it on PATH: quarry_tool NAME VERSION.
 # conda-forge's build takes seconds where micromamba is present; compiling takes about ten minutes.
 quarry_tool() {

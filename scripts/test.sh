@@ -3,7 +3,7 @@
 #
 #   scripts/test.sh                     unit tests, cluster tests and two short fault drills
 #   scripts/test.sh --full              also the other drills, upgrades from each release, more fuzzing, pjdfstest, fsx,
-#                                       git, SQLite and tar on a mount, and the package
+#                                       git, SQLite and tar on a mount, the Rust API, and the package
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
 #
@@ -77,5 +77,6 @@ cargo nextest run "${selection[@]}"
 cargo test --locked --workspace --doc
 if $full; then
   QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
+  scripts/gate/api.sh
   scripts/test-package.sh --binary "$CARGO_TARGET_DIR/debug/quarry"
 fi
