@@ -9,7 +9,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-size_max=80000000
 case $* in
   '' | library | binary | python) ;;
   *) sed -n '2,/^set /s/^# \?//p' scripts/check-install.sh >&2 && exit 2 ;;
@@ -63,8 +62,5 @@ if [ "$*" != library ]; then
   "$quarry" put "$quarry" /quarry
   "$quarry" cat /quarry | cmp - "$quarry"
   [ "$*" = binary ] || example/target/debug/example
-  if ((size >= size_max)); then
-    echo "check-install: the binary must have less than $size_max bytes" >&2
-    exit 1
-  fi
+  "$repository/scripts/package/check-binary.sh" "$quarry"
 fi

@@ -36,6 +36,10 @@ install_tree() {
   local tree=$1 prefix=$2 unit
   mkdir -p "$tree"/{bin,lib/systemd/system,share/{man/man8,doc/$name,quarry}}
   install "$work/quarry" "$tree/bin/quarry"
+  # Debuggers and the binary's own backtraces look for the symbol file in these two places.
+  local symbols=bin/.debug
+  [ "$prefix" != /usr ] || symbols=lib/debug/usr/bin
+  install -D -m 644 "$work/quarry.debug" "$tree/$symbols/quarry.debug"
   for unit in packaging/systemd/*.service; do
     sed "s|=/usr/bin/quarry |=$prefix/bin/quarry |" "$unit" >"$tree/lib/systemd/system/${unit##*/}"
   done
@@ -106,7 +110,10 @@ build_tarball() {
 
 quarry_install binutils dpkg-dev python3
 quarry_rust
-[ -n "$binary" ] || binary=$(scripts/build-dist.sh)
+if [ -z "$binary" ]; then
+  binary=$(scripts/build-dist.sh)
+  scripts/package/check-binary.sh "$binary"
+fi
 { [ -f "$binary" ] && [ -x "$binary" ]; } || fail "$binary is not an executable file"
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 [ "$("$binary" --version)" = "quarry $version" ] || fail "$binary is not quarry $version, the version of this checkout"
@@ -122,6 +129,8 @@ mkdir -p "$out"
 work=$(mktemp -d "$out/.work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 strip --remove-section=.comment --remove-section=.note -o "$work/quarry" "$binary"
+objcopy --only-keep-debug "$binary" "$work/quarry.debug"
+objcopy --add-gnu-debuglink="$work/quarry.debug" "$work/quarry"
 cargo metadata --locked --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
   python3 scripts/package/licences.py >"$work/licences"
 
