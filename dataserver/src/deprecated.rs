@@ -100,8 +100,8 @@ pub type Point = crate::pipeline::core::SyncPoint;
 #[deprecated(note = "renamed to `AckPermit`")]
 pub type Standing = crate::pipeline::core::AckPermit;
 
-#[deprecated(note = "renamed to `Priority`")]
-pub type Haste = crate::repair::fetch::Priority;
+/// Deprecated name of `Priority`. Variants cannot be imported through a type alias.
+pub use crate::repair::fetch::Priority as Haste;
 
 #[deprecated(note = "renamed to `ExpectedChunk`")]
 pub type Wanted = crate::repair::fetch::ExpectedChunk;

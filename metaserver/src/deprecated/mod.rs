@@ -7,8 +7,8 @@ pub(crate) mod controller {
     use crate::controller::{DiskLiveness, Health, PendingReclaim};
     use quarry_common::ids::DiskId;
 
-    #[deprecated(note = "renamed to `DiskLiveness`")]
-    pub type Life = DiskLiveness;
+    /// Deprecated name of `DiskLiveness`. Variants cannot be imported through a type alias.
+    pub use crate::controller::DiskLiveness as Life;
     #[deprecated(note = "renamed to `PendingReclaim`")]
     pub type Leaving = PendingReclaim;
 
@@ -28,8 +28,8 @@ pub(crate) mod serve {
     pub type Serving = Service;
     #[deprecated(note = "renamed to `BootstrapOptions`")]
     pub type Founding = serve::BootstrapOptions;
-    #[deprecated(note = "renamed to `LeaderStatus`")]
-    pub type Lead = serve::LeaderStatus;
+    /// Deprecated name of `LeaderStatus`. Variants cannot be imported through a type alias.
+    pub use crate::serve::LeaderStatus as Lead;
     #[deprecated(note = "renamed to `Invalidations`")]
     pub type Watching = serve::Invalidations;
 
