@@ -7,6 +7,7 @@ use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::{Caller, User};
 use quarry_monitor::gateway::Metrics;
+use std::sync::Arc;
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {

@@ -19,6 +19,8 @@ mod speed;
 mod stop;
 
 use super::directory::identity::DiskPaths;
+use super::directory::{data_file, identity};
+use super::format::{frame, layout, segment_format};
 use super::*;
 use bytes::Bytes;
 use quarry_common::checksum;

@@ -67,7 +67,7 @@ impl ChunkWriter {
             claim,
             capacity,
             purpose,
-            room,
+            _room: room,
         };
         let outcome = Arc::clone(&failure);
         std::thread::Builder::new()
@@ -155,7 +155,7 @@ struct Task {
     claim: ChunkGuard,
     capacity: u32,
     purpose: Purpose,
-    room: Option<OwnedSemaphorePermit>,
+    _room: Option<OwnedSemaphorePermit>,
 }
 
 impl Task {
