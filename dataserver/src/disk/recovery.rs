@@ -263,7 +263,7 @@ impl Recovery<'_> {
         let from = from.max(BATCHES_AT);
         // All disks of a server are opened at once, and a segment may have 256 MiB.
         let turn = &READING[self.identity.disk.0 as usize % READING.len()];
-        let _turn = lock(&turn);
+        let _turn = lock(turn);
         let mut bytes = vec![0; len.saturating_sub(from) as usize];
         read(&mut bytes, from)?;
         // A copy that took the place of another, and one that a compaction has moved, stands further on: the last

@@ -12,7 +12,7 @@
 //! 6. [`cluster`]: the cluster map, accounts and keys.
 //! 7. [`contents`]: extents and chunks.
 //! 8. [`ops`]: the single operations.
-//! 9. [`read`]: queries.
+//! 9. [`read`]: the queries of clients.
 //! 10. [`dispatch`]: runs any operation, including those that contain others.
 //! 11. [`shards`]: a shard's part in transactions across shards.
 //! 12. [`fsck`]: checks and corrects the state.

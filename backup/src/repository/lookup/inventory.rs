@@ -124,7 +124,6 @@ impl Loading {
     }
 }
 
-
 async fn list_packs(repository: &Repository, folder: &str) -> Result<HashMap<PackId, Object>> {
     let objects = repository.store.list(folder).await?.into_iter();
     let packs = objects.filter_map(|object| Some((PackId::parse(&object.name)?, object)));

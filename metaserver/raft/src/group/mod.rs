@@ -192,7 +192,7 @@ impl Raft {
 }
 
 fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
-    lock(&mutex).take()
+    lock(mutex).take()
 }
 
 async fn is_sole_voter(inner: &Inner, own: NodeId) -> Result<bool> {

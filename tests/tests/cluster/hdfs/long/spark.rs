@@ -11,7 +11,9 @@ pub const SMALL_JVM: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePe
 
 /// Returns Spark's installation directory.
 pub fn home() -> Result<PathBuf> {
-    let output = ok(&mut Command::new(checkout().join("scripts/setup/pyspark.sh")))?;
+    let output = ok(&mut Command::new(
+        checkout().join("scripts/setup/pyspark.sh"),
+    ))?;
     Ok(String::from_utf8(output.stdout)?.trim_end().into())
 }
 

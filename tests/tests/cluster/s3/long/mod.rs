@@ -54,5 +54,9 @@ fn failures_and_memory() -> Result<()> {
 #[test]
 fn the_manual_runs() -> Result<()> {
     let clients = clients()?;
-    run_examples_with("docs/connect/s3.md", &[clients.as_path()], &[NO_INSTANCE_METADATA])
+    run_examples_with(
+        "docs/connect/s3.md",
+        &[clients.as_path()],
+        &[NO_INSTANCE_METADATA],
+    )
 }
