@@ -25,12 +25,15 @@ def renumber(value: Any, ids: dict[int, int], offset: int, is_id: bool = False) 
     return ids.get(value, value + offset) if is_id and isinstance(value, int) else value
 
 
-def load(file: Path) -> Any:
+def load(file: Path) -> bytes:
     """Reads a crate together with its parts, the crates whose names extend its own.
 
     The tool does not follow re-exports into other crates, and would report their items as removed.
     """
-    crates = [json.loads(path.read_bytes()) for path in [file, *sorted(file.parent.glob(f"{file.stem}_*.json"))]]
+    parts = sorted(file.parent.glob(f"{file.stem}_*.json"))
+    if not parts:
+        return file.read_bytes()
+    crates = [json.loads(path.read_bytes()) for path in [file, *parts]]
     offsets = [number * 10**7 for number in range(len(crates))]
     defined = {
         (summary["kind"], *summary["path"]): int(key) + offset
@@ -46,11 +49,12 @@ def load(file: Path) -> Any:
             if summary["crate_id"] != 0 and name in defined:
                 ids[int(key)] = defined[name]
             else:
+                defined.setdefault(name, int(key) + offset)
                 paths[int(key) + offset] = summary
         for key, item in crate["index"].items():
             if int(key) not in ids:
                 index[int(key) + offset] = renumber(item, ids, offset)
-    return {**crates[0], "index": index, "paths": paths}
+    return json.dumps({**crates[0], "index": index, "paths": paths}).encode()
 
 
 def incompatibilities(released: Path, current: Path) -> list[str]:
@@ -58,7 +62,7 @@ def incompatibilities(released: Path, current: Path) -> list[str]:
     with tempfile.TemporaryDirectory() as scratch:
         command = ["cargo-semver-checks", "semver-checks", "--release-type", "minor", "--color", "never"]
         for side, file in [("baseline", released), ("current", current)]:
-            Path(scratch, side).write_text(json.dumps(load(file)))
+            Path(scratch, side).write_bytes(load(file))
             command += [f"--{side}-rustdoc", f"{scratch}/{side}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     failures = re.findall(r"^--- failure (\w+):.*?^Failed in:\n((?:  [^\n]*\n)+)", done.stdout, re.M | re.S)
