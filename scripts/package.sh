@@ -82,6 +82,7 @@ build_deb() {
   mv "$root/usr/lib/systemd" "$root/lib"
   for helper in mount.quarry mount.fuse.quarry umount.fuse.quarry; do ln -s /usr/bin/quarry "$root/sbin/$helper"; done
   install -m 644 packaging/debian/copyright "$doc"
+  install -D -m 644 packaging/debian/lintian-overrides "$root/usr/share/lintian/overrides/$name"
   printf '%s (%s) unstable; urgency=medium\n\n  * Quarry %s. See docs/operate/upgrading.md.\n\n -- %s  %s\n' \
     "$name" "$version" "$version" "$maintainer" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.gz"
 
