@@ -9,7 +9,10 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How long a start waits for processes that hold the lock shared, as [`holder`] does for a moment.
+const PROBE_WAIT: Duration = Duration::from_secs(10);
 
 /// The lock. It is released on drop, or when the process exits for any reason.
 #[derive(Debug)]
@@ -47,12 +50,15 @@ impl Lock {
     /// The file cannot be created.
     pub fn take(path: &Path) -> Result<Option<Lock>> {
         let file = open(path)?;
-        match file.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Ok(None),
-            Err(TryLockError::Error(error)) => {
+        let until = Instant::now() + PROBE_WAIT;
+        while let Err(error) = file.try_lock() {
+            if let TryLockError::Error(error) = error {
                 return Err(error).with_context(|| format!("cannot lock {}", path.display()));
             }
+            if holder(path)? != Holder::Nobody || Instant::now() > until {
+                return Ok(None);
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
         let mut lock = Lock { file };
         lock.write(&format!("{}\n", std::process::id()))?;
@@ -179,6 +185,19 @@ mod tests {
         drop(lock);
         // The pid is still in the file, but only the lock counts.
         assert_eq!(holder(&path).unwrap(), Holder::Nobody);
+    }
+
+    #[test]
+    fn a_process_that_probes_the_lock_does_not_prevent_a_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lock");
+        let probe = open(&path).unwrap();
+        probe.lock_shared().unwrap();
+        std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(200));
+            drop(probe);
+        });
+        assert!(Lock::take(&path).unwrap().is_some());
     }
 
     #[test]
