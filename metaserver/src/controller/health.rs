@@ -1,12 +1,15 @@
 //! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
 mod planned;
+mod speed;
 
 use self::planned::Planned;
+use self::speed::Speeds;
 use super::counts::groups_per_disk;
 use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
+use quarry_common::map::rules::Rules;
 use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
 use quarry_common::retry::Backoff;
 use quarry_common::wire::meta::{DiskReport, DiskStatus, Liveness, ServerStatus};
@@ -68,6 +71,7 @@ pub struct Health {
     /// Whether a life has changed since [`Health::advance`] last said so.
     changed: bool,
     planned: Planned,
+    speeds: Speeds,
 }
 
 #[derive(Debug)]
@@ -181,6 +185,7 @@ impl Health {
             refused: BTreeMap::new(),
             changed: true,
             planned: Planned::default(),
+            speeds: Speeds::default(),
         }
     }
 
@@ -433,8 +438,15 @@ impl Health {
 
     /// Whether this looks like one failure of many: more than a fifth of the disks, in more than one host, or a whole
     /// rack of several hosts where there are several racks. Rebuilding all that elsewhere would take longer than repairing
-    /// it, and may not even fit. Dataservers in maintenance do not count.
+    /// it, and may not even fit. Dataservers in maintenance do not count. The rule also applies within the device class of each pool.
     pub fn many_are_down(&self, map: &ClusterMap) -> bool {
+        let rules = map.topology.pools.values().map(Rules::of);
+        let mut restricted = rules.filter(|rules| rules.disks.is_some());
+        self.many_are_down_among(map, &|_| true)
+            || restricted.any(|rules| self.many_are_down_among(map, &|disk| rules.allows(disk)))
+    }
+
+    fn many_are_down_among(&self, map: &ClusterMap, counts: &dyn Fn(DiskId) -> bool) -> bool {
         let (mut all, mut down) = (0u32, 0u32);
         let mut hosts_down: BTreeSet<&str> = BTreeSet::new();
         // Of each rack its hosts, and whether any disk in it is not down.
@@ -444,7 +456,7 @@ impl Health {
             let (Some(server), DiskState::In) = (server, disk.state) else {
                 continue;
             };
-            if self.planned.maintenance.contains_key(&disk.server) {
+            if !counts(*id) || self.planned.maintenance.contains_key(&disk.server) {
                 continue;
             }
             let (hosts, serves) = racks.entry(&server.rack).or_default();

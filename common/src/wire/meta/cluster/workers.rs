@@ -19,6 +19,9 @@ pub const TEXT_LEN_MAX: usize = 512;
 /// Buckets in the latency histogram of a report.
 pub const LATENCY_BUCKETS_MAX: usize = 64;
 
+/// Disks in one report, which is the most that a dataserver can register.
+const DISKS_MAX: usize = 256;
+
 /// A request about background work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkersOp {
@@ -29,6 +32,12 @@ pub enum WorkersOp {
         /// The last server of the previous page.
         after: Option<(ServerRole, ServerId)>,
     },
+    /// From a dataserver: how fast its disks sync. → `Noted`
+    #[doc(hidden)]
+    SyncTimes(#[serde(deserialize_with = "bounds::at_most::<_, _, DISKS_MAX>")] Vec<SyncTime>),
+    /// Lists the disks that are much slower than the others. Open to all users. → `SlowDisks`
+    #[doc(hidden)]
+    SlowDisks,
 }
 
 /// The reply to a [`WorkersOp`].
@@ -43,6 +52,35 @@ pub enum WorkersReply {
         /// Whether another page follows.
         more: bool,
     },
+    /// The slow disks, ordered by id.
+    #[doc(hidden)]
+    SlowDisks(Vec<SlowDisk>),
+}
+
+/// How long the latest small syncs on a disk took.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncTime {
+    /// The disk.
+    pub disk: DiskId,
+    /// The fastest one, or 0 if the disk has shown its speed by completing much other IO.
+    pub best_ms: u64,
+    /// Their median.
+    pub median_ms: u64,
+}
+
+/// A disk that is much slower than the others.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowDisk {
+    /// The disk.
+    pub disk: DiskId,
+    /// Its median sync time.
+    pub sync_ms: u64,
+    /// The median over all disks.
+    pub peers_ms: u64,
+    /// Whether substitutes take its writes, where another disk fits.
+    pub is_avoided: bool,
 }
 
 /// What a dataserver needs to know about the others to pace its copies.

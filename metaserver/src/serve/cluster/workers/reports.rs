@@ -124,7 +124,8 @@ impl ClusterService {
     fn refresh_reports(&self) {
         let (map, members) = (self.map(), self.consensus.members());
         let down = {
-            let health = self.health();
+            let mut health = self.health();
+            health.compare_speeds(&map);
             let disks = map.topology.disks.iter();
             let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
             down.map(|(id, _)| *id).collect()
@@ -166,6 +167,15 @@ impl ClusterService {
                 let mut reports = self.reports();
                 reports.servers.insert(key, (now, report));
                 Ok(WorkersReply::Noted(reports.activity.clone()))
+            }
+            WorkersOp::SyncTimes(times) => {
+                let (server, map) = (peer.dataserver()?, self.map());
+                self.health().handle_sync_times(&map, server, &times);
+                Ok(WorkersReply::Noted(self.reports().activity.clone()))
+            }
+            WorkersOp::SlowDisks => {
+                peer.user()?;
+                Ok(WorkersReply::SlowDisks(self.health().slow_disks()))
             }
             WorkersOp::List { after } => {
                 peer.user()?;
