@@ -199,6 +199,14 @@ pub const fn kept_from_clients(total: u64) -> u64 {
     total / 1_000 * (CLIENT_FREE_PERCENT as u64 * 10)
 }
 
+/// The bytes that backfill and conversion leave free on a disk of `total` bytes: a tenth, or more if clients could not
+/// write two chunks then.
+#[doc(hidden)]
+pub fn kept_from_copies(total: u64) -> u64 {
+    let two_chunks = kept_from_clients(total) + 2 * u64::from(CHUNK_LEN_MAX);
+    two_chunks.clamp(total / 10, total / 4)
+}
+
 /// A dataserver is down after this long without a heartbeat.
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 

@@ -2,6 +2,8 @@
 //!
 //! `cargo run --release -p quarry-dataserver --example pipeline [MiB]`
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 #[path = "../tests/integration/harness/mod.rs"]
 mod harness;
 

@@ -1,11 +1,15 @@
 //! The dataserver's configuration, which the command line reads from a TOML file.
 
+use crate::disk::DiskOptions;
 use quarry_common::config::values;
 use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::pools::check_class;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The default port of a dataserver.
 pub const DEFAULT_PORT: u16 = 7420;
@@ -61,6 +65,55 @@ pub struct DataserverConfig {
 pub struct DiskConfig {
     /// The directory.
     pub path: PathBuf,
+}
+
+/// The settings of a dataserver in addition to its [`DataserverConfig`]. All of them can be reloaded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataserverOptions {
+    /// The MiB per second that repair copies to each disk while the dataserver serves clients.
+    pub repair_rate_mib: u32,
+    /// A disk is out of service while one of its operations has taken this long.
+    pub disk_timeout: Duration,
+    /// The device class of each data directory that has one.
+    pub classes: BTreeMap<PathBuf, String>,
+}
+
+impl Default for DataserverOptions {
+    fn default() -> DataserverOptions {
+        DataserverOptions {
+            // About a third of a hard disk's bandwidth.
+            repair_rate_mib: 64,
+            // The kernel's own timeout for a SCSI or NVMe command.
+            disk_timeout: Duration::from_secs(30),
+            classes: BTreeMap::new(),
+        }
+    }
+}
+
+impl DataserverOptions {
+    /// Validates the values.
+    ///
+    /// # Errors
+    /// `Configuration`, with a text that begins with the key.
+    pub fn check(&self) -> Result<()> {
+        let refuse = |text: String| Err(Error::new(Code::Configuration, text));
+        if self.repair_rate_mib == 0 {
+            return refuse("repair_rate_mib = 0 would stop repair: expected 1 or more".into());
+        }
+        let seconds = self.disk_timeout.as_secs();
+        if !(1..=3_600).contains(&seconds) {
+            return refuse(format!(
+                "disk_timeout_seconds = {seconds}: expected 1 to 3600"
+            ));
+        }
+        for (path, class) in &self.classes {
+            if let Err(error) = check_class(class) {
+                return refuse(format!("class of {}: {}", path.display(), error.text));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn default_listen() -> SocketAddr {
@@ -128,6 +181,14 @@ impl DataserverConfig {
                 ))
             }
             None => Ok(()),
+        }
+    }
+
+    /// The options with which the disks are opened.
+    pub(crate) fn disk_options(&self) -> DiskOptions {
+        DiskOptions {
+            direct_io: self.direct_io,
+            ..DiskOptions::default()
         }
     }
 

@@ -24,7 +24,7 @@ pub mod repair;
 mod scrub;
 pub mod server;
 
-pub use config::{DataserverConfig, DiskConfig};
+pub use config::{DataserverConfig, DataserverOptions, DiskConfig};
 #[allow(deprecated)]
 pub use deprecated::{caller, dial, disks, heartbeat, membership, opening, serve, turns};
 pub use server::Dataserver;

@@ -46,7 +46,11 @@ impl Dataserver {
         ] {
             out.set(metric, counter.get());
         }
-        let unprobed = node.disks.all().map(|disk| DiskProbe::silent(disk).report);
+        let unprobed = node
+            .disks
+            .list()
+            .into_iter()
+            .map(|disk| DiskProbe::silent(&disk).report);
         for report in node.complete(unprobed.collect()) {
             out.with_optional("disk", report.disk)
                 .set(&catalog::DATASERVER_REPAIRED_BYTES, report.copied);
@@ -63,7 +67,12 @@ impl Source for Dataserver {
     fn readiness(&self) -> Result<(), String> {
         let node = &self.0;
         node.membership.check_lease().map_err(|error| error.text)?;
-        match node.disks.all().any(|disk| disk.failure().is_none()) {
+        match node
+            .disks
+            .list()
+            .iter()
+            .any(|disk| !disk.is_failed() && disk.check_responsive().is_ok())
+        {
             true => Ok(()),
             false => Err("this dataserver has no working disk".to_owned()),
         }

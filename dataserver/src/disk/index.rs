@@ -17,7 +17,7 @@
 //! id, so a placement group is one key range for any number of groups.
 
 mod keys;
-mod options;
+pub(super) mod options;
 #[cfg(test)]
 mod read_cost_tests;
 mod removed;

@@ -25,6 +25,7 @@ mod index;
 mod reads;
 mod reclaim;
 mod recovery;
+mod responsiveness;
 mod shared;
 mod startup;
 #[cfg(test)]
@@ -34,13 +35,16 @@ mod writes;
 pub use directory::contacts;
 
 pub(crate) use damage::integrity::{Batch, DeviceReader, Findings};
+pub(crate) use directory::identity::Fingerprint;
 pub use directory::identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
 pub(crate) use directory::new_directory::check_mounted;
 pub use directory::new_directory::check_new_directory;
+pub(crate) use directory::space::Reservation;
 pub use directory::space::Space;
 pub use format::layout::Run;
 pub use format::name::{ChunkName, fragment_pool, is_storable};
 pub use index::Counts;
+pub(crate) use index::options::size_thread_pools;
 pub use reads::reading::{ChunkData, ChunkLayout};
 pub use reclaim::hold::Hold;
 pub use reclaim::salvage::{DeletedChunk, Salvage};
@@ -62,7 +66,7 @@ use reclaim::trash::TRASH_AGE_MAX;
 use shared::Shared;
 use std::fs::File;
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -162,6 +166,8 @@ struct DiskInner {
     /// One permit for each large chunk that a client writes.
     large_room: Arc<Semaphore>,
     segment_writer: Mutex<Option<JoinHandle<()>>>,
+    /// The bytes of all reservations for background work.
+    reserved: Arc<AtomicU64>,
     stuck: Mutex<Stuck>,
     volume: Mutex<Option<Volume>>,
 }
@@ -202,6 +208,7 @@ impl Disk {
     fn reserve(&self, name: ChunkName) -> Result<ChunkGuard> {
         let shared = &self.0.shared;
         shared.health.check()?;
+        self.check_responsive()?;
         if shared.stopping.load(Ordering::Acquire) {
             return Err(writes::segment::stopped());
         }
@@ -239,6 +246,7 @@ impl Disk {
 
     fn read_any(&self, name: ChunkName, offset: u32, len: u32) -> Result<ChunkData> {
         self.0.shared.note_io();
+        let _io = self.watchdog().begin();
         twice(|| reads::reading::read(&self.0.shared, &self.0.read_buffers, name, offset, len))
     }
 
@@ -254,6 +262,7 @@ impl Disk {
     /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside or can not be opened.
     pub fn open_file(&self, pool: PoolId, chunk: ChunkId) -> Result<File> {
         self.0.shared.note_io();
+        let _io = self.watchdog().begin();
         reads::reading::open_file(&self.0.shared, ChunkName { pool, chunk })
     }
 
@@ -270,6 +279,24 @@ impl Disk {
     /// The room of the disk; trash counts as free.
     pub fn space(&self) -> Result<Space> {
         self.0.shared.space()
+    }
+
+    /// Reserves space for a copy that can wait. `DiskFull` well before clients would run out of space. Blocks.
+    pub(crate) fn reserve_for_background(&self, len: u32) -> Result<Reservation> {
+        Reservation::take(self.space()?, &self.0.reserved, len.into(), self.path())
+    }
+
+    /// The fingerprint of the directory when it was opened.
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        Fingerprint {
+            directory: Some(self.0.shared.root_id),
+            has_identity: true,
+        }
+    }
+
+    /// Whether both handles come from the same [`Disk::open`].
+    pub(crate) fn is_same(&self, other: &Disk) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// The storage under the disk, as of the last [`Disk::measure_volume`].
@@ -367,9 +394,15 @@ impl Disk {
         self.failure().is_some()
     }
 
-    /// Makes the disk refuse writes and report itself as failed until the next start.
-    pub(crate) fn take_out_of_service(&self, why: String) {
-        self.0.shared.health.fail(why);
+    /// Refuses further writes, waits until all other handles and threads are gone, and closes the disk's files. Blocks,
+    /// without a limit if the disk hangs.
+    pub(crate) fn close(self, why: &str) {
+        self.0.shared.health.fail(why.to_owned());
+        self.0.shared.stopping.store(true, Ordering::Release);
+        self.0.end_segment_writer();
+        while Arc::strong_count(&self.0) > 1 || Arc::strong_count(&self.0.shared) > 1 {
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
 
     /// Why the disk failed.

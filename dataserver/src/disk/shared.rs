@@ -50,7 +50,7 @@ pub struct Shared {
     /// Counts the reads and writes to which a scrub yields.
     pub io_count: AtomicU64,
     /// Held while anything of the disk lives.
-    pub _lock: File,
+    pub lock_file: File,
 }
 
 impl Shared {
@@ -150,7 +150,7 @@ impl Shared {
         if directory_id(root).map_err(fail)? != self.root_id {
             return Err(self.health.fail(format!(
                 "{} is no longer the directory that the dataserver opened, because a file system was mounted over it \
-                 or unmounted: mount the right one, and restart the dataserver",
+                 or unmounted: mount the right one",
                 root.display()
             )));
         }

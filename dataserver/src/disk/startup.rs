@@ -102,7 +102,7 @@ impl Disk {
             active: Mutex::default(),
             retired: Default::default(),
             io_count: Default::default(),
-            _lock: lock,
+            lock_file: lock,
         });
         let (small_writes, queue) = mpsc::channel(segment::QUEUE_LEN);
         let writer = SegmentWriter::new(Arc::clone(&shared), next_segment);
@@ -120,6 +120,7 @@ impl Disk {
             small_room: Semaphore::new(SMALL_ROOM_LEN),
             large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
             segment_writer: Mutex::new(Some(thread)),
+            reserved: Arc::default(),
             stuck: Mutex::default(),
             volume: Mutex::new(Volume::of(path)),
         })))

@@ -28,7 +28,7 @@ pub async fn fetch(
     offset: u32,
     len: u32,
 ) -> Result<Fetched> {
-    let fetched = match node.disks.get(target.disk) {
+    let fetched = match &node.disks.find(target.disk) {
         Ok(disk) => {
             let reading = read::own_fragment(node, map, disk, target, offset, len);
             let found = reading.await?;
@@ -131,7 +131,7 @@ async fn stream(peer: &Peer, header: &ReadHeader) -> Result<(u32, Fetched)> {
 /// Asks a disk that has returned wrong bytes to verify its fragment. If the request is lost, a scrub finds the damage.
 pub(super) fn report(node: &Node, map: &ClusterMap, target: FragmentTarget) {
     let id = target.disk;
-    if node.disks.get(id).is_ok() {
+    if node.disks.find(id).is_ok() {
         if let Ok(name) = name_of(map, (target.pool, target.chunk), target.index) {
             node.suspects.put(id, name.pool, name.chunk);
         }

@@ -98,7 +98,7 @@ impl<'a> GroupSource<'a> {
 
     /// The fragment that is cheapest to read: one on this dataserver, if it has a member.
     pub fn nearest(&self) -> FragmentIndex {
-        let is_own = |disk| self.node.disks.get(disk).is_ok();
+        let is_own = |disk| self.node.disks.find(disk).is_ok();
         let mut indexes = self.scheme.indexes();
         let own = indexes.find(|index| member_at(&self.row, *index).is_some_and(is_own));
         own.unwrap_or(FragmentIndex(0))

@@ -4,7 +4,7 @@
 //! repaired replica: it is invisible until it is complete, synced and read back.
 
 use super::{STALL_TIMEOUT, in_time, name_of, read_frame};
-use crate::disk::{CopyWriter, Disk};
+use crate::disk::{CopyWriter, Disk, Reservation};
 use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::membership::check_epoch;
@@ -45,8 +45,8 @@ pub async fn store(
         fragment: durable,
     };
     let storing = async {
-        if node.disks.get(disk).is_ok() {
-            let mut writer = begin(node, &header).await?;
+        if node.disks.find(disk).is_ok() {
+            let (mut writer, _reservation) = begin(node, &header).await?;
             for (pieces, crcs) in frames(fragment) {
                 in_time(STALL_TIMEOUT, writer.append(pieces.to_vec(), crcs)).await?;
             }
@@ -129,7 +129,7 @@ pub async fn receive(
     }
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being written");
     let _permit = node.write_streams.try_acquire().map_err(busy)?;
-    let mut writer = begin(node, header).await?;
+    let (mut writer, _reservation) = begin(node, header).await?;
     let DurableFragment { len, crc, .. } = header.fragment;
     let mut offset = 0;
     while offset < len {
@@ -147,7 +147,7 @@ pub async fn receive(
 }
 
 /// Checks the epoch and the disk's position, and creates the file.
-async fn begin(node: &Node, header: &WriteFragment) -> Result<CopyWriter> {
+async fn begin(node: &Node, header: &WriteFragment) -> Result<(CopyWriter, Reservation)> {
     let DurableFragment {
         pool,
         chunk,
@@ -157,7 +157,7 @@ async fn begin(node: &Node, header: &WriteFragment) -> Result<CopyWriter> {
         crc,
     } = header.fragment;
     let id = header.disk;
-    let disk = node.disks.get(id)?;
+    let disk = &node.disks.find(id)?;
     if len <= CELL_LEN {
         let text = format!("invalid length for a fragment: {len} bytes");
         return Err(Error::malformed(text));
@@ -173,6 +173,7 @@ async fn begin(node: &Node, header: &WriteFragment) -> Result<CopyWriter> {
         return Err(Error::new(Code::NotMember, text));
     }
     let create = move |disk: &Disk| {
+        let reservation = disk.reserve_for_background(len)?;
         // The writer holds the name from here on, so no other fragment can appear after the check.
         let writer = disk.create_copy(name.pool, name.chunk, len)?;
         match disk.stat(name.pool, name.chunk)? {
@@ -181,7 +182,7 @@ async fn begin(node: &Node, header: &WriteFragment) -> Result<CopyWriter> {
                     format!("{name} already exists with other contents: use another chunk id");
                 Err(Error::new(Code::ChunkUsed, text))
             }
-            _ => Ok(writer),
+            _ => Ok((writer, reservation)),
         }
     };
     node.turns.take(disk, create).await

@@ -3,38 +3,86 @@
 use crate::disk::directory::volume::{self, Volume};
 use crate::disk::{Disk, Space};
 use quarry_common::ids::DiskId;
+use quarry_common::map::Topology;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::DiskReport;
+use quarry_common::wire::meta::workers::SyncTime;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::{Mutex, OnceLock};
 
 /// The disks of a dataserver, including failed ones, which may still serve reads.
 pub struct Disks {
-    open: BTreeMap<DiskId, Disk>,
-    /// Disks that could not be opened, as they are reported.
+    state: Mutex<State>,
+    lent: Lent,
+}
+
+struct State {
+    open: BTreeMap<DiskId, OpenDisk>,
+    /// The reports of disks that could not be opened, or were closed.
     broken: Vec<DiskReport>,
 }
 
+struct OpenDisk {
+    disk: Disk,
+    last_probe: Option<DiskProbe>,
+    sync_time: Option<SyncTime>,
+}
+
+/// An append-only list of the handles that were returned by reference.
+#[derive(Default)]
+struct Lent(OnceLock<Box<(Disk, Lent)>>);
+
+impl Lent {
+    fn keep(&self, disk: &Disk) -> &Disk {
+        let (first, rest) = &**self
+            .0
+            .get_or_init(|| Box::new((disk.clone(), Lent::default())));
+        if first.is_same(disk) {
+            first
+        } else {
+            rest.keep(disk)
+        }
+    }
+}
+
 impl Disks {
-    /// Those that were opened and those that could not be.
+    /// Takes the open disks, and the reports of those that could not be opened.
     pub fn new(open: Vec<Disk>, broken: Vec<DiskReport>) -> Disks {
-        let open = open
-            .into_iter()
-            .map(|disk| (disk.identity().disk, disk))
-            .collect();
-        Disks { open, broken }
+        let entry = |disk: Disk| {
+            (
+                disk.identity().disk,
+                OpenDisk {
+                    disk,
+                    last_probe: None,
+                    sync_time: None,
+                },
+            )
+        };
+        let open = open.into_iter().map(entry).collect();
+        Disks {
+            state: Mutex::new(State { open, broken }),
+            lent: Lent::default(),
+        }
     }
 
-    /// The disk of that id.
+    /// The disk with that id. It then stays open for as long as this set exists, and cannot be replaced.
     ///
     /// # Errors
     /// `NotMember` if it is not in this server, `DiskFailed` if it could not be opened.
     pub fn get(&self, disk: DiskId) -> Result<&Disk> {
-        if let Some(found) = self.open.get(&disk) {
-            return Ok(found);
+        Ok(self.lent.keep(&self.find(disk)?))
+    }
+
+    /// Like [`Disks::get`], but keeps the disk open only until the handle is dropped.
+    pub(crate) fn find(&self, disk: DiskId) -> Result<Disk> {
+        let state = lock(&self.state);
+        if let Some(found) = state.open.get(&disk) {
+            return Ok(found.disk.clone());
         }
-        let broken = self.broken.iter().find(|report| report.disk == Some(disk));
+        let broken = state.broken.iter().find(|report| report.disk == Some(disk));
         Err(match broken.and_then(|report| report.failed.as_ref()) {
             Some(why) => Error::new(
                 Code::DiskFailed,
@@ -47,27 +95,130 @@ impl Disks {
         })
     }
 
-    /// All that are open.
+    /// The open disks. They then stay open, as with [`Disks::get`].
     pub fn all(&self) -> impl Iterator<Item = &Disk> {
-        self.open.values()
+        self.list().into_iter().map(|disk| self.lent.keep(&disk))
     }
 
-    /// What the metaserver is told of each. Blocks: asks the file systems.
+    /// Handles of the open disks.
+    pub(crate) fn list(&self) -> Vec<Disk> {
+        let state = lock(&self.state);
+        state.open.values().map(|open| open.disk.clone()).collect()
+    }
+
+    /// Whether the disk at `path` could not be opened, or was closed.
+    pub(crate) fn is_broken(&self, path: &Path) -> bool {
+        let state = lock(&self.state);
+        state
+            .broken
+            .iter()
+            .any(|report| Path::new(&report.path) == path)
+    }
+
+    /// Adds a registered disk. `Configuration` if its id is in use.
+    pub(super) fn insert(&self, disk: Disk, probe: DiskProbe) -> Result<()> {
+        let (id, mut state) = (disk.identity().disk, lock(&self.state));
+        if state.open.contains_key(&id) {
+            return Err(Error::new(
+                Code::Configuration,
+                format!("it is a copy of disk {id}"),
+            ));
+        }
+        state
+            .broken
+            .retain(|report| report.disk != Some(id) && report.path != probe.report.path);
+        state.open.insert(
+            id,
+            OpenDisk {
+                disk,
+                last_probe: Some(probe),
+                sync_time: None,
+            },
+        );
+        Ok(())
+    }
+
+    /// Stops serving `disk`, and reports it as failed from now on.
+    pub(crate) fn remove(&self, disk: &Disk, why: &str) {
+        let mut state = lock(&self.state);
+        state.open.remove(&disk.identity().disk);
+        state.broken.push(DiskReport {
+            failed: Some(disk.failure().unwrap_or(why).to_owned()),
+            ..DiskProbe::silent(disk).report
+        });
+    }
+
+    /// Records how fast a disk syncs, or that this is unknown.
+    pub(crate) fn set_sync_time(&self, disk: DiskId, time: Option<SyncTime>) {
+        if let Some(open) = lock(&self.state).open.get_mut(&disk) {
+            open.sync_time = time;
+        }
+    }
+
+    /// The sync times that are known.
+    pub(crate) fn sync_times(&self) -> Vec<SyncTime> {
+        let state = lock(&self.state);
+        state
+            .open
+            .values()
+            .filter_map(|open| open.sync_time)
+            .collect()
+    }
+
+    /// The probe of a disk from the latest [`Disks::gather`].
+    pub(crate) fn last_probe(&self, disk: DiskId) -> Option<DiskProbe> {
+        lock(&self.state).open.get(&disk)?.last_probe.clone()
+    }
+
+    /// Probes all disks, and returns their reports. Blocks.
     pub fn reports(&self) -> Vec<DiskReport> {
-        self.gather(self.open.values().map(probe_disk).collect())
+        self.gather(self.list().iter().map(probe_disk).collect())
     }
 
-    /// What the metaserver is told of those that were looked at, and of those that could not be opened.
+    /// The reports of the probed disks, followed by those of the disks that are not open.
     pub fn gather(&self, looked: Vec<DiskProbe>) -> Vec<DiskReport> {
-        let volume = |probe: &DiskProbe| {
-            let device = probe.device?;
-            let disk = probe.report.disk.and_then(|disk| self.open.get(&disk));
-            Some(disk.and_then(Disk::volume).unwrap_or(Volume::plain(device)))
-        };
-        let volumes = looked.iter().map(volume).collect();
-        let mut reports: Vec<DiskReport> = looked.into_iter().map(|looked| looked.report).collect();
+        let mut state = lock(&self.state);
+        let (mut reports, mut volumes) = (Vec::new(), Vec::new());
+        for mut probe in looked {
+            let mut volume = None;
+            if let Some(open) = probe.report.disk.and_then(|disk| state.open.get_mut(&disk)) {
+                if let Some(seconds) = open.disk.watchdog().hung_for() {
+                    let why = || format!("not responding for {seconds} s");
+                    probe.report.failed.get_or_insert_with(why);
+                }
+                open.last_probe = Some(probe.clone());
+                volume = open.disk.volume();
+            }
+            volumes.push(
+                probe
+                    .device
+                    .map(|device| volume.unwrap_or(Volume::plain(device))),
+            );
+            reports.push(probe.report);
+        }
         share(&mut reports, volumes);
-        reports.extend(self.broken.iter().cloned());
+        reports.extend(state.broken.iter().cloned());
+        reports
+    }
+
+    /// The report of a further disk on `volume`, followed by the latest ones of the working disks in `topology`.
+    pub(crate) fn reports_with(
+        &self,
+        new: DiskReport,
+        volume: Option<Volume>,
+        topology: &Topology,
+    ) -> Vec<DiskReport> {
+        let (mut reports, mut volumes) = (vec![new], vec![volume]);
+        for (id, open) in &lock(&self.state).open {
+            if let Some(probe) = &open.last_probe
+                && probe.report.failed.is_none()
+                && topology.disks.contains_key(id)
+            {
+                reports.push(probe.report.clone());
+                volumes.push(open.disk.volume());
+            }
+        }
+        share(&mut reports, volumes);
         reports
     }
 }

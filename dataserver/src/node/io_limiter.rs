@@ -5,10 +5,12 @@ use super::overload::{REQUEST_WAIT, Requester, WAITING_MAX};
 use crate::disk::Disk;
 use quarry_common::fair_queue::{Capacity, FairQueue, Refusals};
 use quarry_common::ids::DiskId;
+use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::trace::{self, Phase};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Limit on concurrent operations per disk. Others queue.
@@ -20,23 +22,34 @@ const WORK_WAIT: Duration = Duration::from_secs(30);
 
 /// Limits concurrent blocking operations on each disk.
 pub struct DiskIoLimiter {
-    disks: BTreeMap<DiskId, FairQueue>,
+    disks: Mutex<BTreeMap<DiskId, FairQueue>>,
     refusals: Refusals,
 }
 
 impl DiskIoLimiter {
     /// Creates a queue for each disk.
     pub fn of(disks: impl Iterator<Item = DiskId>) -> DiskIoLimiter {
-        let refusals = Refusals::default();
+        let limiter = DiskIoLimiter {
+            disks: Mutex::default(),
+            refusals: Refusals::default(),
+        };
+        disks.for_each(|disk| limiter.add(disk));
+        limiter
+    }
+
+    /// Creates the queue of a further disk.
+    pub(super) fn add(&self, disk: DiskId) {
         let capacity = Capacity {
             slots: WORK_MAX,
             waiting: WAITING_MAX,
         };
-        let queue = |disk| FairQueue::new(&format!("disk {disk}"), "requests", capacity, &refusals);
-        DiskIoLimiter {
-            disks: disks.map(|disk| (disk, queue(disk))).collect(),
-            refusals,
-        }
+        let queue = FairQueue::new(
+            &format!("disk {disk}"),
+            "requests",
+            capacity,
+            &self.refusals,
+        );
+        lock(&self.disks).insert(disk, queue);
     }
 
     /// The count of the dataserver's refusals.
@@ -63,9 +76,9 @@ impl DiskIoLimiter {
         cost: usize,
         work: impl FnOnce(&Disk) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (id, disk) = (disk.identity().disk, disk.clone());
-        self.take_within(WORK_WAIT, id, cost, move || work(&disk))
-            .await
+        let (id, own) = (disk.identity().disk, disk.clone());
+        let working = self.take_within(WORK_WAIT, id, cost, move || work(&own));
+        disk.unless_hung(Box::pin(working)).await
     }
 
     async fn take_within<T: Send + 'static>(
@@ -76,7 +89,7 @@ impl DiskIoLimiter {
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let unknown = || Error::bug(format!("disk {disk} has no IO queue"));
-        let queue = self.disks.get(&disk).ok_or_else(unknown)?;
+        let queue = lock(&self.disks).get(&disk).cloned().ok_or_else(unknown)?;
         let Requester { client, is_brief } = Requester::current();
         let queue_wait = if is_brief { REQUEST_WAIT } else { wait };
         let working = async {
@@ -120,7 +133,7 @@ async fn in_time<T>(
 mod tests {
     use super::*;
     use quarry_common::fair_queue::ClientId;
-    use std::sync::{Arc, Mutex, mpsc};
+    use std::sync::{Arc, mpsc};
 
     #[tokio::test]
     async fn a_disk_that_hangs_keeps_nobody_from_another_and_has_so_many_threads() {

@@ -6,8 +6,10 @@ pub mod io_limiter;
 pub mod membership;
 pub mod overload;
 
+use crate::config::DataserverOptions;
+use crate::disk::Disk;
 use crate::gc::pending_delete::PendingDeletes;
-use crate::node::disks::Disks;
+use crate::node::disks::{DiskProbe, Disks};
 use crate::node::io_limiter::DiskIoLimiter;
 use crate::node::membership::Membership;
 use crate::read::files::Files;
@@ -22,9 +24,11 @@ use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;
 use quarry_common::net::Dial;
 use quarry_common::net::Peer;
+use quarry_common::sync::lock;
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::{Error, Result, codec};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
@@ -57,7 +61,7 @@ pub struct Node {
     /// Files for clients on this host, if the system lets us hand them out.
     pub files: Option<Files>,
     /// The TCP port for large reads.
-    pub tcp: std::sync::Arc<crate::read::tcp::TcpPort>,
+    pub tcp: Arc<crate::read::tcp::TcpPort>,
     /// One permit for each chunk that is being written.
     pub write_streams: Semaphore,
     /// One permit for each chunk that is being read.
@@ -92,6 +96,7 @@ pub struct Node {
     pub workers: quarry_common::worker::Workers,
     /// Counts requests and data.
     pub(crate) metrics: crate::metrics::Metrics,
+    options: Mutex<Arc<DataserverOptions>>,
 }
 
 impl Node {
@@ -103,7 +108,7 @@ impl Node {
         dial: Dial,
         files: Option<Files>,
     ) -> Node {
-        let turns = DiskIoLimiter::of(disks.all().map(|disk| disk.identity().disk));
+        let turns = DiskIoLimiter::of(disks.list().iter().map(|disk| disk.identity().disk));
         let queues = overload::ClientQueues::new(&disks, turns.refusals());
         Node {
             cluster,
@@ -129,7 +134,27 @@ impl Node {
             backlog: Backlog::default(),
             scrub: ScrubLink::default(),
             turns,
+            options: Mutex::default(),
         }
+    }
+
+    /// The current options.
+    pub(crate) fn options(&self) -> Arc<DataserverOptions> {
+        Arc::clone(&lock(&self.options))
+    }
+
+    /// Applies new options.
+    pub(crate) fn set_options(&self, options: DataserverOptions) {
+        self.pace.set_rate(options.repair_rate_mib);
+        *lock(&self.options) = Arc::new(options);
+    }
+
+    /// Starts to serve a registered disk. `Configuration` if its id is in use.
+    pub(crate) fn add_disk(&self, disk: Disk, probe: DiskProbe) -> Result<()> {
+        let (id, count) = (disk.identity().disk, self.disks.list().len() + 1);
+        self.turns.add(id);
+        self.queues.add(id, count, self.turns.refusals());
+        self.disks.insert(disk, probe)
     }
 
     /// What the metaserver is told of each disk. Blocks: asks the file systems.

@@ -8,7 +8,9 @@ use super::disks::Disks;
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
 use quarry_common::ids::DiskId;
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// How long a small request waits for a slot: half of the shortest timeout of a client.
@@ -71,7 +73,7 @@ impl Requester {
 pub struct ClientQueues {
     read_streams: FairQueue,
     write_streams: FairQueue,
-    disks: BTreeMap<DiskId, DiskQueues>,
+    disks: Mutex<BTreeMap<DiskId, DiskQueues>>,
 }
 
 struct DiskQueues {
@@ -95,29 +97,37 @@ async fn admit(
     }
 }
 
+fn new_queue(owner: &str, work: &'static str, slots: usize, refusals: &Refusals) -> FairQueue {
+    let waiting = WAITING_MAX;
+    FairQueue::new(owner, work, Capacity { slots, waiting }, refusals)
+}
+
 impl ClientQueues {
     /// Creates the queues of a dataserver with these disks.
     pub fn new(disks: &Disks, refusals: &Refusals) -> ClientQueues {
-        let queue = |owner: &str, work, slots| {
-            let waiting = WAITING_MAX;
-            FairQueue::new(owner, work, Capacity { slots, waiting }, refusals)
+        let streams = |work| new_queue("the dataserver", work, OPEN_STREAM_SLOTS, refusals);
+        let queues = ClientQueues {
+            read_streams: streams("chunk reads"),
+            write_streams: streams("chunk writes"),
+            disks: Mutex::default(),
         };
-        let small_slots = SMALL_WRITE_SLOTS_IN_ALL / disks.all().count().max(1);
-        let small_slots = small_slots.clamp(SMALL_WRITE_SLOTS_MIN, SMALL_WRITE_SLOTS);
-        let of_disk = |id: DiskId| {
-            let owner = format!("disk {id}");
-            let queues = DiskQueues {
-                small_writes: queue(&owner, "small writes", small_slots),
-                transfers: queue(&owner, "chunk writes", TRANSFER_SLOTS),
-            };
-            (id, queues)
-        };
-        let ids = disks.all().map(|disk| disk.identity().disk);
-        ClientQueues {
-            read_streams: queue("the dataserver", "chunk reads", OPEN_STREAM_SLOTS),
-            write_streams: queue("the dataserver", "chunk writes", OPEN_STREAM_SLOTS),
-            disks: ids.map(of_disk).collect(),
+        let disks = disks.list();
+        for disk in &disks {
+            queues.add(disk.identity().disk, disks.len(), refusals);
         }
+        queues
+    }
+
+    /// Creates the queues of one of `count` disks.
+    pub(super) fn add(&self, disk: DiskId, count: usize, refusals: &Refusals) {
+        let small_slots =
+            (SMALL_WRITE_SLOTS_IN_ALL / count).clamp(SMALL_WRITE_SLOTS_MIN, SMALL_WRITE_SLOTS);
+        let owner = format!("disk {disk}");
+        let queues = DiskQueues {
+            small_writes: new_queue(&owner, "small writes", small_slots, refusals),
+            transfers: new_queue(&owner, "chunk writes", TRANSFER_SLOTS, refusals),
+        };
+        lock(&self.disks).insert(disk, queues);
     }
 
     /// Admits a stream that reads a chunk.
@@ -146,13 +156,23 @@ impl ClientQueues {
         disk: DiskId,
         len: usize,
     ) -> Result<Option<Permit>> {
-        let queue = self.disks.get(&disk).map(|queues| &queues.small_writes);
-        admit(queue, caller, 1 + len / SMALL_BYTES_PER_SLOT, REQUEST_WAIT).await
+        let queue = lock(&self.disks)
+            .get(&disk)
+            .map(|queues| queues.small_writes.clone());
+        admit(
+            queue.as_ref(),
+            caller,
+            1 + len / SMALL_BYTES_PER_SLOT,
+            REQUEST_WAIT,
+        )
+        .await
     }
 
     /// The turn of a stream that writes up to `capacity` bytes.
     pub fn transfer(&self, caller: Caller, disk: DiskId, capacity: u32) -> TransferTurn {
-        let queue = self.disks.get(&disk).map(|queues| queues.transfers.clone());
+        let queue = lock(&self.disks)
+            .get(&disk)
+            .map(|queues| queues.transfers.clone());
         TransferTurn {
             queue: queue.zip(client_of(caller)),
             cost: (capacity as usize / TRANSFER_BYTES_PER_SLOT).clamp(1, TRANSFER_COST_MAX),

@@ -62,7 +62,7 @@ pub async fn admit(
     let now = crate::node::unix_seconds();
     let capability = &target.capability;
     capability.check(key, &client, Access::Write, pool, chunk, now)?;
-    let disk = node.disks.get(target.disk)?.clone();
+    let disk = node.disks.find(target.disk)?;
     node.membership.check_lease()?;
     let map = node.membership.map_of(pool, chunk, target.pg_epoch).await?;
     let row = writable_row(&map, (pool, chunk), target.pg_epoch, capacity)?;

@@ -27,7 +27,7 @@ pub async fn write(
     chunks: Vec<NewChunk>,
     len: usize,
 ) -> Result<Vec<Result<MemberMac>>> {
-    let disk = node.disks.get(id)?;
+    let disk = &node.disks.find(id)?;
     let _permit = node.queues.small_write(caller, id, len).await?;
     let authorize = |chunk| authorize(node, caller, chunk);
     let chunks: Vec<Result<NewChunk>> = chunks.into_iter().map(authorize).collect();

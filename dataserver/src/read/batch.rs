@@ -23,7 +23,7 @@ pub async fn read(
     id: DiskId,
     chunks: Vec<WantedChunk>,
 ) -> Result<Vec<Option<StoredChunk>>> {
-    let disk = node.disks.get(id)?;
+    let disk = &node.disks.find(id)?;
     let mut found = vec![None; chunks.len()];
     let (mut slots, mut wanted) = (Vec::new(), Vec::new());
     for (slot, one) in chunks.iter().enumerate() {

@@ -71,7 +71,7 @@ pub async fn ticket(
         return Ok(DataReply::FileTicket(None));
     };
     let look = move |disk: &Disk| disk.layout(name.0, name.1);
-    let layout = match node.turns.take(readable.disk, look).await {
+    let layout = match node.turns.take(&readable.disk, look).await {
         Err(error) if error.code == Code::ChunkMissing => {
             return Err(readable.lacking(0, error.text));
         }
@@ -147,7 +147,7 @@ async fn redeem(node: &Node, stream: &mut UnixStream) -> Result<()> {
     let tickets = node.files.as_ref().map(|files| &files.tickets);
     let granted = tickets.and_then(|tickets| tickets.redeem(&secret, Instant::now()));
     let granted = granted.ok_or_else(|| Error::malformed("invalid or expired ticket"))?;
-    let disk = node.disks.get(granted.disk)?;
+    let disk = &node.disks.find(granted.disk)?;
     let opening = move |disk: &Disk| disk.open_file(granted.pool, granted.chunk);
     let file = node.turns.take(disk, opening).await?;
     let sent = stream.async_io(Interest::WRITABLE, || send(stream, &granted.proof, &file));

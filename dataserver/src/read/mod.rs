@@ -88,7 +88,7 @@ fn check_place(map: &ClusterMap, pool: PoolId, chunk: ChunkId, server: ServerId)
 /// A chunk or a fragment that may be read.
 struct Readable<'a> {
     node: &'a Node,
-    disk: &'a Disk,
+    disk: Disk,
     /// The pool in its name on the disk.
     pool: PoolId,
     chunk: ChunkId,
@@ -127,7 +127,7 @@ impl Readable<'_> {
             }
             Caller::Client(client) | Caller::Metaserver(client) => check(&client)?,
         }
-        let found = node.disks.get(disk)?;
+        let found = node.disks.find(disk)?;
         let relation = relation(&map, (pool, chunk), fragment, disk);
         let is_repair = matches!(caller, Caller::Dataserver(..));
         if relation == Relation::None && !is_repair {
@@ -188,7 +188,7 @@ impl Readable<'_> {
     async fn read_stored(&self, offset: u32, len: u32) -> Result<ChunkData> {
         let (pool, chunk) = (self.pool, self.chunk);
         let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
-        let error = match self.node.turns.take(self.disk, read).await {
+        let error = match self.node.turns.take(&self.disk, read).await {
             Ok(data) => {
                 self.count(data.data.len());
                 return Ok(data);
@@ -201,7 +201,7 @@ impl Readable<'_> {
             Code::ChecksumMismatch => {
                 self.suspect(offset + len);
                 let read = move |disk: &Disk| disk.read_quarantined(pool, chunk, offset, len);
-                let left = self.node.turns.take(self.disk, read).await;
+                let left = self.node.turns.take(&self.disk, read).await;
                 return left.map_err(|_| error);
             }
             _ => error,
@@ -246,7 +246,7 @@ impl Readable<'_> {
         }
         let (pool, chunk) = (self.pool, self.chunk);
         let stat = move |disk: &Disk| disk.stat(pool, chunk);
-        let found = self.node.turns.take(self.disk, stat).await?;
+        let found = self.node.turns.take(&self.disk, stat).await?;
         Ok(DataReply::Chunk(found.map(replica_info)))
     }
 }
@@ -263,7 +263,7 @@ pub(crate) async fn own_fragment(
     let name = (target.pool, target.chunk);
     let readable = Readable {
         node,
-        disk,
+        disk: disk.clone(),
         pool: fragment::name_of(map, name, target.index)?.pool,
         chunk: target.chunk,
         coded: None,

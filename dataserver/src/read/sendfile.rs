@@ -41,7 +41,7 @@ impl FileFrame {
         let (node, name) = (readable.node, (readable.pool, readable.chunk));
         node.pace.note_client();
         let load = move |disk: &Disk| Ok(FileFrame::load_blocking(disk, name, offset, len));
-        let frame = node.turns.take(readable.disk, load).await?;
+        let frame = node.turns.take(&readable.disk, load).await?;
         if let Some(frame) = &frame {
             readable.count(frame.len as usize);
         }
@@ -54,6 +54,7 @@ impl FileFrame {
         offset: u32,
         len: u32,
     ) -> Option<FileFrame> {
+        let _io = disk.watchdog().begin();
         let layout = disk.layout(pool, chunk).ok()??;
         let end = offset.checked_add(len).filter(|end| *end <= layout.len)?;
         let end = end.next_multiple_of(BLOCK_LEN as u32).min(layout.len);
@@ -94,7 +95,7 @@ impl FileFrame {
                     _ => Ok(runs),
                 }
             };
-            runs = readable.node.turns.take(readable.disk, send).await?;
+            runs = readable.node.turns.take(&readable.disk, send).await?;
         }
         Ok(())
     }

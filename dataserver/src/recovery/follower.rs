@@ -8,6 +8,7 @@ use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
 use quarry_common::wire::meta::{AdminOp, MetaAnswer, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ struct State {
     /// The latest incarnation that this dataserver has followed, also before it started.
     known: Option<Incarnation>,
     orders: Option<Orders>,
-    holds: Vec<(DiskId, Arc<Hold>)>,
+    holds: BTreeMap<DiskId, Arc<Hold>>,
 }
 
 impl State {
@@ -47,12 +48,12 @@ impl Follower {
         self.state().known = saved.max_by_key(rank);
     }
 
-    /// Applies the hold to these disks from now on.
+    /// Applies the hold to these disks too.
     pub(crate) fn attach<'a>(&self, disks: impl Iterator<Item = &'a Disk>) {
         let mut state = self.state();
-        state.holds = disks
-            .map(|disk| (disk.identity().disk, disk.hold()))
-            .collect();
+        state
+            .holds
+            .extend(disks.map(|disk| (disk.identity().disk, disk.hold())));
         state.apply_holds();
     }
 

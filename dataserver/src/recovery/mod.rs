@@ -12,6 +12,7 @@ pub(crate) use follower::Follower;
 use crate::disk::Disk;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::node::disks::probe_disk;
 use quarry_common::task;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
@@ -34,7 +35,8 @@ pub(crate) async fn run(node: Arc<Node>, metaservers: Metaservers, registration:
     loop {
         let is_outage = node.membership.check_lease().is_err();
         node.disks
-            .all()
+            .list()
+            .into_iter()
             .for_each(|disk| disk.hold().set_outage(is_outage));
         let has_work = |orders: &Orders| {
             orders.held
@@ -79,12 +81,13 @@ async fn round(
     }
     let mut searches = JoinSet::new();
     for disk in unsearched(node, &orders) {
-        searches.spawn(search::run(
+        let search = Box::pin(search::run(
             Arc::clone(node),
-            disk,
+            disk.clone(),
             metaservers.clone(),
             orders.incarnation,
         ));
+        searches.spawn(async move { disk.unless_hung(search).await });
     }
     searches.join_all().await.into_iter().collect()
 }
@@ -98,19 +101,26 @@ async fn rejoin(
 ) -> Result<()> {
     // Chunks that the lost history deleted may be referenced again.
     node.doomed.clear();
-    let own = Arc::clone(node);
-    let disks = blocking(move || {
-        for disk in own.disks.all() {
-            if let Err(error) = saved::write(disk.path(), incarnation) {
-                tracing::warn!(
-                    "cannot save the incarnation on {}: {error}",
-                    disk.path().display()
-                );
-            }
+    let save = move |disk: &Disk| {
+        if let Err(error) = saved::write(disk.path(), incarnation) {
+            tracing::warn!(
+                "cannot save the incarnation on {}: {error}",
+                disk.path().display()
+            );
         }
-        let mut reports = own.reports();
-        reports.retain(|report| report.disk.is_some_and(|disk| own.disks.get(disk).is_ok()));
-        Ok(reports)
+        Ok(probe_disk(disk))
+    };
+    let mut probes = Vec::new();
+    for disk in node.disks.list() {
+        // A hung disk must not keep out the others.
+        let probe = node.turns.take(&disk, save).await.ok();
+        probes.extend(probe.or_else(|| node.disks.last_probe(disk.identity().disk)));
+    }
+    let mut disks = node.complete(node.disks.gather(probes));
+    disks.retain(|report| {
+        report
+            .disk
+            .is_some_and(|disk| node.disks.find(disk).is_ok())
     });
     let register = |disks: Vec<DiskReport>| {
         let registration = Registration {
@@ -119,7 +129,6 @@ async fn rejoin(
         };
         metaservers.call(MetaBody::Register(registration), ANSWER_WAIT)
     };
-    let disks = disks.await?;
     match register(disks.clone()).await {
         Err(error) if error.code == Code::Configuration => {}
         registered => return registered.map(drop),
@@ -139,9 +148,9 @@ fn unsearched(node: &Node, orders: &Orders) -> Vec<Disk> {
     let map = node.membership.map();
     let is_due = |id| orders.must_search(id) && map.topology.disks.contains_key(&id);
     node.disks
-        .all()
+        .list()
+        .into_iter()
         .filter(|disk| is_due(disk.identity().disk))
-        .cloned()
         .collect()
 }
 

@@ -56,7 +56,7 @@ pub async fn answer(
             "invalid chunk length: {len} bytes"
         )));
     }
-    let found = node.disks.get(disk)?;
+    let found = &node.disks.find(disk)?;
     // From here on no deletion of a former member's chunks is allowed that an older map allowed.
     let map = node.membership.map_of(pool, chunk, epoch).await?;
     let (_, row) = map.locate(pool, chunk)?;

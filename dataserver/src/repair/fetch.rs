@@ -177,7 +177,7 @@ pub async fn stat(
     source: DiskId,
     (pool, chunk): (PoolId, ChunkId),
 ) -> Result<Option<ReplicaInfo>> {
-    if let Ok(own) = node.disks.get(source) {
+    if let Ok(own) = &node.disks.find(source) {
         let look = move |disk: &Disk| disk.stat(pool, chunk);
         let found = node.turns.take(own, look).await?;
         return Ok(found.map(crate::read::replica_info));
@@ -223,7 +223,7 @@ async fn copy(
     let mut writer = create(node, disk, wanted, busy_timeout)
         .await
         .map_err(Failure::Own)?;
-    let copied = take_all(node, &mut feed, wanted, &mut writer, priority).await;
+    let copied = take_all(node, disk, &mut feed, wanted, &mut writer, priority).await;
     if let Err(Failure::CanNot(error)) = &copied
         && matches!(error.code, Code::DamagedOnTheWay | Code::ChecksumMismatch)
     {
@@ -279,7 +279,7 @@ async fn open(
     wanted: ExpectedChunk,
     source: DiskId,
 ) -> Result<Feed> {
-    if let Ok(own) = node.disks.get(source) {
+    if let Ok(own) = &node.disks.find(source) {
         return Ok(Feed::Own(own.clone()));
     }
     let (found, server) = map.disk(source)?;
@@ -337,6 +337,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 /// Takes the bytes, checks each block and the whole, and hands them to the disk.
 async fn take_all(
     node: &Node,
+    disk: &Disk,
     feed: &mut Feed,
     wanted: ExpectedChunk,
     writer: &mut CopyWriter,
@@ -356,7 +357,7 @@ async fn take_all(
             return Err(Failure::CanNot(Error::new(Code::ChecksumMismatch, text)));
         }
         if priority == Priority::Paced {
-            node.pace.take(len).await;
+            node.pace.take_for(disk.identity().disk, len).await;
         }
         let taken = writer.append(frame.pieces, &frame.crcs).await;
         taken.map_err(Failure::Own)?;
@@ -432,7 +433,7 @@ fn check(mut frame: Frame, at: u32, wanted_len: u32) -> Result<Frame> {
 /// Tells a source that what it gave is wrong.
 async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: ExpectedChunk) {
     let ExpectedChunk { pool, chunk, .. } = wanted;
-    if node.disks.get(source).is_ok() {
+    if node.disks.find(source).is_ok() {
         node.suspects.put(source, pool, chunk);
         return;
     }

@@ -57,7 +57,7 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
         );
         return Err(Error::malformed(text));
     }
-    let disk = node.disks.get(wanted.disk)?;
+    let disk = &node.disks.find(wanted.disk)?;
     let newest = wanted.groups.iter().map(|(_, epoch)| *epoch).max();
     let knows = |map: &ClusterMap| {
         wanted.groups.iter().all(|(pg, epoch)| {

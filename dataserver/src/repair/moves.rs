@@ -204,7 +204,10 @@ pub(super) async fn copy(
     let id = disk.identity().disk;
     let source = sources.iter().copied().find(|source| *source != id);
     let turn = wait_for_turn(node, id, source, wanted.len).await;
-    fetch::fetch(node, disk, wanted, sources, turn.priority()).await
+    match super::space::reserve(node, disk, (wanted.pool, wanted.chunk), wanted.len).await {
+        Ok(_reservation) => fetch::fetch(node, disk, wanted, sources, turn.priority()).await,
+        Err(error) => Outcome::Later(error),
+    }
 }
 
 /// The permission for one copy, which lasts until it is dropped.

@@ -189,7 +189,7 @@ fn handle(core: &mut Core, event: Event, now: Duration) {
 /// # Errors
 /// Those of the source, or that it can not be reached.
 pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
-    if node.disks.get(wanted.disk).is_ok() {
+    if node.disks.find(wanted.disk).is_ok() {
         return list::page(node, wanted).await;
     }
     let map = node.membership.map();

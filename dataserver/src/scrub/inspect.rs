@@ -58,7 +58,7 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             }
             let pool = stored_pool(pool, fragment)?;
             let work = move |disk: &Disk| check(disk, pool, &chunks, deep);
-            let verdicts = node.turns.take(node.disks.get(disk)?, work).await?;
+            let verdicts = node.turns.take(&node.disks.find(disk)?, work).await?;
             Ok(Inspected::Checked(verdicts))
         }
         Inspect::Repair {
@@ -70,7 +70,7 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
         } => {
             admit(&capability, pool, chunk)?;
             let pool = stored_pool(pool, fragment)?;
-            repair(node, node.disks.get(disk)?, ChunkName { pool, chunk }).await?;
+            repair(node, &node.disks.find(disk)?, ChunkName { pool, chunk }).await?;
             Ok(Inspected::Repaired)
         }
         Inspect::Wake if matches!(caller, Caller::Metaserver(_)) => {
@@ -82,7 +82,7 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             "only a metaserver may announce scrub orders",
         )),
         Inspect::Fragments { disk, pool, chunk } if matches!(caller, Caller::Dataserver(..)) => {
-            let held = held_on(node, node.disks.get(disk)?, pool, chunk).await?;
+            let held = held_on(node, &node.disks.find(disk)?, pool, chunk).await?;
             Ok(Inspected::Fragments(held))
         }
         Inspect::Fragments { .. } => Err(Error::new(

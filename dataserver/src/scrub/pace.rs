@@ -39,7 +39,7 @@ impl Activity {
     pub fn is_busy(&mut self, node: &Node) -> bool {
         let (now, io_count) = (
             Instant::now(),
-            node.disks.all().map(|disk| disk.io_count()).sum(),
+            node.disks.list().iter().map(|disk| disk.io_count()).sum(),
         );
         if io_count != self.io_count {
             // The IO happened at some time since the last check. If it goes on, the next check sees it.

@@ -6,7 +6,7 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::disks::{DiskProbe, probe_disk};
 use crate::node::membership::boot_time;
-use quarry_common::ids::{Epoch, ServerId};
+use quarry_common::ids::{Epoch, OpenNumber, ServerId};
 use quarry_common::limits::HEARTBEAT_EVERY;
 use quarry_common::map::{ClusterMap, MapUpdate};
 use quarry_common::task;
@@ -29,9 +29,6 @@ const ANSWER_WAIT: Duration = Duration::from_millis(1_500);
 /// disk cannot silence the others.
 const REPORT_WAIT: Duration = Duration::from_millis(500);
 
-/// A disk whose probe takes this long has failed.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-
 /// How often failing heartbeats are logged.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
@@ -50,8 +47,8 @@ pub async fn run(node: Arc<Node>, metaservers: Metaservers, stop: CancellationTo
 }
 
 async fn beats(node: &Arc<Node>, metaservers: &Metaservers) {
-    let mut probers = Probers::of(node);
-    let mut noted = None;
+    let mut probers = Probers(Vec::new());
+    let mut noted = BTreeMap::new();
     let mut logged_at: Option<Instant> = None;
     loop {
         let began = Instant::now();
@@ -77,15 +74,15 @@ async fn beats(node: &Arc<Node>, metaservers: &Metaservers) {
     }
 }
 
-/// Writes to the disks who the metaservers are, when that has changed and at a start. A disk that hangs holds up nobody.
-fn note_metaservers(node: &Node, noted: &mut Option<BTreeMap<ServerId, String>>) {
+/// Saves the metaservers' addresses on each disk that lacks the current ones, without waiting for the disks.
+fn note_metaservers(node: &Node, noted: &mut BTreeMap<OpenNumber, BTreeMap<ServerId, String>>) {
     let map = node.membership.map();
     let named = &map.topology.metaservers;
-    if named.is_empty() || noted.as_ref() == Some(named) {
-        return;
-    }
-    *noted = Some(named.clone());
-    for disk in node.disks.all() {
+    for disk in node.disks.list() {
+        if named.is_empty() || noted.get(&disk.open_number()) == Some(named) {
+            continue;
+        }
+        noted.insert(disk.open_number(), named.clone());
         let (path, named) = (disk.path().to_owned(), named.clone());
         task::spawn_blocking(move || {
             if let Err(error) = contacts::write(&path, &named) {
@@ -110,21 +107,33 @@ struct Prober {
 }
 
 impl Probers {
-    fn of(node: &Node) -> Probers {
-        let probers = node.disks.all().map(|disk| {
-            let (last, disk) = (DiskProbe::silent(disk), disk.clone());
-            Prober::new(last, move || probe_disk(&disk))
-        });
-        Probers(probers.collect())
+    /// Follows the disks that were opened or closed.
+    fn update(&mut self, node: &Node) {
+        let mut old = std::mem::take(&mut self.0);
+        for disk in node.disks.list() {
+            let id = (Some(disk.identity().disk), disk.open_number());
+            let is_own =
+                |prober: &Prober| (prober.last.report.disk, prober.last.report.open_number) == id;
+            self.0.push(match old.iter().position(is_own) {
+                Some(at) => old.swap_remove(at),
+                None => Prober::new(DiskProbe::silent(&disk), move || probe_disk(&disk)),
+            });
+        }
     }
 
     /// What is known of each disk after a wait of at most `wait`. One that never answered is left out, and one that
     /// has not answered for `silence_max` is said to have failed.
     async fn take(&mut self, wait: Duration, silence_max: Duration) -> Vec<DiskProbe> {
-        let until = tokio::time::Instant::now() + wait;
+        let now = tokio::time::Instant::now();
+        // A probe that has missed one heartbeat delays no further one.
+        let deadline = |prober: &Prober| match prober.running {
+            Some(_) => now,
+            None => now + wait,
+        };
+        let deadlines: Vec<_> = self.0.iter().map(deadline).collect();
         self.0.iter_mut().for_each(Prober::begin);
-        for look in &mut self.0 {
-            look.end(until).await;
+        for (prober, until) in self.0.iter_mut().zip(deadlines) {
+            prober.end(until).await;
         }
         let known = self.0.iter().filter_map(|look| look.known(silence_max));
         known.collect()
@@ -155,7 +164,7 @@ impl Prober {
         };
         // A look that is not over goes on.
         let Ok(ended) = tokio::time::timeout_at(until, running).await else {
-            tracing::warn!("the health probe of {} timed out", self.last.report.path);
+            tracing::debug!("the health probe of {} timed out", self.last.report.path);
             return;
         };
         self.running = None;
@@ -186,7 +195,9 @@ impl Prober {
 
 /// One heartbeat, and what it brings.
 async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers) -> Result<()> {
-    let probed = probers.take(REPORT_WAIT, SILENCE_MAX).await;
+    probers.update(node);
+    let timeout = node.options().disk_timeout;
+    let probed = probers.take(REPORT_WAIT, timeout).await;
     let reports = node.complete(node.disks.gather(probed));
     let ours = node.membership.map();
     // The lease counts from here: the metaservers count our silence from later at the earliest.
@@ -256,7 +267,7 @@ async fn follow(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::ids::{DiskId, OpenNumber};
+    use quarry_common::ids::DiskId;
     use quarry_common::wire::meta::DiskReport;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::{Mutex, mpsc};

@@ -4,34 +4,37 @@ mod admission;
 mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
+mod monitor;
 mod new_disks;
 mod read_encryption;
 mod removal;
 mod reports;
+mod slots;
 pub mod startup;
 
-use crate::config::DataserverConfig;
-use crate::disk::Disk;
+use crate::config::{DataserverConfig, DataserverOptions};
 use crate::disk::directory::contacts;
-use crate::gc;
+use crate::disk::size_thread_pools;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::membership::Membership;
 use crate::read::files::{self, Files};
 use crate::recovery;
-use crate::repair;
 use crate::scrub;
-use crate::server::startup::Directories;
+use crate::server::slots::Slots;
+use crate::server::startup::{Directories, Opening};
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::{DiskId, Epoch, ProcessNumber};
+use quarry_common::ids::{DiskId, Epoch, ProcessNumber, ServerId};
 use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
 use quarry_common::task;
 use quarry_common::wire::Revision;
+use quarry_common::wire::meta::recovery::Incarnation;
 use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registered, Registration};
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,6 +57,9 @@ const FIRST_BEAT_WAIT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for streams to end.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
+/// How long startup and shutdown wait for a disk. One that is hung or still recovering joins the others later.
+const DISK_WAIT: Duration = Duration::from_secs(10);
+
 /// A running dataserver.
 pub struct Dataserver {
     node: Arc<Node>,
@@ -62,6 +68,7 @@ pub struct Dataserver {
     cancel: CancellationToken,
     tasks: TaskTracker,
     beats: JoinHandle<()>,
+    slots: Arc<Slots>,
 }
 
 impl Dataserver {
@@ -73,7 +80,19 @@ impl Dataserver {
     /// `Configuration` and others whose text says what to settle: an address in use, another cluster's or
     /// a foreign directory, two copies of a disk, a second process with this identity; disks that the metaservers refuse, if they refuse all.
     pub async fn start(config: DataserverConfig, identity: Arc<Identity>) -> Result<Dataserver> {
-        Dataserver::start_boxed(config, identity).await
+        Dataserver::start_with(config, DataserverOptions::default(), identity).await
+    }
+
+    /// Like [`Dataserver::start`], with further settings.
+    ///
+    /// # Errors
+    /// As [`Dataserver::start`].
+    pub async fn start_with(
+        config: DataserverConfig,
+        options: DataserverOptions,
+        identity: Arc<Identity>,
+    ) -> Result<Dataserver> {
+        Dataserver::start_boxed(config, options, identity).await
     }
 
     /// A future is compiled in the crate that polls it, with every task that it spawns. The trait object makes that
@@ -81,16 +100,20 @@ impl Dataserver {
     #[inline(never)]
     fn start_boxed(
         config: DataserverConfig,
+        options: DataserverOptions,
         identity: Arc<Identity>,
     ) -> Pin<Box<dyn Future<Output = Result<Dataserver>> + Send>> {
-        Box::pin(Dataserver::start_unboxed(config, identity))
+        Box::pin(Dataserver::start_unboxed(config, options, identity))
     }
 
     async fn start_unboxed(
         config: DataserverConfig,
+        options: DataserverOptions,
         identity: Arc<Identity>,
     ) -> Result<Dataserver> {
         config.check()?;
+        options.check()?;
+        size_thread_pools(config.disks.len());
         let name = identity.name().clone();
         if name.role != Role::Dataserver {
             let text = format!(
@@ -102,29 +125,22 @@ impl Dataserver {
         let endpoint = Endpoint::server(identity, config.listen, may_connect)?;
         let address = endpoint.local_addr()?;
         let dial = Dial::new(endpoint.offering(Revision::LATEST));
-        // What the operator says of one counts, whatever was noted of it.
-        let noted = config
-            .disks
-            .iter()
-            .flat_map(|disk| contacts::read(&disk.path));
-        let known = noted.chain(config.metaservers.iter().cloned());
+        let (noted, saved) = read_hints(&config).await;
+        // A configured address overrides a saved one.
+        let known = noted.into_iter().chain(config.metaservers.iter().cloned());
         let metaservers = Metaservers::new(dial.clone(), name.cluster, known);
-        let saved = config
-            .disks
-            .iter()
-            .filter_map(|disk| recovery::saved::read(&disk.path));
-        metaservers.follower().remember(saved);
+        metaservers.follower().remember(saved.into_iter());
 
-        let (directories, registered) =
+        let (directories, late, registered) =
             disks(&config, &name, (address, endpoint.process()), &metaservers).await?;
         let mut rules = admission::Rules::new(endpoint.clone());
         rules.apply(insist(&metaservers, rules.request()).await)?;
         let membership = Membership::new(registered.keys);
         let disks = directories.into_disks();
-        metaservers.follower().attach(disks.all());
-        if disks.all().next().is_none() {
+        metaservers.follower().attach(disks.list().iter());
+        if disks.list().is_empty() {
             tracing::error!(
-                "this dataserver has no working disk: it stores nothing until you fix a disk and restart it"
+                "this dataserver has no working disk: it stores nothing until you fix a disk and reload it"
             );
         }
         let (files, callers) = match Files::listen() {
@@ -137,31 +153,24 @@ impl Dataserver {
             }
         };
         let node = Arc::new(Node::new(name.cluster, membership, disks, dial, files));
+        node.set_options(options);
+        // The periodic report repeats this, and shows its errors.
+        drop(reports::send_classes(&node, &metaservers).await);
 
         let (cancel, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let every = Duration::from_secs(config.collect_every_seconds);
-        for disk in node.disks.all() {
-            let cancel = removal::until_removed(&node, disk, &cancel, &tasks);
-            let (node, disk) = (Arc::clone(&node), disk.clone());
-            let repair = repair::run(Arc::clone(&node), disk.clone(), metaservers.clone());
-            let ends = cancel.clone();
-            tasks.spawn(async move { Box::pin(ends.run_until_cancelled(repair)).await });
-            let asked = metaservers.clone();
-            let gc = gc::run(
-                Arc::clone(&node),
-                disk.clone(),
-                asked,
-                every,
-                cancel.clone(),
-            );
-            tasks.spawn(gc);
-            tasks.spawn(scrub::scrubber::run(
-                node,
-                disk,
-                metaservers.clone(),
-                cancel,
-            ));
-        }
+        let slots = Arc::new(Slots {
+            node: Arc::clone(&node),
+            metaservers: metaservers.clone(),
+            server: name.server_id()?,
+            registration: registration(&config, address, Vec::new()),
+            config: tokio::sync::watch::Sender::new(config.clone()),
+            started: Default::default(),
+            stop: cancel.clone(),
+            tasks: tasks.clone(),
+        });
+        slots.start(&config, late);
+        let classes = reports::repeat_classes(Arc::clone(&node), metaservers.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(classes));
         let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(orders)));
         let reporting = reports::run(Arc::clone(&node), metaservers.clone());
@@ -203,7 +212,31 @@ impl Dataserver {
             cancel,
             tasks,
             beats,
+            slots,
         })
+    }
+
+    /// Applies `options`, and the `disks` and `replace_disk` of `config`. Disks are opened and closed in the background.
+    ///
+    /// # Errors
+    /// `Configuration` for an invalid value, in which case nothing changes.
+    pub fn reload(&self, config: &DataserverConfig, options: DataserverOptions) -> Result<()> {
+        config.check()?;
+        options.check()?;
+        let applied = DataserverConfig {
+            disks: config.disks.clone(),
+            replace_disk: config.replace_disk.clone(),
+            ..self.slots.config.borrow().clone()
+        };
+        if applied != *config {
+            tracing::warn!(
+                "changes to addresses, labels, 'direct_io' and 'collect_every_seconds' need a restart"
+            );
+        }
+        size_thread_pools(applied.disks.len());
+        self.node.set_options(options);
+        self.slots.reload(applied);
+        Ok(())
     }
 
     /// The address that it serves at.
@@ -233,13 +266,44 @@ impl Dataserver {
         {
             tracing::warn!("stopping with some streams still open");
         }
-        let disks: Vec<Disk> = self.node.disks.all().cloned().collect();
-        blocking(move || {
-            let results: Vec<Result<()>> = disks.iter().map(Disk::stop).collect();
-            results.into_iter().collect()
-        })
-        .await
+        let mut stopping = Vec::new();
+        for disk in self.node.disks.list() {
+            // Each on its own thread, which also drops the last handle: that writes to the disk too.
+            self.node.disks.remove(&disk, "the dataserver has stopped");
+            stopping.push((
+                disk.identity().disk,
+                task::spawn_blocking(move || disk.stop()),
+            ));
+        }
+        let (until, mut result) = (tokio::time::Instant::now() + DISK_WAIT, Ok(()));
+        for (disk, stopped) in stopping {
+            match tokio::time::timeout_at(until, stopped).await {
+                Ok(Ok(stopped)) => result = result.and(stopped),
+                _ => tracing::warn!("stopping without disk {disk}, which is not responding"),
+            }
+        }
+        result
     }
+}
+
+/// Reads the metaserver addresses and the incarnations from the disks that respond.
+async fn read_hints(config: &DataserverConfig) -> (Vec<(ServerId, String)>, Vec<Incarnation>) {
+    let mut reading = Vec::new();
+    for disk in &config.disks {
+        let path = disk.path.clone();
+        reading.push(task::spawn_blocking(move || {
+            (contacts::read(&path), recovery::saved::read(&path))
+        }));
+    }
+    let (mut addresses, mut incarnations) = (Vec::new(), Vec::new());
+    let until = tokio::time::Instant::now() + DISK_WAIT;
+    for read in reading {
+        if let Ok(Ok((noted, saved))) = tokio::time::timeout_at(until, read).await {
+            addresses.extend(noted);
+            incarnations.extend(saved);
+        }
+    }
+    (addresses, incarnations)
 }
 
 /// Users come with capabilities, dataservers with those of users; metaservers may ask what there is.
@@ -252,6 +316,11 @@ fn may_connect(name: &PeerName, _hash: &[u8; 32]) -> bool {
 
 async fn accept(node: Arc<Node>, endpoint: Endpoint, tasks: TaskTracker) {
     while let Some(connection) = endpoint.accept().await {
+        // A metaserver connects from the address at which it listens, which may be new.
+        if connection.peer().role == Role::Metaserver {
+            let address = connection.remote_address().to_string();
+            node.dial.suggest(connection.peer(), &address);
+        }
         let served = dispatch::connection(Arc::clone(&node), connection, tasks.clone());
         tasks.spawn(served);
     }
@@ -277,7 +346,7 @@ async fn disks(
     name: &PeerName,
     (address, process): (SocketAddr, ProcessNumber),
     metaservers: &Metaservers,
-) -> Result<(Directories, Registered)> {
+) -> Result<(Directories, BTreeMap<PathBuf, Opening>, Registered)> {
     // Before a disk is opened: each start writes its number, and the metaservers are to hear of each one.
     let introduction = MetaBody::Introduce {
         address: config.advertised(address),
@@ -285,7 +354,8 @@ async fn disks(
     };
     insist(metaservers, introduction).await?;
     let (cluster, opening) = (name.cluster, config.clone());
-    let mut directories = blocking(move || Directories::open(&opening, cluster)).await?;
+    let (mut directories, late) =
+        blocking(move || Directories::open_within(&opening, cluster, DISK_WAIT)).await?;
     if directories.has_new() {
         let (since, from) = (Epoch::ZERO, None);
         let MetaReply::Map(map) = insist(metaservers, MetaBody::Map { since, from }).await? else {
@@ -333,7 +403,7 @@ async fn disks(
                 directories.confirm();
                 Ok(directories)
             };
-            return Ok((blocking(confirming).await?, registered));
+            return Ok((blocking(confirming).await?, late, registered));
         }
         // And once more: the new disks' first start is to be known as well.
         let ids: Vec<DiskId> = registered.disks;

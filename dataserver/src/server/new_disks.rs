@@ -58,8 +58,8 @@ impl Inventory {
         let refuse = |text: String| Err(Error::new(Code::Configuration, text));
         if let Some(disk) = self.absent().find(|disk| disk.path == directory.resolved) {
             return refuse(format!(
-                "{path} is empty, but it held disk {}: mount its file system and start again; if the disk is \
-                 permanently lost, pass '--replace-disk {path}' to use the directory as a new disk",
+                "{path} is empty, but it held disk {}: mount its file system; if the disk is \
+                 permanently lost, pass '--replace-disk {path}', or set 'replace_disk' and reload, to use the directory as a new disk",
                 disk.id
             ));
         }
@@ -71,7 +71,7 @@ impl Inventory {
         if let Some(disk) = moved.find(|disk| disk.state != DiskState::Out || is_suspect) {
             return refuse(format!(
                 "{path} is empty, and disk {}, last seen at {}, is in none of this dataserver's directories: if \
-                 it belongs at {path}, mount its file system and start again; if {path} is a new disk, confirm \
+                 it belongs at {path}, mount its file system; if {path} is a new disk, confirm \
                  that with '--replace-disk {path}'",
                 disk.id,
                 disk.path.display()
@@ -80,7 +80,7 @@ impl Inventory {
         if self.is_misplaced(directory) && !directory.exists {
             return refuse(format!(
                 "{path} does not exist and would be created on the root file system, unlike this dataserver's \
-                 other disks: mount its file system and start again, or create the directory if it belongs there"
+                 other disks: mount its file system and reload, or create the directory if it belongs there"
             ));
         }
         Ok(())

@@ -4,13 +4,19 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::trace::Class;
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::pools::PoolsOp;
 use quarry_common::wire::meta::workers::{
     REPORT_EVERY, ServerReport, Traffic, WorkersOp, WorkersReply, millis,
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use quarry_common::worker::Pace;
+use quarry_common::{Code, Result};
 use quarry_monitor::Histogram;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How often the device classes are repeated, for a cluster that was upgraded or restored meanwhile.
+const CLASSES_EVERY: Duration = Duration::from_secs(5);
 
 /// What this dataserver has served since its start.
 struct Counters {
@@ -69,6 +75,38 @@ pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
             Ok(_) => tracing::debug!("unexpected reply to a report of the workers"),
             Err(error) => tracing::debug!("cannot report the workers: {error}"),
         }
+        let times = WorkersOp::SyncTimes(node.disks.sync_times());
+        if let Err(error) = metaservers
+            .call(MetaBody::Admin(AdminOp::Workers(times)), REPORT_EVERY)
+            .await
+        {
+            tracing::debug!("cannot report the sync times: {error}");
+        }
         tokio::time::sleep(REPORT_EVERY).await;
+    }
+}
+
+/// Reports the device classes until it is dropped.
+pub(super) async fn repeat_classes(node: Arc<Node>, metaservers: Metaservers) {
+    let worker = node
+        .workers
+        .register("device classes", Pace::Every(CLASSES_EVERY));
+    worker.run(|| send_classes(&node, &metaservers)).await;
+}
+
+/// Reports the device class of each open disk.
+pub(super) async fn send_classes(node: &Node, metaservers: &Metaservers) -> Result<()> {
+    let (options, disks) = (node.options(), node.disks.list().into_iter());
+    let classes = disks.map(|disk| {
+        (
+            disk.identity().disk,
+            options.classes.get(disk.path()).cloned(),
+        )
+    });
+    let op = AdminOp::Pools(PoolsOp::ReportClasses(classes.collect()));
+    match Box::pin(metaservers.call(MetaBody::Admin(op), REPORT_EVERY)).await {
+        // The cluster has no classes before its upgrade is finalized.
+        Err(error) if error.code == Code::NotSupported => Ok(()),
+        reply => reply.map(drop),
     }
 }

@@ -18,7 +18,8 @@ use quarry_common::wire::meta::DiskReport;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::thread::ScopedJoinHandle;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 /// The directories of a starting dataserver, in the order of its configuration.
 pub struct Directories {
@@ -33,7 +34,7 @@ pub struct Directories {
     replace: Vec<PathBuf>,
 }
 
-enum Found {
+pub(super) enum Found {
     /// A disk, open.
     Open(Disk),
     /// Nothing yet.
@@ -49,35 +50,45 @@ impl Directories {
     /// use, one without permission, a newer format. A disk that can not be opened for another reason is none of these: the
     /// others serve without it.
     pub fn open(config: &DataserverConfig, cluster: ClusterId) -> Result<Directories> {
-        let options = DiskOptions {
-            direct_io: config.direct_io,
-            ..DiskOptions::default()
-        };
-        let mut found = Vec::with_capacity(config.disks.len());
-        let (mut broken, mut unreadable) = (Vec::new(), Vec::new());
-        let looks = std::thread::scope(|scope| {
-            let inspect = |path| {
-                std::thread::Builder::new()
-                    .name("disk-opener".into())
-                    .spawn_scoped(scope, move || inspect(path, cluster, options))
+        Ok(Directories::open_within(config, cluster, Duration::MAX)?.0)
+    }
+
+    /// Like [`Directories::open`], but waits at most `wait` after the first disk is open, and also returns the others.
+    pub(super) fn open_within(
+        config: &DataserverConfig,
+        cluster: ClusterId,
+        wait: Duration,
+    ) -> Result<(Directories, BTreeMap<PathBuf, Opening>)> {
+        let options = config.disk_options();
+        let mut late = BTreeMap::new();
+        for disk in &config.disks {
+            late.insert(
+                disk.path.clone(),
+                Opening::begin(&disk.path, cluster, options)?,
+            );
+        }
+        let (mut inspected, mut first_at) = (BTreeMap::new(), None::<Instant>);
+        while !late.is_empty() && first_at.is_none_or(|at| at.elapsed() < wait) {
+            std::thread::sleep(Duration::from_millis(2));
+            for (path, opening) in late.extract_if(.., |_, opening| opening.0.is_finished()) {
+                let result = opening.wait();
+                if matches!(result, Ok(Ok(Found::Open(_)))) {
+                    first_at.get_or_insert_with(Instant::now);
+                }
+                inspected.insert(path, result);
+            }
+        }
+        let (mut found, mut broken, mut unreadable) = (Vec::new(), Vec::new(), Vec::new());
+        for disk in &config.disks {
+            let Some(result) = inspected.remove(&disk.path) else {
+                tracing::warn!(
+                    "starting without {}, which will serve once it is open",
+                    disk.path.display()
+                );
+                unreadable.push(disk.path.clone());
+                continue;
             };
-            let begun: Vec<_> = config
-                .disks
-                .iter()
-                .map(|disk| inspect(&disk.path))
-                .collect();
-            let end = |inspect: std::io::Result<ScopedJoinHandle<Result<Inspection>>>| {
-                let inspect = inspect.map_err(|error| {
-                    let text = format!("cannot start a thread: {error}");
-                    Error::new(Code::Overloaded, text)
-                })?;
-                let lost = |_| Err(Error::bug("a disk inspection thread failed"));
-                inspect.join().unwrap_or_else(lost)
-            };
-            begun.into_iter().map(end).collect::<Vec<_>>()
-        });
-        for (disk, inspect) in config.disks.iter().zip(looks) {
-            match inspect {
+            match result {
                 Ok(Ok(one)) => {
                     if let Found::Open(there) = &one
                         && config.replace_disk.contains(&disk.path)
@@ -101,14 +112,15 @@ impl Directories {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Directories {
+        let directories = Directories {
             found,
             broken,
             unreadable,
             cluster,
             options,
             replace: config.replace_disk.clone(),
-        })
+        };
+        Ok((directories, late))
     }
 
     /// Leaves out the empty directories that may be mount points without their file systems. The other disks serve without
@@ -121,13 +133,7 @@ impl Directories {
         let mut refused = BTreeMap::new();
         for (at, found) in self.found.iter().enumerate() {
             let Found::Empty(path) = found else { continue };
-            let directory = EmptyDirectory {
-                path: path.clone(),
-                resolved: mounts::resolve(path),
-                exists: path.exists(),
-                is_on_root: mounts::is_on_root(path),
-                is_replacement: self.replace.contains(path),
-            };
+            let directory = empty_directory(path, &self.replace);
             match check_mounted(path).and_then(|()| inventory.check(&directory)) {
                 Err(error) => drop(refused.insert(at, error)),
                 Ok(()) if inventory.is_misplaced(&directory) => tracing::warn!(
@@ -144,18 +150,8 @@ impl Directories {
     }
 
     fn inventory(&self, topology: &Topology, server: ServerId) -> Inventory {
-        let own = topology
-            .disks
-            .iter()
-            .filter(|(_, disk)| disk.server == server);
-        let recorded = own.map(|(id, disk)| RecordedDisk {
-            id: *id,
-            path: mounts::resolve(Path::new(&disk.path)),
-            state: disk.state,
-            open_number: disk.open_number,
-        });
         let mut inventory = Inventory {
-            recorded: recorded.collect(),
+            recorded: recorded_disks(topology, server),
             vacant: self
                 .unreadable
                 .iter()
@@ -187,7 +183,7 @@ impl Directories {
             .iter()
             .map(|found| match found {
                 Found::Open(disk) => report_of(disk),
-                Found::Empty(path) => self.report_of_empty(path),
+                Found::Empty(path) => report_of_empty(path, &self.replace),
             })
             .collect();
         let paths: Vec<PathBuf> = reports
@@ -196,25 +192,6 @@ impl Directories {
             .collect();
         share_capacity(&mut reports, paths.iter());
         reports
-    }
-
-    fn report_of_empty(&self, path: &Path) -> DiskReport {
-        let existing = path.ancestors().find(|path| path.exists());
-        let space = existing.and_then(|path| Space::of(path).ok());
-        DiskReport {
-            disk: None,
-            path: path.display().to_string(),
-            replaces_lost: self.replace.iter().any(|replaced| replaced == path),
-            previous_open: OpenNumber(0),
-            open_number: OpenNumber(0),
-            total: space.map_or(0, |space| space.total),
-            free: space.map_or(0, |space| space.free),
-            chunks: 0,
-            failed: None,
-            trash: 0,
-            lost: 0,
-            copied: 0,
-        }
     }
 
     /// Whether there are directories that are to become disks.
@@ -326,6 +303,74 @@ impl Found {
     }
 }
 
+/// The disks that the cluster records for `server`. Blocks.
+pub(super) fn recorded_disks(topology: &Topology, server: ServerId) -> Vec<RecordedDisk> {
+    let own = topology
+        .disks
+        .iter()
+        .filter(|(_, disk)| disk.server == server);
+    let recorded = own.map(|(id, disk)| RecordedDisk {
+        id: *id,
+        path: mounts::resolve(Path::new(&disk.path)),
+        state: disk.state,
+        open_number: disk.open_number,
+    });
+    recorded.collect()
+}
+
+/// What this host knows about an empty directory. Blocks.
+pub(super) fn empty_directory(path: &Path, replace: &[PathBuf]) -> EmptyDirectory {
+    EmptyDirectory {
+        path: path.to_owned(),
+        resolved: mounts::resolve(path),
+        exists: path.exists(),
+        is_on_root: mounts::is_on_root(path),
+        is_replacement: replace.iter().any(|replaced| replaced == path),
+    }
+}
+
+/// The report that registers an empty directory as a new disk. Blocks.
+pub(super) fn report_of_empty(path: &Path, replace: &[PathBuf]) -> DiskReport {
+    let existing = path.ancestors().find(|path| path.exists());
+    let space = existing.and_then(|path| Space::of(path).ok());
+    DiskReport {
+        disk: None,
+        path: path.display().to_string(),
+        replaces_lost: replace.iter().any(|replaced| replaced == path),
+        previous_open: OpenNumber(0),
+        open_number: OpenNumber(0),
+        total: space.map_or(0, |space| space.total),
+        free: space.map_or(0, |space| space.free),
+        chunks: 0,
+        failed: None,
+        trash: 0,
+        lost: 0,
+        copied: 0,
+    }
+}
+
+/// A thread that inspects a directory, and opens it if it is a disk.
+pub(super) struct Opening(JoinHandle<Result<Inspection>>);
+
+impl Opening {
+    pub(super) fn begin(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Opening> {
+        let (path, thread) = (
+            path.to_owned(),
+            std::thread::Builder::new().name("disk-opener".into()),
+        );
+        let thread = thread.spawn(move || inspect(&path, cluster, options));
+        thread.map(Opening).map_err(|error| {
+            Error::new(Code::Overloaded, format!("cannot start a thread: {error}"))
+        })
+    }
+
+    /// Blocks until the result is there.
+    pub(super) fn wait(self) -> Result<Inspection> {
+        let lost = |_| Err(Error::bug("a disk inspection thread failed"));
+        self.0.join().unwrap_or_else(lost)
+    }
+}
+
 /// The result of inspecting a directory, or the report of a broken disk.
 type Inspection = Result<Found, DiskReport>;
 
@@ -417,7 +462,6 @@ mod tests {
     use crate::disk::tests::mounts::Host;
     use std::fs;
     use std::sync::atomic::{AtomicBool, Ordering};
-    use std::time::{Duration, Instant};
 
     const CLUSTER: ClusterId = ClusterId([1; 16]);
 

@@ -1,5 +1,7 @@
 //! Integration tests of the dataserver. They share one binary, so RocksDB is linked once.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod batches;
 mod fragments;
 mod gc;

@@ -109,6 +109,7 @@ pub struct DataFile {
 impl DataFile {
     /// Creates a file that must not exist; `ChunkUsed` if it does.
     pub fn create(path: &Path, direct_io: bool, health: &Health) -> Result<DataFile> {
+        let _io = health.watchdog.begin();
         let file = options(direct_io)
             .create_new(true)
             .open(path)
@@ -127,6 +128,7 @@ impl DataFile {
 
     /// Opens an existing file for writing.
     pub fn open(path: &Path, direct_io: bool, health: &Health) -> Result<DataFile> {
+        let _io = health.watchdog.begin();
         let file = options(direct_io)
             .open(path)
             .map_err(|error| health.write_error("open", path, error))?;
@@ -136,11 +138,16 @@ impl DataFile {
         })
     }
 
-    /// Reserves space for `len` bytes from the start; the file is then that long. A file system that
-    /// can not reserve is left to allocate as it goes.
+    /// Extends the file to `len` bytes, and preallocates them if the file system frees the unused part on truncation.
     pub fn allocate(&self, len: u64, health: &Health) -> Result<()> {
-        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::fs::{FallocateFlags, fallocate, fstatfs};
         use rustix::io::Errno;
+        /// `BTRFS_SUPER_MAGIC`. Btrfs keeps a whole extent for as long as any part of it is in use.
+        const BTRFS: u32 = 0x9123_683e;
+        let _io = health.watchdog.begin();
+        if fstatfs(&self.file).is_ok_and(|found| found.f_type as u32 == BTRFS) {
+            return self.set_len(len, health);
+        }
         match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
             Err(error) => Err(health.write_error("allocate", &self.path, error.into())),
@@ -149,6 +156,7 @@ impl DataFile {
 
     /// Writes `bytes`, whole sectors from a [`Buffer`], at `at`.
     pub fn write(&self, at: u64, bytes: &[u8], health: &Health) -> Result<()> {
+        let _io = health.watchdog.begin();
         debug_assert!(
             at.is_multiple_of(SECTOR_LEN as u64) && bytes.len().is_multiple_of(SECTOR_LEN)
         );
@@ -159,6 +167,7 @@ impl DataFile {
 
     /// Writes `pieces`, each of which [is aligned](is_aligned), one after another at `at`.
     pub fn write_pieces(&self, mut at: u64, pieces: &[Bytes], health: &Health) -> Result<()> {
+        let _io = health.watchdog.begin();
         debug_assert!(at.is_multiple_of(SECTOR_LEN as u64));
         let failed = |error| health.write_error("write", &self.path, error);
         let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
@@ -179,6 +188,7 @@ impl DataFile {
 
     /// Cuts the file or lets it grow to `len` bytes.
     pub fn set_len(&self, len: u64, health: &Health) -> Result<()> {
+        let _io = health.watchdog.begin();
         self.file
             .set_len(len)
             .map_err(|error| health.write_error("set the length of", &self.path, error))
@@ -203,6 +213,7 @@ impl DataFile {
 
     /// Makes what was written durable, with the length of the file. A failure is final for the disk.
     pub fn sync(&self, health: &Health) -> Result<()> {
+        let _io = health.watchdog.begin();
         #[cfg(test)]
         if health.syncs_fail.load(std::sync::atomic::Ordering::Relaxed) {
             return Err(health.sync_error(&self.path, rustix::io::Errno::IO.into()));
@@ -225,6 +236,7 @@ fn options(direct_io: bool) -> OpenOptions {
 /// Makes the names in a directory durable; a failure is final for the disk, but for one of the process alone: that it has too many files
 /// open passes.
 pub fn sync_directory(path: &Path, health: &Health) -> Result<()> {
+    let _io = health.watchdog.begin();
     let folder = File::open(path).map_err(|error| health.write_error("open", path, error))?;
     folder
         .sync_all()

@@ -4,6 +4,7 @@
 //! old bytes are still on the disk. The disk then refuses writes and is reported as failed. Reads
 //! continue, because every byte is verified by a checksum.
 
+use super::watchdog::Watchdog;
 use quarry_common::{Code, Error, Result};
 use std::io;
 use std::path::Path;
@@ -13,6 +14,7 @@ use std::sync::OnceLock;
 #[derive(Default)]
 pub struct Health {
     failure: OnceLock<String>,
+    pub watchdog: Watchdog,
     /// Tests make every sync fail with this.
     #[cfg(test)]
     pub syncs_fail: std::sync::atomic::AtomicBool,

@@ -318,6 +318,24 @@ pub fn directory_id(path: &Path) -> Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
+/// Changes when a data directory is mounted, unmounted, replaced or emptied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fingerprint {
+    /// The [`directory_id`] of the path, or of its nearest ancestor that exists.
+    pub(in crate::disk) directory: Option<(u64, u64)>,
+    pub(in crate::disk) has_identity: bool,
+}
+
+impl Fingerprint {
+    /// The current fingerprint of `path`. Blocks.
+    pub fn of(path: &Path) -> Fingerprint {
+        Fingerprint {
+            directory: path.ancestors().find_map(|path| directory_id(path).ok()),
+            has_identity: path.join(IDENTITY_FILE).exists(),
+        }
+    }
+}
+
 /// Locks the disk at `root` for this process until the file is dropped.
 ///
 /// Errors: `Busy` if another process, or this one, has it.

@@ -8,3 +8,4 @@ pub(crate) mod mounts;
 pub(super) mod new_directory;
 pub(super) mod space;
 pub(crate) mod volume;
+pub(super) mod watchdog;

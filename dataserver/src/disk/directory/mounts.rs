@@ -90,6 +90,13 @@ pub fn mount_id(path: &Path) -> Option<u64> {
     id.trim().parse().ok()
 }
 
+/// The mount point of the file system that holds `path`, or would hold it.
+pub fn mount_point(path: &Path) -> Option<PathBuf> {
+    let id = mount_id(path)?;
+    let mount = mounted().into_iter().find(|mount| mount.id == id)?;
+    Some(mount.point)
+}
+
 /// Whether `path` is on the root file system, or would be if it were created.
 pub fn is_on_root(path: &Path) -> bool {
     mount_id(path).is_some_and(|id| mount_id(Path::new("/")) == Some(id))

@@ -44,7 +44,7 @@ pub fn check_mounted(path: &Path) -> Result<()> {
         None => Ok(()),
         Some(mount) => refuse(format!(
             "the file system of {} is not mounted: {file} lists {point} as a mount point, but nothing is mounted \
-             there; mount it ('mount {point}') and start again, or remove the entry from {file} if it is obsolete",
+             there; mount it ('mount {point}'), or remove the entry from {file} if it is obsolete",
             path.display(),
             file = mount.listed_in.display(),
             point = mount.point.display(),

@@ -1,14 +1,56 @@
 //! A disk's capacity, free space and reserves.
 
 use super::health::io_error;
+use quarry_common::limits::kept_from_copies;
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Repair stops when free space falls below this many per mille.
+/// Urgent repair stops when free space falls below this many per mille.
 pub const REPAIR_FREE_PERMILLE: u16 = 20;
 
 /// Compaction stops when free space falls below this many per mille. Deletion needs no space.
 pub const COLLECT_FREE_PERMILLE: u16 = 5;
+
+/// Space for a background copy in progress, so that concurrent copies do not all count on the same free bytes.
+pub struct Reservation {
+    reserved: Arc<AtomicU64>,
+    len: u64,
+}
+
+impl Reservation {
+    /// Adds `len` bytes to those that are `reserved` on the disk at `path`. `DiskFull` if clients need them.
+    pub(in crate::disk) fn take(
+        space: Space,
+        reserved: &Arc<AtomicU64>,
+        len: u64,
+        path: &Path,
+    ) -> Result<Reservation> {
+        let others = reserved.fetch_add(len, Ordering::Relaxed);
+        let reservation = Reservation {
+            reserved: Arc::clone(reserved),
+            len,
+        };
+        let kept = kept_from_copies(space.total);
+        if space.free >= kept + others + len {
+            return Ok(reservation);
+        }
+        let text = format!(
+            "{} is too full for background work: {} MiB are free, and {} MiB are kept for clients; add disks or delete data",
+            path.display(),
+            space.free >> 20,
+            kept >> 20
+        );
+        Err(Error::new(Code::DiskFull, text))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.reserved.fetch_sub(self.len, Ordering::Relaxed);
+    }
+}
 
 /// A disk's space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +107,20 @@ impl Space {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn concurrent_background_copies_leave_a_tenth_free() {
+        let space = Space {
+            total: 100 << 30,
+            free: 11 << 30,
+        };
+        let reserved = Arc::default();
+        let take = |len| Reservation::take(space, &reserved, len, Path::new("d"));
+        let first = take(1 << 30).unwrap();
+        assert_eq!(take(1).err().unwrap().code, Code::DiskFull);
+        drop(first);
+        assert!(take(1 << 30).is_ok());
+    }
 
     #[test]
     fn the_reserve_is_kept() {

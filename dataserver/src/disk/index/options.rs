@@ -1,6 +1,8 @@
 //! The RocksDB options of a disk's index.
 
-use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, LogLevel, Options};
+use quarry_common::sync::lock;
+use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Env, LogLevel, Options};
+use std::sync::Mutex;
 
 /// The size of the write buffer: about a thousand chunk files or a hundred thousand small chunks.
 /// It is small because a crash loses it and recovery must rescan those chunks.
@@ -8,6 +10,24 @@ const WRITE_BUFFER_LEN: usize = 8 << 20;
 
 /// The block cache size per disk. RocksDB splits it into shards of 512 KiB, and never keeps a block that exceeds its shard.
 const CACHE_LEN: usize = 32 << 20;
+
+/// Threads for disks that are closing, and for a metaserver in the same process.
+const SPARE_THREADS: usize = 4;
+
+/// Grows RocksDB's thread pools, which the whole process shares. An index runs one flush and one compaction at a time, so
+/// none then waits for the index of a slow or hung disk.
+pub fn size_thread_pools(disks: usize) {
+    static THREADS: Mutex<i32> = Mutex::new(0);
+    let mut threads = lock(&THREADS);
+    *threads = (*threads).max((disks + SPARE_THREADS) as i32);
+    match Env::new() {
+        Ok(mut env) => {
+            env.set_high_priority_background_threads(*threads);
+            env.set_low_priority_background_threads(*threads);
+        }
+        Err(error) => tracing::warn!("cannot size the thread pools of the disk indexes: {error}"),
+    }
+}
 
 /// The options with which an index is opened.
 pub fn options() -> Options {

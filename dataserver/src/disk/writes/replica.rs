@@ -112,7 +112,7 @@ impl CopyWriter {
     /// As [`ChunkWriter::append`].
     pub async fn append(&mut self, pieces: Vec<Bytes>, crcs: &[Crc]) -> Result<()> {
         match &mut self.kind {
-            Kind::File(writer) => writer.append(pieces, crcs).await,
+            Kind::File(writer) => self.disk.unless_hung(writer.append(pieces, crcs)).await,
             Kind::Small(data) => {
                 let len: usize = pieces.iter().map(Bytes::len).sum();
                 if data.len() + len > SMALL_CHUNK_LEN_MAX {
@@ -135,6 +135,11 @@ impl CopyWriter {
     /// # Errors
     /// `Malformed` if the bytes are not those; those of the disk, which has failed if they do not read back.
     pub async fn seal(self, len: u32, crc: Crc) -> Result<()> {
+        let disk = self.disk.clone();
+        disk.unless_hung(Box::pin(self.store(len, crc))).await
+    }
+
+    async fn store(self, len: u32, crc: Crc) -> Result<()> {
         let CopyWriter { disk, name, kind } = self;
         let data = match kind {
             Kind::File(writer) => return writer.seal(len, crc).await,

@@ -32,6 +32,9 @@ pub const QUEUE_LEN: usize = 256;
 /// How many zeros are written ahead at a time.
 const AHEAD_LEN: u64 = 4 << 20;
 
+/// A mostly dead segment is closed early once it has this many dead bytes.
+const DEAD_LEN_MAX: u64 = 8 << 20;
+
 /// A queued write of a small chunk.
 pub struct SmallWrite {
     /// The right to write it.
@@ -83,6 +86,7 @@ impl SegmentWriter {
     /// Writes what comes until the queue is closed.
     pub fn run(mut self, mut queue: mpsc::Receiver<Vec<SmallWrite>>) {
         while let Some(first) = self.left.take().or_else(|| queue.blocking_recv()) {
+            self.close_if_mostly_dead();
             let gathered = self.gather(first, &mut queue);
             let batch = self.admit(gathered);
             if batch.is_empty() {
@@ -105,6 +109,17 @@ impl SegmentWriter {
             && let Err(error) = active.file.set_len(active.at, &self.shared.health)
         {
             tracing::warn!("{error}; the segment keeps its zero padding");
+        }
+    }
+
+    /// Leaves a mostly dead segment to compaction, which skips the active one.
+    fn close_if_mostly_dead(&mut self) {
+        let closed = self.active.take_if(|active| {
+            let live = self.shared.index.live_in(active.segment);
+            active.at.saturating_sub(BATCHES_AT + live) >= live.max(DEAD_LEN_MAX)
+        });
+        if closed.is_some() {
+            self.shared.set_active_segment(None);
         }
     }
 

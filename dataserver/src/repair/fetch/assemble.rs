@@ -69,7 +69,7 @@ async fn find_block(
 /// Reads and verifies one block, from a quarantined replica as well.
 async fn read_block(node: &Node, wanted: ExpectedChunk, source: DiskId, at: u32) -> Result<Frame> {
     let (ExpectedChunk { pool, chunk, .. }, len) = (wanted, block_len(wanted, at));
-    let (offset, data, crcs) = match node.disks.get(source) {
+    let (offset, data, crcs) = match &node.disks.find(source) {
         Ok(own) => {
             let read = move |disk: &Disk| {
                 let read = disk.read(pool, chunk, at, len);

@@ -11,6 +11,7 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::repair::fetch::{Outcome, is_held};
 use crate::repair::moves::{self, BackfillWorker};
+use crate::repair::space;
 use crate::repair::worker::report;
 use quarry_common::Result;
 use quarry_common::map::backfill::predecessor;
@@ -132,6 +133,11 @@ async fn fill_one(node: &Arc<Node>, disk: &Disk, wanted: &ExpectedFragment) -> O
     let row = map.locate(wanted.pool, wanted.record.chunk).ok();
     let source = row.and_then(|(_, row)| predecessor(row, wanted.index.position()));
     let turn = moves::wait_for_turn(node, disk.identity().disk, source, wanted.stored().len).await;
+    let name = (wanted.pool, wanted.record.chunk);
+    let _reservation = match space::reserve(node, disk, name, wanted.stored().len).await {
+        Ok(reservation) => reservation,
+        Err(error) => return Outcome::Later(error),
+    };
     restore(node, disk, wanted, Vec::new(), turn.priority())
         .await
         .0

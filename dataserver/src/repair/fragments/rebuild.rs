@@ -111,7 +111,7 @@ async fn store(
             crc = crc.then(*part, part_len as u64);
         }
         if priority == Priority::Paced {
-            node.pace.take(len).await;
+            node.pace.take_for(disk.identity().disk, len).await;
         }
         writer.append(pieces, &crcs).await?;
         at += FRAME_LEN_MAX as u32;

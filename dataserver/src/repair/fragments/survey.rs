@@ -114,7 +114,7 @@ pub(super) async fn held_by(
     chunk: ChunkId,
 ) -> Result<Held> {
     let asking = async {
-        if let Ok(own) = node.disks.get(disk) {
+        if let Ok(own) = &node.disks.find(disk) {
             return held_on(node, own, pool, chunk).await;
         }
         let map = node.membership.map();

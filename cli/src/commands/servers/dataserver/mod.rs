@@ -2,6 +2,7 @@
 
 mod join;
 mod maintenance;
+mod options;
 
 use crate::commands::admin::storage::disk::retire;
 use crate::context::Context;
@@ -15,12 +16,13 @@ use quarry_common::config::units::Unit;
 use quarry_common::identity::{Identity, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::retirement::Device;
-use quarry_dataserver::DataserverConfig;
+use quarry_dataserver::{DataserverConfig, DataserverOptions};
 use quarry_deploy::server;
 use quarry_monitor::Exporter;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use toml::Value;
 
 /// The keys of a dataserver's configuration file.
@@ -37,6 +39,9 @@ pub const KEYS: &[&str] = &[
     "replace_disk",
     "collect_every_seconds",
     "metrics_listen",
+    "class",
+    "repair_rate_mib",
+    "disk_timeout_seconds",
 ];
 
 /// Run a dataserver, which stores file data on disks, or take one out of service
@@ -52,6 +57,7 @@ enum Action {
     ///
     /// Flags override environment variables, which override the configuration file.
     /// Relative paths in the file are resolved from the file's directory.
+    /// SIGHUP reloads the file, to add, replace or close disks.
     #[command(verbatim_doc_comment)]
     Run(Box<Run>),
     /// Move all data off a dataserver while the cluster serves
@@ -109,7 +115,8 @@ pub struct Run {
     /// Join a cluster with a token from 'quarry cluster join-token'; ignored once this server has joined
     ///
     /// The server's identity and configuration are stored in the directory 'server' on the
-    /// first disk, or at the path of --config.
+    /// first disk, or at the path of --config. A removed server with empty data directories
+    /// joins again under a new id.
     #[arg(long, value_name = "TOKEN", env = "QUARRY_JOIN", hide_env_values = true, conflicts_with_all = ["identity"])]
     join: Option<String>,
     /// File with this server's certificate and private key
@@ -143,6 +150,15 @@ pub struct Run {
         env = "QUARRY_DISKS"
     )]
     disks: Vec<PathBuf>,
+    /// Device class of the disks that have none of their own, such as ssd or hdd
+    #[arg(long, value_name = "NAME", env = "QUARRY_CLASS")]
+    class: Option<String>,
+    /// MiB per second that repair copies to each disk while clients are active [default: 64]
+    #[arg(long, value_name = "MIB", env = "QUARRY_REPAIR_RATE_MIB", value_parser = setting(Unit::Mebibytes))]
+    repair_rate_mib: Option<i64>,
+    /// Take a disk out of service while one of its operations has taken this long [default: 30]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_DISK_TIMEOUT_SECONDS", value_parser = setting(Unit::Seconds))]
+    disk_timeout_seconds: Option<i64>,
     /// Bypass the page cache when writing
     #[arg(long, value_name = "BOOL", env = "QUARRY_DIRECT_IO")]
     direct_io: Option<bool>,
@@ -168,6 +184,7 @@ pub struct Settings {
     pub identity: PathBuf,
     pub metrics_listen: Option<SocketAddr>,
     pub server: DataserverConfig,
+    pub options: DataserverOptions,
 }
 
 impl Settings {
@@ -210,19 +227,47 @@ impl Run {
         let identity = settings.identity()?;
         server::run(async move |mut stopped| {
             let _exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
-            let starting = quarry_dataserver::Dataserver::start(settings.server, identity);
+            let hangups = signal(SignalKind::hangup())?;
+            let starting = quarry_dataserver::Dataserver::start_with(
+                settings.server,
+                settings.options,
+                identity,
+            );
             let server = tokio::select! {
                 started = Box::pin(starting) => started?,
                 // Startup waits for the metaservers indefinitely.
                 () = &mut stopped => return Ok(()),
             };
-            quarry_deploy::server::announce_ready(&format!(
-                "dataserver at {}",
+            quarry_deploy::server::announce(&format!(
+                "dataserver at {} is ready\n",
                 server.local_addr()
-            ))?;
-            stopped.await;
+            ));
+            tokio::select! {
+                () = stopped => {}
+                () = self.reload_on(hangups, &server) => {}
+            }
             Ok(server.stop().await?)
         })
+    }
+
+    /// Reloads the configuration on each signal. An invalid one changes nothing.
+    async fn reload_on(&self, mut signals: Signal, server: &quarry_dataserver::Dataserver) {
+        while signals.recv().await.is_some() {
+            match self.reload(server).await {
+                Ok(()) if self.disks.is_empty() => tracing::info!("reloaded the configuration"),
+                Ok(()) => tracing::warn!(
+                    "reloaded the configuration, except for its disks, which --disks or QUARRY_DISKS overrides"
+                ),
+                Err(error) => tracing::error!("keeping the previous configuration: {error:#}"),
+            }
+        }
+    }
+
+    async fn reload(&self, server: &quarry_dataserver::Dataserver) -> Result<()> {
+        let flags = self.clone();
+        // The file may be on a hung disk.
+        let settings = quarry_common::task::spawn_blocking(move || flags.settings()).await??;
+        Ok(server.reload(&settings.server, settings.options)?)
     }
 
     /// Merges flags, environment variables and the file, in that order of precedence.
@@ -236,6 +281,9 @@ impl Run {
         file.set("host", self.host.clone());
         file.set("rack", self.rack.clone());
         file.set("zone", self.zone.clone());
+        file.set("class", self.class.clone());
+        file.set("repair_rate_mib", self.repair_rate_mib);
+        file.set("disk_timeout_seconds", self.disk_timeout_seconds);
         file.set("direct_io", self.direct_io);
         server::set_metaservers(&mut file, &self.metaservers);
         file.set("collect_every_seconds", self.collect_every_seconds);
@@ -261,7 +309,7 @@ impl Run {
         let identity = server::needed(&file, "identity", identity)?;
         let metrics_listen =
             server::metrics::take_address(&mut file, self.metrics_listen.as_deref())?;
-        let mut server: DataserverConfig = file.decode()?;
+        let (mut server, keys) = options::decode(&file)?;
         let resolve = |path: &mut PathBuf| *path = file.resolve(path);
         if !disks_are_flags {
             server
@@ -284,10 +332,13 @@ impl Run {
             }
         }
         server.check().map_err(|error| file.wrong(&error.text))?;
+        let options = keys.into_options(&server.disks);
+        options.check().map_err(|error| file.wrong(&error.text))?;
         Ok(Settings {
             identity,
             metrics_listen,
             server,
+            options,
         })
     }
 
@@ -350,6 +401,18 @@ mod tests {
     }
 
     #[test]
+    fn the_class_of_a_disk_overrides_that_of_the_server() {
+        let text = format!(
+            "class = 'hdd'\nrepair_rate_mib = '1G'\n{GOOD}[[disks]]\npath = '/b'\nclass = 'ssd'\n"
+        );
+        let (folder, path) = file(&text);
+        let options = Run::from_file(path).settings().unwrap().options;
+        assert_eq!(options.classes[&folder.path().join("disk-1")], "hdd");
+        assert_eq!(options.classes[Path::new("/b")], "ssd");
+        assert_eq!(options.repair_rate_mib, 1_024);
+    }
+
+    #[test]
     fn invalid_flag_is_not_blamed_on_the_file() {
         let (_folder, path) = file(GOOD);
         let bad = [(); 6].map(|()| Run::from_file(path.clone()));
@@ -394,6 +457,7 @@ mod tests {
             .keys()
             .map(String::as_str)
             .chain(["identity", "metrics_listen"])
+            .chain(options::KEYS)
         {
             assert!(KEYS.contains(&key), "{key}");
             let flag = command.get_arguments().find(|arg| arg.get_id() == key);
@@ -404,6 +468,6 @@ mod tests {
                 format!("QUARRY_{}", key.to_uppercase()).as_str()
             );
         }
-        assert_eq!(KEYS.len(), table.len() + 2);
+        assert_eq!(KEYS.len(), table.len() + 2 + options::KEYS.len());
     }
 }
