@@ -8,8 +8,10 @@ use anyhow::{Context as _, Result, bail};
 use quarry_common::identity::{Identity, JoinToken, NEW_TOKEN_ADVICE, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::{Dial, Endpoint};
+use quarry_common::note;
 use quarry_common::retry::Backoff;
 use quarry_common::wire::Revision;
+use quarry_common::wire::meta::account::AccountOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::join::{Enrolment, JoinOp, JoinReply, NewServer};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
@@ -119,18 +121,46 @@ fn local_ip_towards(address: &str, only_ipv4: bool) -> Option<IpAddr> {
 ///
 /// # Errors
 /// The token is refused, the metaservers cannot be reached, or a file cannot be written.
-pub fn enrol(
+pub fn enrol(token: &JoinToken, server: NewServer, config: &Path, settings: Table) -> Result<()> {
+    enrol_in(token, server, config, settings, false)
+}
+
+/// Like [`enrol`], over the files of a retired dataserver. They change only once the token is accepted, and are kept with
+/// the extension `.retired`.
+///
+/// # Errors
+/// As [`enrol`].
+pub fn enrol_again(token: &JoinToken, config: &Path, settings: Table) -> Result<()> {
+    enrol_in(token, NewServer::Dataserver, config, settings, true)
+}
+
+/// Whether the token's cluster no longer accepts a dataserver's identity. `false` if the cluster cannot be reached.
+///
+/// # Errors
+/// The identity is unreadable.
+pub fn is_retired(token: &JoinToken, identity: &Path) -> Result<bool> {
+    let identity = super::load_identity(identity)?;
+    if identity.credential().not_after < SystemTime::now() {
+        return Ok(true);
+    }
+    let request = MetaBody::Admin(AdminOp::Account(AccountOp::Admission { known: None }));
+    let reply = ask_leader(token, identity, &request);
+    Ok(reply.is_err_and(|error| error.code == quarry_common::Code::WrongRole))
+}
+
+fn enrol_in(
     token: &JoinToken,
     server: NewServer,
     config: &Path,
     mut settings: Table,
+    replaces: bool,
 ) -> Result<()> {
     let role = match server {
         NewServer::Dataserver => Role::Dataserver,
         NewServer::Metaserver(_) => Role::Metaserver,
     };
     JoinToken::check(token.identity.credential(), role, SystemTime::now())?;
-    let folder = Folder::lock(config)?;
+    let folder = Folder::lock(config, replaces)?;
     let claim = folder.claim()?;
     let enrolment = match redeem(token, JoinOp::Redeem { claim, server }) {
         Ok(enrolment) => enrolment,
@@ -147,6 +177,13 @@ pub fn enrol(
     };
 
     let identity = Identity::from_pem(&enrolment.identity)?;
+    for old in [folder.path.join(IDENTITY).as_path(), config] {
+        if replaces && old.exists() {
+            let kept = old.with_extension("retired");
+            std::fs::copy(old, &kept)
+                .with_context(|| format!("cannot write {}", kept.display()))?;
+        }
+    }
     identity.save(&folder.path.join(IDENTITY))?;
     settings.insert("identity".into(), IDENTITY.into());
     if let Some(authority) = &enrolment.authority {
@@ -172,7 +209,7 @@ pub fn enrol(
     write(config, &text)?;
     // A claim that stays behind is never read again.
     std::fs::remove_file(folder.path.join(CLAIM)).ok();
-    eprintln!(
+    note!(
         "joined the cluster as {role} {}; from now on, start it with: quarry {role} run --config {}",
         identity.name().id(),
         config.display()
@@ -187,19 +224,21 @@ struct Folder {
 }
 
 impl Folder {
-    fn lock(config: &Path) -> Result<Folder> {
+    fn lock(config: &Path, replaces: bool) -> Result<Folder> {
         let config = std::path::absolute(config)?;
         let path = config.parent().unwrap_or(Path::new("/")).to_owned();
         let shown = path.display();
         durable::create_directory(&path).with_context(|| format!("cannot create {shown}"))?;
         let lock = File::open(&path).with_context(|| format!("cannot open {shown}"))?;
-        if matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock)) || config.exists() {
+        if matches!(lock.try_lock(), Err(std::fs::TryLockError::WouldBlock))
+            || (config.exists() && !replaces)
+        {
             bail!("another process is enrolling a server in {shown}");
         }
         let is_retry = path.join(CLAIM).exists();
         if let Some(name) = [IDENTITY, AUTHORITY]
             .iter()
-            .find(|name| !is_retry && path.join(name).exists())
+            .find(|name| !is_retry && !replaces && path.join(name).exists())
         {
             bail!(
                 "{shown} already contains {name} of another server: use a separate directory for each server"
@@ -231,13 +270,25 @@ fn is_transient(error: &Error) -> bool {
 }
 
 fn redeem(token: &JoinToken, op: JoinOp) -> Result<Enrolment, Error> {
+    let request = MetaBody::Admin(AdminOp::Join(op));
+    match ask_leader(token, Arc::clone(&token.identity), &request)? {
+        MetaReply::Admin(AdminReply::Join(JoinReply::Enrolled(enrolment))) => Ok(*enrolment),
+        _ => Err(Error::malformed("unexpected reply to a join token")),
+    }
+}
+
+fn ask_leader(
+    token: &JoinToken,
+    identity: Arc<Identity>,
+    request: &MetaBody,
+) -> Result<MetaReply, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let runtime =
         runtime.map_err(|error| Error::bug("cannot start a runtime").with_source(error))?;
     runtime.block_on(async {
-        let endpoint = Endpoint::client(Arc::clone(&token.identity))?;
+        let endpoint = Endpoint::client(identity)?;
         let dial = Dial::new(endpoint.offering(Revision::LATEST));
         let metaservers = Metaservers::new(
             dial,
@@ -246,8 +297,7 @@ fn redeem(token: &JoinToken, op: JoinOp) -> Result<Enrolment, Error> {
         );
         let (deadline, mut backoff) = (Instant::now() + GIVE_UP_AFTER, BACKOFF);
         let reply = loop {
-            let request = MetaBody::Admin(AdminOp::Join(op.clone()));
-            match metaservers.call(request, REQUEST_TIMEOUT).await {
+            match metaservers.call(request.clone(), REQUEST_TIMEOUT).await {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
                     backoff.wait(deadline).await
                 }
@@ -255,9 +305,6 @@ fn redeem(token: &JoinToken, op: JoinOp) -> Result<Enrolment, Error> {
             }
         };
         endpoint.close("enrolment has ended").await;
-        match reply? {
-            MetaReply::Admin(AdminReply::Join(JoinReply::Enrolled(enrolment))) => Ok(*enrolment),
-            _ => Err(Error::malformed("unexpected reply to a join token")),
-        }
+        reply
     })
 }

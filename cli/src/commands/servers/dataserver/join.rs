@@ -2,7 +2,7 @@
 
 use super::{Run, Settings};
 use crate::error::UsageError;
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use quarry_common::identity::JoinToken;
 use quarry_common::wire::meta::join::NewServer;
 use quarry_dataserver::disk::{SERVER_DIRECTORY, check_new_directory};
@@ -32,9 +32,12 @@ impl Run {
         let Some(token) = &self.join else {
             return Ok(());
         };
-        let token: JoinToken = token.parse()?;
-        if self.config.as_deref().is_some_and(Path::exists) {
-            return enrolment::check_same_cluster(&token, &self.settings()?.identity);
+        let mut token: JoinToken = token.parse()?;
+        if !self.metaservers.is_empty() {
+            token.metaservers = enrolment::ids_and_addresses(&self.metaservers);
+        }
+        if let Some(config) = self.config.as_deref().filter(|config| config.exists()) {
+            return self.enrol_if_retired(&token, config);
         }
         let Some(first_disk) = self.disks.first() else {
             return Err(UsageError::new(
@@ -44,21 +47,35 @@ impl Run {
         };
         let config = self.config.clone().unwrap_or_else(|| config_on(first_disk));
         let settings = self.new_settings(&token)?;
-        let mut token = token;
-        if !self.metaservers.is_empty() {
-            token.metaservers =
-                enrolment::ids_and_addresses(&std::mem::take(&mut self.metaservers));
-        }
+        self.metaservers.clear();
         enrolment::enrol(&token, NewServer::Dataserver, &config, settings)?;
         self.config = Some(config);
         Ok(())
+    }
+
+    /// Gives a machine a new identity if its data directories are empty and the cluster refuses the old one.
+    fn enrol_if_retired(&self, token: &JoinToken, config: &Path) -> Result<()> {
+        let old = self.settings()?;
+        enrolment::check_same_cluster(token, &old.identity)?;
+        let mut disks = old.server.disks.iter();
+        if !disks.all(|disk| check_new_directory(&disk.path).is_ok())
+            || !enrolment::is_retired(token, &old.identity)?
+        {
+            return Ok(());
+        }
+        enrolment::enrol_again(token, config, self.new_settings(token)?).with_context(|| {
+            format!(
+                "the cluster no longer accepts the identity {}, and joining again failed",
+                old.identity.display()
+            )
+        })
     }
 
     /// Validates the flags of a new server, and returns them as the keys of its configuration file.
     fn new_settings(&self, token: &JoinToken) -> Result<Table> {
         let metaservers = token.metaservers.iter().map(|(id, at)| (id.0, at.clone()));
         let flags = Run {
-            config: None,
+            config: self.config.clone().filter(|config| config.exists()),
             identity: Some(IDENTITY.into()),
             metaservers: metaservers.collect(),
             ..self.clone()
@@ -66,8 +83,10 @@ impl Run {
         let Settings {
             mut server,
             metrics_listen,
+            options,
             ..
         } = flags.settings()?;
+        let configured = server.disks.clone();
         for disk in &mut server.disks {
             disk.path = std::path::absolute(&disk.path)?;
             check_new_directory(&disk.path)?;
@@ -81,6 +100,7 @@ impl Run {
         }
         let mut settings = Table::try_from(server)?;
         settings.remove("replace_disk");
+        super::options::store(&options, &configured, &mut settings);
         metrics::store_address(&mut settings, metrics_listen);
         Ok(settings)
     }
