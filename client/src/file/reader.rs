@@ -6,6 +6,7 @@ use super::prefetch::Prefetcher;
 use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::source::Piece;
 use crate::context::RequestContext;
+use crate::data::chunk_range::ChunkRange;
 use crate::data::fragments::scheme_of;
 use crate::data::refusals::Refusals;
 use crate::file::progress::Progress;
@@ -18,7 +19,7 @@ use quarry_common::task::{self, BoxFuture};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,6 +31,12 @@ const CODED_UNIT_LEN_MAX: u32 = (WINDOW_LEN * 3 / 4) as u32;
 
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
+
+/// A read fails if its data moves this often in a row before it can be fetched.
+const MOVES_MAX: u32 = 16;
+
+/// How often a read that waits for the dataservers checks that the file still refers to its chunk.
+const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Zeros for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -196,55 +203,106 @@ impl Reader {
     #[inline(never)]
     fn load(self: Arc<Self>, offset: u64, segment: Segment) -> BoxFuture<'static, Result<Loaded>> {
         Box::pin(async move {
-            let mut range = match segment {
-                Segment::Hole(len) => return Ok(Loaded::Zeros(len)),
-                Segment::Inline(bytes) => return Ok(Loaded::Data(vec![bytes])),
-                Segment::Chunk(range) => range,
-            };
-            let data = &self.context.shared.data;
-            let (mut refusals, mut moves) = (Refusals::new(), 0);
-            while moves < 3 {
-                let error = match data.fetch(&self.name, &range).await {
-                    Ok(pieces) => return Ok(Loaded::Data(pieces)),
-                    Err(error) => error,
-                };
-                let is_lost = match error.code {
-                    // The capability or its key has expired. Fresh extents carry new ones.
-                    Code::BadCapability => match refusals.handle(Instant::now()) {
-                        Some(pause) => {
-                            tokio::time::sleep(pause).await;
-                            false
-                        }
-                        None => return Err(error.context(&self.name)),
-                    },
-                    // Extent merging or a conversion may have moved the data to another chunk and deleted this one.
-                    Code::Io => true,
-                    _ => return Err(error),
-                };
-                moves += u32::from(is_lost);
-                self.forget();
-                // A window that another read has just cached might end within the range.
-                let len = u64::from(range.len);
-                let again = match self.fetch_window(offset, len).await {
-                    Err(_) if is_lost => return Err(error),
-                    again => again?.at(offset, len),
-                };
-                match again {
-                    Some(Segment::Chunk(again))
-                        if is_lost && (again.pool, again.chunk) == (range.pool, range.chunk) =>
-                    {
-                        return Err(error);
+            match segment {
+                Segment::Hole(len) => Ok(Loaded::Zeros(len)),
+                Segment::Inline(bytes) => Ok(Loaded::Data(vec![bytes])),
+                Segment::Chunk(_) => self.load_range(offset, segment).await.map(Loaded::Data),
+            }
+        })
+    }
+
+    /// Reads the range of the file that `first` covers. If its chunk is gone, follows the current extents.
+    async fn load_range(&self, mut offset: u64, first: Segment) -> Result<Vec<Bytes>> {
+        let end = offset + first.span();
+        let (mut next, mut pieces) = (Some(first), Vec::new());
+        let (mut refusals, mut moves) = (Refusals::new(), 0);
+        while let Some(segment) = next.take().filter(|_| moves < MOVES_MAX) {
+            let len = segment.span();
+            match segment {
+                Segment::Hole(len) => pieces.push(Bytes::from(vec![0u8; len as usize])),
+                Segment::Inline(bytes) => pieces.push(bytes),
+                Segment::Chunk(range) => match self.fetch(offset, &range).await {
+                    Ok(found) => pieces.extend(found),
+                    Err(error) => {
+                        moves += u32::from(error.code == Code::Io);
+                        next = self.relocate(offset, &range, error, &mut refusals).await?;
+                        continue;
                     }
-                    Some(Segment::Chunk(again)) if again.len == range.len => range = again,
-                    _ => break,
+                },
+            }
+            (offset, moves) = (offset + len, 0);
+            if offset == end {
+                return Ok(pieces);
+            }
+            next = self.segment(offset, end - offset).await?;
+        }
+        let text = format!(
+            "{}: the file was modified while it was being read",
+            self.name
+        );
+        Err(Error::new(Code::Stale, text))
+    }
+
+    /// Fetches the chunk range at `offset` of the file. Fails with `Io` if the chunk is replaced while the read waits:
+    /// it may then remain only on a dataserver that is down.
+    async fn fetch(&self, offset: u64, range: &ChunkRange) -> Result<Vec<Bytes>> {
+        let replaced = async {
+            loop {
+                tokio::time::sleep(RECHECK_EVERY).await;
+                let window = Box::pin(Window::fetch(&self.context, self.inode, offset, 1)).await;
+                match window.map(|window| window.at(offset, 1)) {
+                    Ok(Some(Segment::Chunk(now)))
+                        if (now.pool, now.chunk) == (range.pool, range.chunk) => {}
+                    Ok(Some(_)) => return,
+                    Ok(None) | Err(_) => {}
                 }
             }
-            let text = format!(
-                "{}: the file was modified while it was being read",
-                self.name
-            );
-            Err(Error::new(Code::Stale, text))
-        })
+        };
+        tokio::select! {
+            biased;
+            fetched = self.context.shared.data.fetch(&self.name, range) => fetched,
+            () = replaced => {
+                let text = format!("{}: chunk {} was replaced during a read", self.name, range.chunk);
+                Err(Error::new(Code::Io, text))
+            }
+        }
+    }
+
+    /// Returns the current segment at `offset` after a read of `range` has failed, or `error` if a retry cannot help.
+    async fn relocate(
+        &self,
+        offset: u64,
+        range: &ChunkRange,
+        error: Error,
+        refusals: &mut Refusals,
+    ) -> Result<Option<Segment>> {
+        let is_lost = match error.code {
+            // The capability or its key has expired. Fresh extents carry new ones.
+            Code::BadCapability => match refusals.handle(Instant::now()) {
+                Some(pause) => {
+                    tokio::time::sleep(pause).await;
+                    false
+                }
+                None => return Err(error.context(&self.name)),
+            },
+            // The chunk may have been deleted after an overwrite, a merge or a conversion.
+            Code::Io => true,
+            _ => return Err(error),
+        };
+        self.forget();
+        let len = u64::from(range.len);
+        let again = match self.fetch_window(offset, len).await {
+            Err(_) if is_lost => return Err(error),
+            again => again?.at(offset, len),
+        };
+        match again {
+            Some(Segment::Chunk(again))
+                if is_lost && (again.pool, again.chunk) == (range.pool, range.chunk) =>
+            {
+                Err(error)
+            }
+            again => Ok(again),
+        }
     }
 
     /// Reads up to `len` bytes at `offset`. The result is shorter only at the end of the file.
