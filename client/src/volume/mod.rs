@@ -110,6 +110,7 @@ impl WriterLock {
 
 impl Drop for WriterLock {
     fn drop(&mut self) {
+        self.file.stop_keeping_writes();
         // Without a runtime, the lock ends with the session.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let released = self.file.close_locks(LockKind::Whole, self.owner);
@@ -181,7 +182,7 @@ impl Volume {
                         let text = format!("{name}: the volume has just been removed");
                         return Err(Error::new(Code::NotFound, text));
                     }
-                    file.pack_writes();
+                    file.use_as_block_device();
                     (Some(lock), locked.size)
                 }
             };
@@ -225,6 +226,12 @@ impl Volume {
     /// `Io` if this writer was fenced, or the failure that lost unflushed writes.
     pub fn check(&self) -> Result<()> {
         self.0.file.check_nothing_lost()
+    }
+
+    /// Returns whether every write that has returned is durable.
+    #[doc(hidden)]
+    pub fn is_flushed(&self) -> bool {
+        self.0.file.is_durable()
     }
 
     fn range(&self, offset: u64, len: u64) -> Result<Range<u64>> {
@@ -279,7 +286,7 @@ impl Volume {
     /// Buffers a write, and waits only if the buffer is full.
     ///
     /// # Errors
-    /// `ReadOnly`; `Invalid` beyond the end of the volume; those of [`Volume::check`].
+    /// `ReadOnly`; `Invalid` beyond the end of the volume; those of [`Volume::flush`].
     pub async fn write(&self, offset: u64, bytes: Bytes) -> Result<()> {
         let _open = self.begin_change().await?;
         let range = self.range(offset, bytes.len() as u64)?;
@@ -307,7 +314,7 @@ impl Volume {
             if len == 0 || volume.extents(offset, len, 1).await? == [hole] {
                 return Ok(());
             }
-            let punched = volume.0.file.punch(range.clone(), true).await;
+            let punched = volume.0.file.trim(range.clone()).await;
             volume.0.read_ahead.invalidate(&range);
             punched
         });
@@ -318,7 +325,8 @@ impl Volume {
     /// Makes all writes that have returned durable. Concurrent flushes share one commit.
     ///
     /// # Errors
-    /// Same as [`Volume::check`].
+    /// Those of [`Volume::check`], which are final. After any other, such as `ClusterFull`, the volume has kept its
+    /// writes, and the call can be repeated.
     pub async fn flush(&self) -> Result<()> {
         let wanted = self.0.accepted.load(Ordering::SeqCst);
         let mut flushed = self.0.flushed.lock().await;
@@ -365,9 +373,10 @@ impl Volume {
     /// Flushes the volume and releases its lock, for all clones. Dropping the last clone does that in the background.
     ///
     /// # Errors
-    /// Same as [`Volume::flush`]. The lock is released even then.
+    /// Same as [`Volume::flush`]. The unflushed writes are then lost, and the lock is still released.
     pub async fn close(&self) -> Result<()> {
         *self.0.is_closed.write().await = true;
+        self.0.file.stop_keeping_writes();
         let flushed = self.flush().await;
         match &self.0.lock {
             Some(lock) => flushed.and(lock.release().await),

@@ -1,6 +1,7 @@
 //! Accepts connections, and takes each through admission, the handshake, transmission and the close of its volume.
 
 use crate::config::ADMISSION_TIMEOUT;
+use crate::exports::Device;
 use crate::gateway::Gateway;
 use crate::handshake::{self, Attachment};
 use crate::listener::{Admission, Listener, Stream};
@@ -90,6 +91,20 @@ pub(crate) async fn serve(
     timeout(CLOSE_TIMEOUT, stream.shutdown()).await.ok();
 }
 
+/// Flushes and unlocks a volume. A stopping gateway insists only on the flush, because the lock ends with its session.
+async fn close(gateway: &Gateway, device: &dyn Device) -> quarry_common::Result<()> {
+    let mut closing = device.close();
+    loop {
+        tokio::select! {
+            closed = &mut closing => return closed,
+            () = gateway.grace_expired() => {}
+        }
+        if device.is_flushed() {
+            return Ok(());
+        }
+    }
+}
+
 /// Sends the last reply of the handshake, serves requests, and then flushes and closes the volume.
 async fn serve_attached(
     gateway: &Arc<Gateway>,
@@ -110,7 +125,7 @@ async fn serve_attached(
         gateway.metrics.transfer_errors.add(1);
         tracing::warn!(export = %name, peer, "the connection broke: {error}");
     }
-    match device.close().await {
+    match close(gateway, device.as_ref()).await {
         Ok(()) => tracing::info!(export = %name, peer, "detached"),
         Err(error) => {
             tracing::error!(export = %name, peer, "writes since the last flush may be lost: {error}");

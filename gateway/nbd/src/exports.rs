@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quarry_client::{Client, Volume, VolumeAccess, VolumeExtent, escaped};
 use quarry_common::retry::Backoff;
 use quarry_common::token::OpenFileToken;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Kind, Result};
 use quarry_monitor::BoxFuture;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -20,9 +20,13 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delays between attempts to lock a volume. The previous writer has often just disconnected.
 const ATTACH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
+/// The delays between attempts of a request that an outage has interrupted.
+const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+
 /// An attached volume. The methods are those of [`Volume`].
 pub(crate) trait Device: Send + Sync {
     fn export(&self) -> Export;
+    fn is_flushed(&self) -> bool;
     fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, Result<Vec<Bytes>>>;
     fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, Result<()>>;
     fn zero(&self, offset: u64, len: u64) -> BoxFuture<'_, Result<()>>;
@@ -46,7 +50,35 @@ pub(crate) trait Exports: Send + Sync {
     fn attach<'a>(&'a self, name: &'a [u8]) -> BoxFuture<'a, Result<Box<dyn Device>>>;
 }
 
+/// Repeats an idempotent request until it succeeds, or fails for a reason that waiting does not remove.
+async fn retrying<T, F>(volume: &Volume, attempt: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut backoff = REQUEST_BACKOFF;
+    loop {
+        let error = match attempt().await {
+            Err(error) if volume.check().is_ok() => error,
+            done => return done,
+        };
+        let is_temporary = match error.kind() {
+            Kind::Retry | Kind::Refresh | Kind::Unavailable => true,
+            Kind::Fenced => error.code != Code::WrongRole,
+            Kind::Posix(_) | Kind::Corrupt | Kind::NoSpace | Kind::Malformed | Kind::Bug => false,
+        };
+        if !is_temporary {
+            return Err(error);
+        }
+        tracing::warn!("repeating a request: {error}");
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+}
+
 impl Device for Volume {
+    fn is_flushed(&self) -> bool {
+        Volume::is_flushed(self)
+    }
+
     fn export(&self) -> Export {
         Export {
             size: self.size(),
@@ -55,19 +87,21 @@ impl Device for Volume {
     }
 
     fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, Result<Vec<Bytes>>> {
-        Box::pin(Volume::read(self, offset, len))
+        Box::pin(retrying(self, move || Volume::read(self, offset, len)))
     }
 
     fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, Result<()>> {
-        Box::pin(Volume::write(self, offset, bytes))
+        Box::pin(retrying(self, move || {
+            Volume::write(self, offset, bytes.clone())
+        }))
     }
 
     fn zero(&self, offset: u64, len: u64) -> BoxFuture<'_, Result<()>> {
-        Box::pin(Volume::zero(self, offset, len))
+        Box::pin(retrying(self, move || Volume::zero(self, offset, len)))
     }
 
     fn flush(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(Volume::flush(self))
+        Box::pin(retrying(self, move || Volume::flush(self)))
     }
 
     fn extents(
@@ -76,11 +110,17 @@ impl Device for Volume {
         len: u64,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<VolumeExtent>>> {
-        Box::pin(Volume::extents(self, offset, len, limit))
+        Box::pin(retrying(self, move || {
+            Volume::extents(self, offset, len, limit)
+        }))
     }
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(Volume::close(self))
+        Box::pin(async move {
+            // Closing makes one last attempt, and reports the result.
+            Device::flush(self).await.ok();
+            Volume::close(self).await
+        })
     }
 }
 

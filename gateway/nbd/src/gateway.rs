@@ -7,7 +7,11 @@ use quarry_common::task::Stop;
 use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 use tokio::sync::Semaphore;
+
+/// How long a stopping gateway waits for replies to be sent, and then for the lock of a flushed volume to be released.
+const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// The exports, settings and resources of a running gateway.
 pub(crate) struct Gateway {
@@ -33,5 +37,11 @@ impl Gateway {
             metrics: Metrics::new(),
             stop: Stop::new(),
         })
+    }
+
+    /// Waits until the gateway is stopping, and then for [`STOP_GRACE`].
+    pub async fn grace_expired(&self) {
+        self.stop.stopped().await;
+        tokio::time::sleep(STOP_GRACE).await;
     }
 }

@@ -32,6 +32,8 @@ pub struct Server {
 impl Server {
     /// Binds the listen address and starts to serve. All clients act as the user of `client`.
     ///
+    /// An outage that exceeds the client's [deadlines](quarry_client::Options) can fail requests, so set those to years.
+    ///
     /// # Errors
     /// `Configuration` for an invalid setting, unusable TLS files or an address that cannot be bound.
     #[inline(never)]

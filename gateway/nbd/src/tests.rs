@@ -44,6 +44,8 @@ struct State {
     /// The operations that have completed.
     log: Vec<&'static str>,
     is_fenced: bool,
+    /// Whether zeroing, flushing and closing wait for ever.
+    is_cut_off: bool,
 }
 
 /// The export `disk`.
@@ -70,8 +72,15 @@ impl Disk {
         Ok(())
     }
 
+    async fn reach(&self) {
+        if self.state().is_cut_off {
+            std::future::pending::<()>().await;
+        }
+    }
+
     fn apply_slowly(&self, op: &'static str, offset: u64, len: u64) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            self.reach().await;
             sleep(DISK_DELAY).await;
             self.apply(op, offset, &vec![0; len as usize])
         })
@@ -79,6 +88,10 @@ impl Disk {
 }
 
 impl Device for Disk {
+    fn is_flushed(&self) -> bool {
+        self.log().last() != Some(&"write")
+    }
+
     fn export(&self) -> Export {
         EXPORT
     }
@@ -113,7 +126,10 @@ impl Device for Disk {
     }
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(ready(self.apply("close", 0, &[])))
+        Box::pin(async move {
+            self.reach().await;
+            self.apply("close", 0, &[])
+        })
     }
 }
 
@@ -380,4 +396,21 @@ async fn a_stop_answers_the_requests_in_flight_and_counts_failed_closes() {
     peer.expect_reply(0, 5).await;
     peer.expect_end().await;
     assert_eq!(peer.gateway.failed_closes.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_during_an_outage_fails_no_request_and_waits_only_for_unflushed_writes() {
+    for flags in [FUA, 0] {
+        let mut peer = Peer::attach(false).await;
+        peer.write(flags, 1, b"a").await;
+        peer.expect_reply(1, 0).await;
+        peer.disk.state().is_cut_off = true;
+        peer.request(TRIM, 0, 0, 1).await;
+        sleep(A_MOMENT).await;
+        let stopped = timeout(Duration::from_secs(60), peer.gateway.stop.stop()).await;
+        assert_eq!(stopped.is_ok(), flags == FUA);
+        if stopped.is_ok() {
+            peer.expect_end().await;
+        }
+    }
 }

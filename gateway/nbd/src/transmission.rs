@@ -15,20 +15,17 @@ use quarry_common::task::{self, Stop, poll_once};
 use std::io::{self, ErrorKind, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// The read buffer. One system call fetches many small writes, and large ones bypass it.
 const READ_BUFFER_LEN: usize = 64 << 10;
 
 /// The most replies that are sent together.
 const REPLIES_AT_ONCE: usize = 64;
-
-/// How long a stopping gateway keeps sending replies.
-const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// A request's shares of its connection's memory and of the gateway's.
 type Permits = [OwnedSemaphorePermit; 2];
@@ -70,16 +67,12 @@ impl Session {
         let mut reader = BufReader::with_capacity(READ_BUFFER_LEN, reader);
         // The permits bound this queue.
         let (sender, mut replies) = unbounded_channel();
-        let (stop, reading) = (&self.gateway.stop, self.gateway.stop.part());
+        let reading = self.gateway.stop.part();
         let receiving = Arc::clone(&self).receive_all(&mut reader, sender, &reading);
         let sending = async {
-            let overdue = async {
-                stop.stopped().await;
-                sleep(STOP_GRACE).await;
-            };
             let sent = tokio::select! {
                 sent = send_replies(&mut writer, &mut replies) => sent,
-                () = overdue => Err(io::Error::from(ErrorKind::TimedOut)),
+                () = self.gateway.grace_expired() => Err(io::Error::from(ErrorKind::TimedOut)),
             };
             // After other errors the peer has closed, and the requests that it sent before are still executed.
             if (sent.as_ref()).is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
@@ -157,14 +150,20 @@ impl Session {
         let started = Instant::now();
         let (device, extensions) = (&self.attachment.device, self.attachment.extensions);
         let mut command = request.command(device.export(), extensions);
-        if command == Ok(Command::Write)
-            && let Err(error) = device.write(request.offset, payload).await
-        {
-            command = Err(Failure::from(error));
+        if command == Ok(Command::Write) {
+            let written = device.write(request.offset, payload);
+            match self.unless_stopped(written).await {
+                Some(Ok(())) => {}
+                Some(Err(error)) => command = Err(Failure::from(error)),
+                None => return,
+            }
         }
         let mut rest = Box::pin(async move {
             let result = match command {
-                Ok(command) => self.finish(request, command).await.map_err(Failure::from),
+                Ok(command) => match self.unless_stopped(self.finish(request, command)).await {
+                    Some(result) => result.map_err(Failure::from),
+                    None => return,
+                },
                 Err(failure) => Err(failure),
             };
             self.record(request, started, &result);
@@ -178,6 +177,16 @@ impl Session {
         // The volume then sees reads in their order of arrival, which its read-ahead needs.
         if poll_once(rest.as_mut()).is_pending() {
             task::spawn(rest);
+        }
+    }
+
+    /// Runs `work`, unless the gateway stops and cannot wait for it. The request then gets no reply: a client repeats
+    /// it after reconnecting, whereas an error would reach its file system.
+    async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            () = self.gateway.grace_expired() => None,
         }
     }
 

@@ -2,13 +2,45 @@
 
 use super::SharedFile;
 use quarry_common::error::Result;
+use quarry_common::wire::meta::Source;
 use std::ops::Range;
 
 impl SharedFile {
-    /// Makes short, scattered writes share chunks. That saves most of the cost of a chunk per write, but a later read
+    /// Makes the file a block device, which keeps its writes through temporary failures. The caller must hold the
+    /// file's exclusive lock for as long as it writes.
+    ///
+    /// Short, scattered writes then share chunks. That saves most of the cost of a chunk per write, but a later read
     /// of one write fetches the whole chunk of up to 64 KiB.
-    pub(crate) fn pack_writes(&self) {
-        self.state().packs_writes = true;
+    pub(crate) fn use_as_block_device(&self) {
+        let mut state = self.state();
+        state.is_block_device = true;
+        state.keeps_writes = true;
+    }
+
+    /// Makes the next failure of write-back discard the buffer. No write may outlive the lock that fences it.
+    pub(crate) fn stop_keeping_writes(&self) {
+        self.state().keeps_writes = false;
+    }
+
+    /// Returns whether every accepted write is durable.
+    pub(crate) fn is_durable(&self) -> bool {
+        let state = self.state();
+        state.is_settled() && state.failed.is_none()
+    }
+
+    /// Like [`SharedFile::punch`], but also works while earlier writes wait for space. Not cancel-safe.
+    pub(crate) async fn trim(&self, range: Range<u64>) -> Result<()> {
+        let mut write_back = self.write_back.lock().await;
+        if let Err(error) = self.commit_all(&mut write_back).await {
+            self.stall_or_lose(&mut write_back, &error);
+        }
+        self.check_nothing_lost()?;
+        let cleared = self.clear(range.clone(), Source::Punch).await;
+        cleared.map_err(|error| self.named(error))?;
+        if self.is_stalled() {
+            self.change(|state| state.dirty.discard_fresh(&range));
+        }
+        Ok(())
     }
 
     /// Like [`SharedFile::check`], but also fails once accepted writes were lost.

@@ -163,7 +163,7 @@ impl SharedFile {
 
     /// Turns a range into a hole, in several mutations if it has more extents than one may remove.
     #[inline(never)]
-    fn clear(&self, range: Range<u64>, source: Source) -> BoxFuture<'_, Result<()>> {
+    pub(super) fn clear(&self, range: Range<u64>, source: Source) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Range { mut start, end } = range;
             let mut step = end.saturating_sub(start);

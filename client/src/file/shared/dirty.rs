@@ -139,6 +139,20 @@ impl Dirty {
         self.in_flight.remove(range);
     }
 
+    /// Makes the data in flight fresh again, except where it was overwritten since. It must not have been committed.
+    pub fn requeue(&mut self) {
+        let newer = std::mem::replace(&mut self.fresh, std::mem::take(&mut self.in_flight));
+        for (offset, bytes) in newer.range(&(0..u64::MAX)) {
+            self.fresh.put(offset, bytes);
+        }
+    }
+
+    /// Drops the fresh data within a range.
+    pub fn discard_fresh(&mut self, range: &Range<u64>) {
+        self.flush_gathered();
+        self.fresh.remove(range);
+    }
+
     /// Drops all buffered data.
     pub fn discard(&mut self) {
         *self = Dirty::default();
@@ -177,6 +191,7 @@ mod tests {
         Write(u64, usize, u8),
         HandOn(u64),
         Commit,
+        Requeue,
         Read(u64, u64),
     }
 
@@ -185,6 +200,7 @@ mod tests {
             4 => (0u64..200, 1usize..40, any::<u8>()).prop_map(|(at, len, fill)| Step::Write(at, len, fill)),
             1 => (1u64..30).prop_map(Step::HandOn),
             1 => Just(Step::Commit),
+            1 => Just(Step::Requeue),
             2 => (0u64..240, 1u64..80).prop_map(|(at, len)| Step::Read(at, len)),
         ];
         proptest::collection::vec(step, 1..80)
@@ -209,6 +225,10 @@ mod tests {
                                 model.on_the_way.push((run, pieces));
                             }
                         }
+                    }
+                    Step::Requeue => {
+                        model.on_the_way.clear();
+                        dirty.requeue();
                     }
                     Step::Commit => {
                         for (run, pieces) in model.on_the_way.drain(..) {

@@ -12,6 +12,7 @@ pub(super) mod dirty;
 mod locks;
 mod origin;
 mod overlay;
+mod stall;
 mod table;
 mod upkeep;
 mod users;
@@ -101,8 +102,12 @@ struct State {
     granted: u8,
     /// Whether a lock was ever acquired through this file.
     has_locked: bool,
-    /// Whether short, scattered writes share chunks.
-    packs_writes: bool,
+    /// Whether the file is a block device. See [`SharedFile::use_as_block_device`].
+    is_block_device: bool,
+    /// Whether a temporary failure of write-back keeps the buffered writes.
+    keeps_writes: bool,
+    /// When write-back last failed, if the writes that it kept are still uncommitted.
+    stalled_at: Option<Instant>,
     /// Whether the write-back task is running.
     has_write_back_task: bool,
     /// Why accepted writes were lost. All handles keep receiving this error, and a later open gets a new `SharedFile`.
@@ -156,12 +161,17 @@ impl SharedFile {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let done = change(&mut state);
-        let len = state.dirty.len() + state.appended.len();
+        let len = match state.stalled_at {
+            // A stalled file accepts no more data, and must not block the writers of other files.
+            Some(_) => 0,
+            None => state.dirty.len() + state.appended.len(),
+        };
         self.budget.change(state.counted, len);
         state.counted = len;
         if state.dirty.is_empty() {
             state.written = None;
             state.origin = None;
+            state.stalled_at = None;
         }
         done
     }
@@ -286,6 +296,9 @@ impl SharedFile {
                 // Otherwise this write would be checked for conflicts as if it belonged to the lost session.
                 self.sync().await?;
             }
+            if self.is_stalled() {
+                self.sync().await?;
+            }
             let fewer = self.fewer.notified();
             tokio::pin!(fewer);
             fewer.as_mut().enable();
@@ -294,15 +307,19 @@ impl SharedFile {
                 if let Some(error) = &state.failed {
                     return Err(error.clone());
                 }
-                if !has_space || state.dirty.fresh_len() >= FRESH_MAX {
+                if !has_space || state.stalled_at.is_some() || state.dirty.fresh_len() >= FRESH_MAX
+                {
                     return Ok(None);
                 }
                 state.dirty.write(offset, bytes.clone());
                 let now = Instant::now();
                 let first = state.written.map_or(now, |(first, ..)| first);
                 state.written = Some((first, now, Nanos::now()));
-                let seen = shard.meta.seen();
-                state.origin.get_or_insert(Origin { session, seen });
+                // A block device needs no conflict detection: it regains its lock only if the whole file is unchanged.
+                if !state.is_block_device {
+                    let seen = shard.meta.seen();
+                    state.origin.get_or_insert(Origin { session, seen });
+                }
                 Ok(Some(state.dirty.fresh_len()))
             });
             self.start_write_back();
@@ -344,6 +361,12 @@ impl SharedFile {
                         state.has_write_back_task = false;
                         return;
                     }
+                    if state
+                        .stalled_at
+                        .is_some_and(|at| at.elapsed() < stall::RETRY_EVERY)
+                    {
+                        continue;
+                    }
                     (state.is_due(Instant::now()), state.dirty.fresh_len())
                 };
                 let is_due = is_due || !file.budget.has_space();
@@ -355,9 +378,10 @@ impl SharedFile {
                     true => file.commit_all(&mut write_back).await,
                     false => file.send_bulk(&mut write_back).await,
                 };
-                if let Err(error) = done {
+                if let Err(error) = done
+                    && !file.stall_or_lose(&mut write_back, &error)
+                {
                     tracing::warn!("{}: written data was lost: {error}", file.name);
-                    file.lose(&mut write_back, error);
                 }
             }
         });
@@ -388,8 +412,10 @@ impl SharedFile {
         let file = Arc::clone(self);
         let task = task::spawn(async move {
             let mut write_back = file.write_back.lock().await;
-            if let Err(error) = file.commit_all(&mut write_back).await {
-                file.lose(&mut write_back, error);
+            if let Err(error) = file.commit_all(&mut write_back).await
+                && file.stall_or_lose(&mut write_back, &error)
+            {
+                return Err(file.named(error));
             }
             if let Some(error) = file.state().failed.clone() {
                 return Err(file.named(error));

@@ -46,12 +46,15 @@ impl WriteBack {
 }
 
 impl SharedFile {
+    /// Cancels the transfers in progress, and abandons the chunks that are not committed.
+    pub(super) fn abandon(&self, write_back: &mut WriteBack) {
+        let assembler = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
+        *write_back = WriteBack::new(assembler);
+    }
+
     /// Discards all uncommitted data, and records the cause.
     pub(super) fn lose(&self, write_back: &mut WriteBack, why: Error) {
-        *write_back = WriteBack::new(Assembler::new(
-            self.context.shared.data.clone(),
-            self.inode.shard(),
-        ));
+        self.abandon(write_back);
         self.change(|state| {
             state.dirty.discard();
             state.deferred = DeferredAttrs::default();
@@ -73,10 +76,19 @@ impl SharedFile {
     }
 
     /// Sends the runs of fresh data that are at least `least` bytes long. After an error, the caller must call
-    /// [`SharedFile::lose`].
+    /// [`SharedFile::lose`] or [`SharedFile::stall_or_lose`].
     pub(super) async fn send(&self, write_back: &mut WriteBack, least: u64) -> Result<()> {
         let runs = self.state().dirty.runs(least);
-        let packs_writes = self.state().packs_writes;
+        self.send_runs(write_back, runs).await
+    }
+
+    /// Sends these ranges of fresh data. Handle errors as for [`SharedFile::send`].
+    pub(super) async fn send_runs(
+        &self,
+        write_back: &mut WriteBack,
+        runs: Vec<Range<u64>>,
+    ) -> Result<()> {
+        let packs_writes = self.state().is_block_device;
         for run in runs {
             if self.state().dirty.is_in_flight(&run) {
                 // Commit older data in the same range first.
@@ -292,6 +304,9 @@ impl SharedFile {
                     *first = Instant::now();
                 }
             });
+            if self.is_stalled() {
+                Box::pin(self.resume(write_back)).await?;
+            }
             self.send(write_back, 1).await?;
             self.commit_deferred(write_back).await?;
             self.commit_in_flight(write_back).await?;

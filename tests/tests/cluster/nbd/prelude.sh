@@ -71,12 +71,13 @@ io() {
   qemu-io -f raw -t writeback -d unmap "${arguments[@]}" "$1" >io.log || { cat io.log; return 1; }
 }
 
-# hold URI: attaches a volume until `release`. The client flushes only when it is told to.
+# hold URI, or hold --image-opts OPTIONS: attaches a volume until `release`. The client flushes only when it is told to.
 hold() {
   rm -f held.in
   mkfifo held.in
   : >held.log
-  qemu-io -f raw -t writeback -d unmap "$1" <held.in >held.log 2>&1 &
+  (($# > 1)) || set -- -f raw "$1"
+  qemu-io -t writeback -d unmap "$@" <held.in >held.log 2>&1 &
   holder=$!
   exec 3>held.in
   eventually has_prompts 1

@@ -14,6 +14,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Requests wait through any outage, because an IO error makes a guest's file system abort.
+const NO_DEADLINE: Duration = Duration::from_secs(50 * 365 * 86_400);
+
 /// Serve block volumes to QEMU and other NBD clients
 ///
 /// The name of an export is the path of a volume, and a volume has one writer at a
@@ -74,7 +77,12 @@ impl Nbd {
                 shutdown: Box::pin(server.shutdown()),
             })
         };
-        service::run(context, Options::default(), metrics_listen, start)
+        let options = Options {
+            meta_deadline: NO_DEADLINE,
+            data_deadline: NO_DEADLINE,
+            ..Options::default()
+        };
+        service::run(context, options, metrics_listen, start)
     }
 
     fn config(self) -> Result<Config, UsageError> {
