@@ -7,6 +7,7 @@ use crate::error;
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
+use quarry_common::note;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -182,7 +183,7 @@ pub fn report_clap_error(clap_error: &clap::Error) -> ExitCode {
         );
     }
     if let Some(variable) = invalid_variable(clap_error) {
-        eprintln!("quarry: this value comes from the environment variable {variable}");
+        note!("quarry: this value comes from the environment variable {variable}");
     }
     ExitCode::from(clap_error.exit_code() as u8)
 }

@@ -26,6 +26,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     quarry_common::task::abort_on_panic();
+    quarry_common::telemetry::survive_file_size_limit();
     #[cfg(feature = "mount")]
     if let Some(request) = os::mount_helper::parse(&std::env::args_os().collect::<Vec<_>>()) {
         return args::mount(request);

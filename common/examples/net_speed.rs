@@ -4,6 +4,8 @@
 //!
 //! `cargo run --release -p quarry-common --example net_speed [WORKERS [SECONDS]]`
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use bytes::Bytes;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID};
 use quarry_common::ids::{ClusterId, ServerId};

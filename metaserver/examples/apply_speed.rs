@@ -1,6 +1,8 @@
 //! Measures single-threaded apply and read speed on RocksDB: `cargo run --release -p quarry-metaserver --example
 //! apply_speed`.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use quarry_common::ids::{
     ClusterId, InodeId, KeyNumber, PoolId, RequestNumber, ServerId, SessionId, Uid, Version,
 };

@@ -3,6 +3,8 @@
 //!
 //! The directory selects the disk to measure. It must not exist, and is removed afterwards.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{ServerId, ShardId};

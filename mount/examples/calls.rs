@@ -7,6 +7,8 @@
 //!     calls sync DIR SECONDS             writes and syncs random 4 KiB blocks of a 64 MiB file
 //!     calls sync-library PATH SECONDS    the same through the client library, using QUARRY_CLUSTER
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, OpenOptions};
 use std::fs::{self, File};

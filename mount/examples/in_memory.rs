@@ -3,6 +3,8 @@
 //!
 //!     in_memory DIR      mounts at DIR and serves until it is unmounted
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 use fuser::{
     BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
     Generation, INodeNo, InitFlags, KernelConfig, LockOwner, MountOption, OpenFlags, RenameFlags,

@@ -2,6 +2,7 @@
 //!
 //! The programs are frozen: if one stops compiling, fix the library. `scripts/gate/api.sh` checks the rest of the API.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(dead_code, deprecated, clippy::large_futures)]
 
 mod release_0_1;

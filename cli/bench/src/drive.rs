@@ -5,6 +5,7 @@ use super::events::EventCounters;
 use super::report::{Figure, Work};
 use anyhow::Result;
 use hdrhistogram::Histogram;
+use quarry_common::note;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -88,7 +89,7 @@ impl Meter {
         F: Fn(u32, u64) -> W + Clone + Send + 'static,
         W: Future<Output = Result<()>> + Send,
     {
-        eprintln!("{name}");
+        note!("{name}");
         let counted = self.counters.read();
         let before = self.processes.so_far();
         let started = Instant::now();

@@ -25,6 +25,7 @@ use quarry_admin::future::LocalFuture;
 use quarry_admin::text::format::counted;
 use quarry_client::Client;
 use quarry_command::context::{Context, interruptible};
+use quarry_common::note;
 use quarry_common::task;
 use quarry_common::wire::meta::Status;
 use report::Report;
@@ -238,7 +239,7 @@ impl Bed<'_> {
     /// The local disk cannot be written.
     pub async fn limits(&self, len: u64) -> Result<Limits> {
         let scratch = self.scratch.clone();
-        eprintln!("measuring this machine in {}", scratch.display());
+        note!("measuring this machine in {}", scratch.display());
         task::spawn_blocking(move || Limits::measure(&scratch, len)).await?
     }
 }

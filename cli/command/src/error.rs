@@ -2,6 +2,7 @@
 
 pub use quarry_admin::text::error_text as text;
 
+use quarry_common::note;
 use std::fmt;
 use std::process::ExitCode;
 
@@ -90,7 +91,7 @@ pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(3);
     }
     // `command` is the name of a module.
-    eprintln!("quarry: {}: {}", command.replace('_', "-"), text(error));
+    note!("quarry: {}: {}", command.replace('_', "-"), text(error));
     if error.is::<UsageError>() {
         ExitCode::from(2)
     } else if error.chain().any(|cause| cause.is::<Interrupted>()) {
@@ -117,7 +118,7 @@ pub fn is_fatal(error: &anyhow::Error) -> bool {
 /// Prints one failure of a command that continues with its other operands.
 pub fn report_one(command: &str, error: &anyhow::Error) {
     if !error.is::<Reported>() {
-        eprintln!("quarry: {command}: {}", text(error));
+        note!("quarry: {command}: {}", text(error));
     }
 }
 

@@ -7,6 +7,7 @@ use crate::output::progress::ProgressDisplay;
 use crate::parse::path::escaped;
 use anyhow::{Result, anyhow};
 use quarry_client::{CopyRules, Progress, Transfer, TransferEvent, TreeOptions};
+use quarry_common::note;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -114,8 +115,7 @@ impl Events {
 
     fn warn(&self, text: &str) {
         let command = self.command;
-        self.display
-            .above(|| eprintln!("quarry: {command}: {text}"));
+        self.display.above(|| note!("quarry: {command}: {text}"));
     }
 
     fn list(&self, from: &Path, to: &Path, is_json: bool) {
@@ -274,7 +274,7 @@ pub fn finish(
         if interrupted {
             line.push_str("; no partial files are visible");
         }
-        eprintln!("{line}");
+        note!("{line}");
     }
     done?;
     match failed + skipped {

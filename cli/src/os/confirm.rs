@@ -1,6 +1,7 @@
 //! Asks yes-or-no questions for the `-i` flag of the file commands.
 
 use anyhow::Result;
+use quarry_common::telemetry::write_stderr;
 use std::io::BufRead;
 
 /// Prints `question` to standard error and reads one line from standard input. Only an answer that starts with `y`
@@ -9,7 +10,7 @@ use std::io::BufRead;
 /// # Errors
 /// Standard input cannot be read.
 pub async fn confirm(command: &str, question: &str) -> Result<bool> {
-    eprint!("quarry: {command}: {question}? ");
+    write_stderr(&format!("quarry: {command}: {question}? "));
     let (sender, answer) = tokio::sync::oneshot::channel();
     // Not a task of the runtime, which would wait for the answer after Ctrl-C.
     std::thread::spawn(move || {

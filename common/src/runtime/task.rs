@@ -129,7 +129,7 @@ pub fn abort_on_panic() {
         let name = thread.name().unwrap_or("?");
         tracing::error!("internal error: thread {name}: {panic}\n{backtrace}");
         // Once more without the logger, which may be what panicked or not be there.
-        eprintln!("quarry: internal error, aborting: thread {name}: {panic}");
+        crate::note!("quarry: internal error, aborting: thread {name}: {panic}");
         std::process::abort();
     }));
 }

@@ -9,6 +9,8 @@
 //! | `QUARRY_SEED=N` | Replays one seed. |
 //! | `QUARRY_TRACE=1` | Prints every command, answer, call and fault. |
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod determinism;
 mod disks;
 mod generator;

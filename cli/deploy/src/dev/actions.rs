@@ -8,6 +8,7 @@ use super::log::log_tail;
 use super::servers::{Action, ServerInfo, State};
 use anyhow::{Context as _, Result, bail};
 use quarry_command::context::Context;
+use quarry_common::note;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -137,7 +138,7 @@ fn report_slow_start(server: &ServerInfo) {
     };
     let end = log_tail(log, server.log_from);
     let last = end.lines().last().unwrap_or("nothing");
-    eprintln!(
+    note!(
         "quarry: dev: {} is still {}; last line of {}: {last}",
         server.name,
         server.state,

@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use anyhow::Result;
+use quarry_common::note;
 use quarry_mount::{Unmount, unmount};
 use std::path::PathBuf;
 
@@ -34,7 +35,7 @@ impl Umount {
             force: self.force,
         };
         if let Some(process) = unmount(&self.mountpoint, how)? {
-            eprintln!(
+            note!(
                 "quarry: umount: {}: process {process} is still flushing buffered writes",
                 self.mountpoint.display()
             );

@@ -3,6 +3,7 @@
 use crate::context::Context;
 use crate::output::format::rfc3339;
 use anyhow::Result;
+use quarry_common::note;
 use quarry_common::wire::meta::servers::ServerRole;
 use serde_json::json;
 
@@ -41,14 +42,14 @@ impl JoinToken {
             }));
         }
         context.print(&format!("{}\n", token.to_text()))?;
-        eprintln!(
+        note!(
             "This token enrols one server until {expires_at}. Keep it secret. On the new machine, run:"
         );
         if role != Some(ServerRole::Metaserver) {
-            eprintln!("  quarry dataserver run --join TOKEN --disk DIR");
+            note!("  quarry dataserver run --join TOKEN --disk DIR");
         }
         if role != Some(ServerRole::Dataserver) {
-            eprintln!("  quarry metaserver run --join TOKEN");
+            note!("  quarry metaserver run --join TOKEN");
         }
         Ok(())
     }

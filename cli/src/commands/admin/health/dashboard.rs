@@ -8,6 +8,7 @@ use quarry_client::transport::{Peer, Transport};
 use quarry_client::{ClientFile, ProbeResult, QuorumProbe, Role};
 use quarry_common::Error;
 use quarry_common::ids::{ServerId, ShardId, Version};
+use quarry_common::note;
 use quarry_common::time::rounded;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::dashboard::{DashboardOp, DashboardReply, Link};
@@ -72,12 +73,12 @@ impl Dashboard {
             }));
         }
         context.print(&format!("{}\n", link.url))?;
-        eprintln!(
+        note!(
             "This link logs in as {user}. It works once, within {}.",
             rounded(link.valid_for)
         );
         if link.is_issued_by_cluster {
-            eprintln!(
+            note!(
                 "If your browser warns about the certificate, check that it has this SHA-256 fingerprint:\n  {}",
                 link.fingerprint
             );

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use quarry_admin::subsystems::scrub::{self, Report};
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
+use quarry_common::note;
 use quarry_common::wire::meta::scrub::{ScrubChange, ScrubStatus, check_interval};
 
 /// Verify all stored data, and repair bad replicas
@@ -111,7 +112,7 @@ async fn start_and_wait(context: &Context, disk: Option<DiskId>) -> Result<()> {
     }
     let problems = outcome.problems();
     for problem in &problems {
-        eprintln!("quarry: scrub: {problem}");
+        note!("quarry: scrub: {problem}");
     }
     match problems.is_empty() {
         true => Ok(()),

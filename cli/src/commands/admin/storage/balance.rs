@@ -5,6 +5,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use quarry_admin::subsystems::balance::Report;
 use quarry_client::Client;
+use quarry_common::note;
 use quarry_common::wire::meta::balance::{BalanceOp, BalanceStatus, MovePace};
 use std::time::{Duration, Instant};
 
@@ -96,7 +97,7 @@ async fn wait(client: &Client) -> Result<BalanceStatus> {
         }
         let line = Report(&status).activity();
         if line != reported.0 && (reported.0.is_empty() || reported.1.elapsed() >= REPORT_EVERY) {
-            eprintln!("{line}");
+            note!("{line}");
             reported = (line, Instant::now());
         }
         tokio::time::sleep(CHECK_EVERY).await;

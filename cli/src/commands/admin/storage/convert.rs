@@ -7,6 +7,7 @@ use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::{Result, bail};
 use clap::{Subcommand, ValueEnum};
 use quarry_client::Client;
+use quarry_common::note;
 use quarry_common::wire::meta::convert::{ConvertState, ConvertStatus, DirectoryPolicy};
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -139,7 +140,7 @@ async fn wait_for_replicas(client: &Client, dir: &RemotePath) -> Result<()> {
             .last_error
             .filter(|new| reported.as_ref() != Some(new))
         {
-            eprintln!("retrying after an error: {error}");
+            note!("retrying after an error: {error}");
             reported = Some(error);
         }
         tokio::time::sleep(CHECK_EVERY).await;

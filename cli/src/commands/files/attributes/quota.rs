@@ -8,6 +8,7 @@ use crate::parse::value::size;
 use anyhow::Result;
 use clap::{ArgGroup, Subcommand};
 use quarry_client::{Client, escaped};
+use quarry_common::note;
 use quarry_common::size::{self as sizes, Kilobyte};
 use quarry_common::typed::clean;
 use quarry_common::wire::meta::quota::{LimitChange, QuotaChange, QuotaStatus};
@@ -120,13 +121,13 @@ async fn change(context: &Context, dir: &RemotePath, limits: QuotaChange) -> Res
     let (inode, quotas) = context.with_client(apply).await?;
     if let Some(own) = quotas.iter().find(|status| status.dir == inode) {
         if is_over(own) {
-            eprintln!(
+            note!(
                 "quarry quota: {} is already over this quota, and cannot grow until files are deleted",
                 dir.shown()
             );
         }
         if own.spans_shards {
-            eprintln!(
+            note!(
                 "quarry quota: {} spans several shards, and each enforces the limits on its own part",
                 dir.shown()
             );

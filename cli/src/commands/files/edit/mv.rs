@@ -12,6 +12,7 @@ use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Result, bail};
 use quarry_client::{Client, Transfer, TransferEvent, TreeOptions};
 use quarry_common::Code;
+use quarry_common::note;
 use quarry_common::wire::meta::{FileKind, Op, RenameMode};
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -158,7 +159,7 @@ async fn move_by_copy(
     };
     let transfer = Transfer::new(options, Arc::default()).with_listener(|event| {
         if let TransferEvent::Warning(path, text) = event {
-            eprintln!(
+            note!(
                 "quarry: mv: warning: {}: {text}",
                 escaped(path.as_os_str().as_encoded_bytes())
             );

@@ -11,6 +11,7 @@ use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::ids::InodeId;
+use quarry_common::note;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::ffi::OsString;
 use std::time::Duration;
@@ -156,7 +157,7 @@ impl Printer<'_> {
                     let contents = Contents::open(client, attr, shown.clone()).await?;
                     let is_truncated = contents.attr.size < offset;
                     if is_truncated {
-                        eprintln!("quarry: tail: {shown}: file truncated");
+                        note!("quarry: tail: {shown}: file truncated");
                     }
                     self.print(file, &contents, if is_truncated { 0 } else { offset })
                         .await?;
@@ -178,7 +179,7 @@ impl Printer<'_> {
         match named {
             Ok(attr) if file.position.is_some_and(|(inode, _)| inode == attr.inode) => Ok(()),
             Ok(attr) => {
-                eprintln!("quarry: tail: {shown}: following the new file");
+                note!("quarry: tail: {shown}: following the new file");
                 let contents = Contents::open(client, attr, shown).await?;
                 self.print(file, &contents, 0).await
             }

@@ -9,6 +9,7 @@ use crate::parse::location::Operand;
 use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use quarry_client::{CheckEvent, CheckMismatch, CheckOptions, CheckReport};
+use quarry_common::note;
 use quarry_common::wire::meta::FileKind;
 use serde_json::json;
 use std::ffi::OsString;
@@ -183,7 +184,7 @@ impl Output<'_> {
                 failed => format!(", {} could not be compared", grouped(failed)),
             };
             let differences = counted(report.differences, "difference", "differences");
-            eprintln!(
+            note!(
                 "{differences}, {}{failed}",
                 counted(report.equal, "equal file", "equal files")
             );

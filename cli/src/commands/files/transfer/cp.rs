@@ -13,6 +13,7 @@ use crate::parse::at::At;
 use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_client::{Client, CopyRules, Keep, TreeOptions};
+use quarry_common::note;
 use quarry_common::wire::meta::{Attr, FileKind, View};
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -199,7 +200,7 @@ impl Cp {
             bail!("{}: a file name cannot end in '/'", to.shown());
         }
         if copied.sources.get(&Place::of(&there)) == Some(&source) {
-            eprintln!(
+            note!(
                 "quarry: cp: warning: {} is given more than once",
                 from.shown()
             );

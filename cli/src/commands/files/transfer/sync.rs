@@ -14,6 +14,7 @@ use quarry_client::{
     Client, Progress, SyncAction, SyncChange, SyncOptions, SyncReport, Transfer, TransferEvent,
     TreeOptions,
 };
+use quarry_common::note;
 use quarry_common::wire::meta::FileKind;
 use serde_json::json;
 use std::ffi::OsString;
@@ -167,7 +168,7 @@ impl Sync {
                     output.write(b"\n]}\n");
                 }
                 if error.is::<Interrupted>() && !self.dry_run {
-                    eprintln!(
+                    note!(
                         "{}; run the same command again to continue",
                         display.summary("copied")
                     );
@@ -202,7 +203,7 @@ impl Sync {
         let context = output.context;
         let is_complete = report.failed + report.skipped == 0;
         if report.deletions_withheld {
-            eprintln!(
+            note!(
                 "quarry: {}: deletions were skipped because of the errors above",
                 context.command
             );
@@ -229,7 +230,7 @@ impl Sync {
             };
             output.write(format!("{head}{}\n", &totals.to_string()[1..]).as_bytes());
         } else if !self.quiet && (context.terminal || output.is_listing || !is_complete) {
-            eprintln!("{}", summary(report, self.dry_run));
+            note!("{}", summary(report, self.dry_run));
         }
         match (is_complete, output.failure) {
             (false, _) => Err(Reported.into()),
@@ -261,10 +262,10 @@ fn report_event(command: &str, event: TransferEvent<'_>) {
             );
         }
         TransferEvent::Skipped(path, why) => {
-            eprintln!("quarry: {command}: skipped {}: {why}", escape(path))
+            note!("quarry: {command}: skipped {}: {why}", escape(path))
         }
         TransferEvent::Warning(path, text) => {
-            eprintln!("quarry: {command}: {}: {text}", escape(path))
+            note!("quarry: {command}: {}: {text}", escape(path))
         }
     }
 }

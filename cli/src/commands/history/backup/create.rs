@@ -12,6 +12,7 @@ use quarry_backup::create::create;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::format::manifest::Manifest;
 use quarry_client::Progress;
+use quarry_common::note;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -72,7 +73,7 @@ impl Create {
                 .ended
                 .micros()
                 .saturating_sub(manifest.begun.micros());
-            eprintln!(
+            note!(
                 "{}, {} in {:.1} s, {} new",
                 counted(below.files, "file", "files"),
                 human(below.bytes),
@@ -82,7 +83,7 @@ impl Create {
         }
         // Printed last: 'quarry status' shows the last line of a scheduled backup's output.
         for unread in &manifest.unread {
-            eprintln!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
+            note!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
         }
         printed?;
         match manifest.unread.is_empty() {

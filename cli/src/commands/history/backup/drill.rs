@@ -11,6 +11,7 @@ use quarry_backup::drill::{DrillReport, drill};
 use quarry_backup::format::drill::DrillRecord;
 use quarry_backup::repository::{Repository, drills};
 use quarry_client::{Client, ClientFile, Progress};
+use quarry_common::note;
 use quarry_common::time::Nanos;
 use serde_json::json;
 use std::ffi::OsString;
@@ -84,10 +85,10 @@ impl Drill {
             false => context.print(&format!("{id} of {}: {}\n", escaped(path), text(&drilled)))?,
         }
         if let Err(error) = recorded {
-            eprintln!("this drill was not recorded, so 'quarry doctor' will not see it: {error}");
+            note!("this drill was not recorded, so 'quarry doctor' will not see it: {error}");
         }
         if chosen.directories.len() > 1 {
-            eprintln!(
+            note!(
                 "this is the newest of the backups of {}: select another with {}:ID (see 'quarry backup list')",
                 chosen.directories.join(", "),
                 target.shown()
@@ -121,7 +122,7 @@ async fn source(context: &Context) -> Option<Client> {
     match crate::context::connect(found, quarry_client::Options::default()).await {
         Ok(client) => Some(client),
         Err(error) => {
-            eprintln!("quarry: backup: cannot reach the cluster: {error}");
+            note!("quarry: backup: cannot reach the cluster: {error}");
             None
         }
     }

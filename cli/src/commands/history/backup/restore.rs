@@ -14,6 +14,7 @@ use quarry_backup::restore::local::{Disk, new_name};
 use quarry_backup::restore::{Destination, Failures, Warnings, find, restore, restore_one};
 use quarry_client::Progress;
 use quarry_client::local::{Onto, onto};
+use quarry_common::note;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::Arc;
@@ -91,7 +92,7 @@ impl Restore {
             report_one(context.command, &anyhow!("{}: {error}", escaped(path)));
         }
         for warning in &warnings {
-            eprintln!("quarry: {}: warning: {warning}", context.command);
+            note!("quarry: {}: warning: {warning}", context.command);
         }
         match context.json {
             true => {
@@ -99,7 +100,7 @@ impl Restore {
                 summary["warnings"] = warnings.into();
                 context.print_json(&summary)?;
             }
-            false => eprintln!("{}", shown.summary("restored")),
+            false => note!("{}", shown.summary("restored")),
         }
         match failures.is_empty() {
             true => Ok(()),

@@ -12,6 +12,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
 use quarry_common::Code;
+use quarry_common::note;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Snapshot as Taken, SnapshotChange};
 use serde_json::{Value, json};
@@ -205,7 +206,7 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
         return context.print_json(&all.iter().map(value).collect());
     }
     if all.is_empty() {
-        eprintln!(
+        note!(
             "{0}: has no snapshots: take one with 'quarry snapshot create {0}'",
             dir.shown()
         );

@@ -7,6 +7,7 @@ use crate::parse::at::wanted;
 use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Result, anyhow};
 use quarry_client::{Client, Replaced, TreeOptions};
+use quarry_common::note;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
@@ -95,14 +96,14 @@ impl Restore {
         transfer::finish(context, started, done, "restored")?;
         let replaced = found.and_then(|(_, replaced)| replaced);
         if let Some(Replaced::Kept(path)) = &replaced {
-            eprintln!(
+            note!(
                 "quarry: snapshot: {}: the replaced directory is kept here because it has snapshots of its own: \
                  remove it with 'quarry rm -r --snapshots'",
                 escaped(path)
             );
         }
         if let Some(Replaced::Removed(path)) = &replaced {
-            eprintln!(
+            note!(
                 "quarry: snapshot: {}: the replaced directories were deleted under this name: to recover them, pass \
                  it to 'quarry undelete' with --to PATH",
                 escaped(path)

@@ -10,6 +10,7 @@ use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, join, json_object};
 use anyhow::Result;
 use quarry_client::Client;
+use quarry_common::note;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind, Removed};
 use serde_json::{Value, json};
@@ -55,7 +56,7 @@ pub async fn list(
                         true => "",
                         false => "; use -R to include subdirectories",
                     };
-                    eprintln!("{}: no deleted files to restore{hint}", path.shown());
+                    note!("{}: no deleted files to restore{hint}", path.shown());
                 }
                 Ok(())
             })

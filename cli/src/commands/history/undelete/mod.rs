@@ -17,6 +17,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::{Client, PurgeOptions, UndeleteOptions};
 use quarry_common::ids::Version;
+use quarry_common::note;
 use quarry_common::time::Nanos;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -194,7 +195,7 @@ impl Undelete {
         }
         if restored.names > 0 && context.terminal {
             let names = counted(restored.names, "entry", "entries");
-            eprintln!("{}: restored with {names}", target.shown());
+            note!("{}: restored with {names}", target.shown());
         }
         failures.end()
     }

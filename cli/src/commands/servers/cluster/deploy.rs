@@ -7,6 +7,7 @@ use crate::parse::path::json_object;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::identity::Role;
+use quarry_common::note;
 use quarry_common::wire::meta::admin::Liveness;
 use quarry_deploy::server::config_dir::write;
 use serde_json::json;
@@ -69,7 +70,7 @@ impl Deploy {
                 anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
             })?;
         }
-        eprintln!("waiting for the servers to form a cluster");
+        note!("waiting for the servers to form a cluster");
         run_client(Box::pin(interruptible(wait_until_ready(
             &client_file,
             &servers,
@@ -95,11 +96,11 @@ impl Deploy {
 
     fn install(&self, host: &str, servers: &[&Server]) -> Result<()> {
         if let Some(package) = &self.package {
-            eprintln!("{host}: installing {}", package.display());
+            note!("{host}: installing {}", package.display());
             self.ssh(host, INSTALL_PACKAGE, &mut File::open(package)?)?;
         }
         let titles: Vec<String> = servers.iter().map(|server| server.files.title()).collect();
-        eprintln!("{host}: starting {}", titles.join(" and "));
+        note!("{host}: starting {}", titles.join(" and "));
         let texts: Vec<&Texts> = servers.iter().map(|server| &server.files.texts).collect();
         self.ssh(
             host,
@@ -185,7 +186,7 @@ fn pending_by_host(servers: &[Server]) -> BTreeMap<&str, Vec<&Server>> {
     let mut hosts: BTreeMap<&str, Vec<&Server>> = BTreeMap::new();
     for server in servers {
         match server.dir.join(DEPLOYED).exists() {
-            true => eprintln!(
+            true => note!(
                 "{}: {} is already deployed",
                 server.host,
                 server.files.title()

@@ -7,6 +7,7 @@ use crate::output::table::Table;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use quarry_client::Client;
+use quarry_common::note;
 use quarry_common::typed::clean;
 use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, AccessKey, SecretKey};
 use serde_json::{Value, json};
@@ -103,7 +104,7 @@ fn print_new(context: &Context, key: &AccessKey, secret: &SecretKey) -> Result<(
         object["secret_key"] = json!(secret.0);
         return context.print_json(&object);
     }
-    eprintln!(
+    note!(
         "added an access key for user {}; its secret is shown only now",
         key.user
     );

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use quarry_admin::user_ids;
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};
+use quarry_common::note;
 use quarry_common::wire::meta::User as Account;
 use quarry_common::wire::meta::account::GATEWAY_GROUP;
 use serde_json::{Value, json};
@@ -227,9 +228,7 @@ impl Add {
         let file = client.add_user_to_groups(user, &groups).await?;
         if let Some(former) = former {
             let former = &former.name;
-            eprintln!(
-                "user {name} has uid {uid}, and so owns the files of the removed user {former}"
-            );
+            note!("user {name} has uid {uid}, and so owns the files of the removed user {former}");
         }
         Ok(file)
     }
@@ -277,7 +276,7 @@ impl ReservedFile {
              with 'quarry user renew {user} --out FILE')"
             )
         })?;
-        eprintln!(
+        note!(
             "user {user} {what}; client file written to {}",
             path.display()
         );

@@ -1,5 +1,6 @@
 //! Finds and kills the descendants of this process.
 
+use quarry_common::note;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::fs;
 use std::io;
@@ -60,7 +61,7 @@ pub(super) fn kill_all(spared: &[Pid]) {
     while let Some(pid) = signal_all(Signal::KILL, spared).first() {
         if Instant::now() >= until {
             let pid = pid.as_raw_nonzero();
-            eprintln!("quarry: lock: cannot kill process {pid}, which may go on without the lock");
+            note!("quarry: lock: cannot kill process {pid}, which may go on without the lock");
             return;
         }
         std::thread::sleep(Duration::from_millis(5));

@@ -3,6 +3,7 @@
 use super::signals::{self, Received};
 use super::{Ending, ORDER_LEN, Order, descendants};
 use crate::parse::path::escaped;
+use quarry_common::note;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, wait};
@@ -73,7 +74,7 @@ fn spawn(command: &mut Command) -> Result<Pid, u8> {
         Ok(child) => Ok(Pid::from_child(&child)),
         Err(error) => {
             let program = escaped(command.get_program().as_bytes());
-            eprintln!("quarry: lock: cannot run {program}: {error}");
+            note!("quarry: lock: cannot run {program}: {error}");
             Err(if error.kind() == io::ErrorKind::NotFound {
                 127
             } else {
