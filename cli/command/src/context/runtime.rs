@@ -1,5 +1,6 @@
 //! The async runtime for commands that act as clients of a cluster.
 
+pub mod readiness;
 pub mod service;
 
 use anyhow::Result;

@@ -14,10 +14,12 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_admin::text::format::counted;
 use quarry_client::ClientFile;
 use quarry_command::context::Context;
+use quarry_command::context::runtime::readiness::announce;
 use quarry_command::context::runtime::run_client;
 use quarry_command::error::Interrupted;
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::net::Endpoint;
+use quarry_common::note;
 use quarry_common::task;
 use quarry_dashboard::Dashboard;
 use quarry_dataserver::Dataserver;
@@ -82,6 +84,13 @@ pub fn foreground(
         let _exporter = mode.metrics.map(Exporter::start).transpose()?;
         let authority = dev_dir.authority(&topology)?;
         let file = dev_dir.renewed_client_file(&authority, &topology)?;
+        let health = mode.metrics.map(|_| {
+            let all = file.metaservers.iter();
+            let all = all.map(|one| (one.id, one.address.clone())).collect();
+            let authority = dev_dir.authority(&topology)?;
+            anyhow::Ok(quarry_dashboard::HealthMetrics::start(authority, all)?)
+        });
+        let _health = health.transpose()?;
         // Nobody may run a command for a year, so the admin's files are renewed from here.
         for path in [dev_dir.client_file()]
             .into_iter()
@@ -126,7 +135,8 @@ pub fn foreground(
             let place = publish(dev_dir, &file)?;
             lock.set_ready()?;
             let pid = std::process::id();
-            announce(context, dev_dir, &topology, &place, pid, mode)
+            announce(&ready_text(context, dev_dir, &topology, &place, pid, mode));
+            anyhow::Ok(())
         };
         let ran = match mode.processes {
             true => {
@@ -250,18 +260,21 @@ enum ClientFileLocation {
     Explicit(PathBuf, PathBuf),
 }
 
-/// Announces that the cluster is ready.
-fn announce(
+/// Returns the announcement that the cluster is ready, as JSON or as text.
+fn ready_text(
     context: &Context,
     dev_dir: &DevDir,
     topology: &Topology,
     found: &ClientFileLocation,
     pid: u32,
     mode: RunMode,
-) -> Result<()> {
+) -> String {
     match context.json {
-        true => context.print_json(&announcement_json(dev_dir, topology, found, pid, mode)),
-        false => context.print(&announcement(dev_dir, topology, found, pid, mode)),
+        true => format!(
+            "{:#}\n",
+            announcement_json(dev_dir, topology, found, pid, mode)
+        ),
+        false => announcement(dev_dir, topology, found, pid, mode),
     }
 }
 
@@ -413,7 +426,7 @@ pub fn detach(
                 };
                 dashboard::check_running(dev_dir, asked.dashboard, mode.dashboard)?;
                 if asked.metrics.is_some() && child.is_none() {
-                    eprintln!(
+                    note!(
                         "quarry: the cluster is already running, so --metrics-listen has no effect"
                     );
                 }
@@ -432,7 +445,7 @@ pub fn detach(
                     run_client(Box::pin(add_shards(file.clone(), count)))?;
                 }
                 let place = publish(dev_dir, &file)?;
-                return announce(context, dev_dir, &topology, &place, pid, mode);
+                return context.print(&ready_text(context, dev_dir, &topology, &place, pid, mode));
             }
             Holder::Nobody if child.is_none() => {
                 if let Some(topology) = dev_dir.topology()? {

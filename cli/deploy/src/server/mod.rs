@@ -7,16 +7,16 @@ pub mod dashboard;
 pub mod enrolment;
 pub mod metrics;
 
-pub use quarry_command::context::runtime::service::{Stopped, run};
+pub use quarry_command::context::runtime::{readiness::announce, service::Stopped};
 
 use anyhow::Result;
+use quarry_command::context::runtime::{readiness, service};
 use quarry_common::config::ConfigFile;
 use quarry_common::identity::{Identity, Role};
 use quarry_common::{Code, Error};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use toml::Value;
 
 /// The keys of a metaserver's configuration file.
@@ -47,14 +47,22 @@ pub const METASERVER_KEYS: &[&str] = &[
     "metrics_listen",
 ];
 
-/// Announces readiness on standard output.
+/// How long systemd waits for a server that is not ready. A missing quorum must not block the boot, and systemd must not
+/// kill a server that the quorum needs.
+const START_UP_GRACE: Duration = Duration::from_secs(30);
+
+/// Runs a server to completion on its own runtime.
 ///
 /// # Errors
-/// Standard output cannot be written.
-pub fn announce_ready(what: &str) -> Result<()> {
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "{what} is ready")?;
-    Ok(out.flush()?)
+/// Returns the error of `body`.
+pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
+    service::run(async move |stopped: Stopped| {
+        quarry_common::task::spawn(async {
+            tokio::time::sleep(START_UP_GRACE).await;
+            readiness::release_dependents();
+        });
+        body(stopped).await
+    })
 }
 
 /// Returns a path from a flag, or else from the file.

@@ -3,11 +3,13 @@
 
 use crate::context::Context;
 use crate::context::runtime::SHUTDOWN_TIMEOUT;
+use crate::context::runtime::readiness::announce;
 use crate::error::UsageError;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
 use quarry_admin::no_leader::require_quorum;
 use quarry_client::ClientFile;
+use quarry_common::note;
 use quarry_monitor::http::parse_listen;
 use quarry_mount::{
     CacheDir, MountOptions, MountSettings, Source, check_mountpoint, mount_with, remount,
@@ -147,11 +149,11 @@ impl Mount {
         }
         let (place, note) = check_mountpoint(&self.mountpoint, &plan.options)?;
         if let Some(note) = note.filter(|_| !self.detached) {
-            eprintln!("quarry: mount: {note}");
+            note!("quarry: mount: {note}");
         }
         let mut named = self.options.iter().flat_map(|list| list.split(','));
         if !self.detached && named.any(|option| option == "strictatime") {
-            eprintln!("quarry: mount: 'strictatime' is not supported: using 'relatime'");
+            note!("quarry: mount: 'strictatime' is not supported: using 'relatime'");
         }
         if !self.foreground && !self.detached {
             return daemon::start(&mut self.detached(&plan, &place)?);
@@ -295,11 +297,11 @@ impl Mount {
         };
         match log {
             Some(log) => daemon::detach(log)?,
-            None if context.json => {}
-            None => context.print(&format!(
+            None if context.json => announce(""),
+            None => announce(&format!(
                 "{} is ready; press Ctrl-C to unmount\n",
                 place.display()
-            ))?,
+            )),
         }
         Ok(mounted.serve(stopped).await?)
     }

@@ -244,10 +244,10 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Starts a service now and at every boot.
+/// Starts a service now and at every boot. It does not wait, because the server may need others that are not installed yet.
 fn start(service: &str) -> Result<()> {
     let output = Command::new("systemctl")
-        .args(["enable", "--now", service])
+        .args(["enable", "--now", "--no-block", service])
         .output();
     let output = output.context("cannot run systemctl")?;
     if !output.status.success() {
