@@ -2,6 +2,8 @@
 //! frames, whose byte layout is in [`data::frame`].
 
 mod bounds;
+#[doc(hidden)]
+pub mod capacity;
 pub mod data;
 #[doc(hidden)]
 pub mod health;

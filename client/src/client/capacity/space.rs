@@ -1,11 +1,16 @@
 //! Computes the cluster's capacity and free space, as df(1) shows them.
 
 use crate::client::Client;
-use quarry_common::error::Result;
-use quarry_common::limits::CLIENT_FREE_PERCENT;
-use quarry_common::map::{DiskState, Redundancy};
-use quarry_common::wire::meta::{DiskStatus, Liveness, Status};
-use std::collections::BTreeMap;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::ShardId;
+use quarry_common::map::rules::{Domain, Rules};
+use quarry_common::map::{ClusterMap, Pool, Redundancy, Topology};
+use quarry_common::wire::capacity::size_and_available;
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::usage::Usage;
+use quarry_common::wire::meta::{AdminOp, Status};
+use std::sync::Arc;
 
 /// The number of free inodes to report. Only space limits them.
 const FILES_FREE: u64 = 1 << 40;
@@ -24,64 +29,52 @@ pub struct Space {
     pub files_free: u64,
 }
 
-/// How many bytes fit in failure domains of these sizes, with each of `copies` replicas in a
-/// different one. The fullest domain can be the limit.
-fn storable(mut places: Vec<u64>, copies: usize) -> u64 {
-    places.sort_unstable_by(|one, other| other.cmp(one));
-    let mut bytes: u128 = places.iter().copied().map(u128::from).sum();
-    let mut copies = copies.min(places.len()).max(1) as u128;
-    for place in places {
-        // The largest domain holds at most one replica of each byte. If it has space for all that
-        // the others can store, they are the limit.
-        if copies == 1 || u128::from(place) * copies <= bytes {
-            break;
-        }
-        bytes -= u128::from(place);
-        copies -= 1;
-    }
-    u64::try_from(bytes / copies).unwrap_or(u64::MAX)
-}
-
 impl Space {
-    /// Computes the space from the disks in a status.
+    /// Computes the space for new data from the disks in a status. A status names no racks or zones, so prefer
+    /// [`Client::space`] if the pool spreads over those.
     pub fn of(status: &Status) -> Space {
-        // New chunks go to the first pool, with one replica per member.
+        Space::for_new_data(status, &Topology::default())
+    }
+
+    /// Computes the space in bytes of file data that is stored with this redundancy, on all disks.
+    pub fn at(status: &Status, redundancy: Redundancy) -> Space {
+        let rules = Rules {
+            disks: None,
+            domain: Domain::Host,
+            per_domain: 1,
+            may_crowd: redundancy.scheme().is_none(),
+            next_min_members: None,
+            is_closed: false,
+        };
+        Space::under(status, &Topology::default(), redundancy, &rules)
+    }
+
+    /// Computes the space of a pool, within its device class and failure domains.
+    #[doc(hidden)]
+    pub fn in_pool(status: &Status, topology: &Topology, pool: &Pool) -> Space {
+        Space::under(status, topology, pool.redundancy, &Rules::of(pool))
+    }
+
+    /// Computes the space of the first pool, which takes all new data.
+    #[doc(hidden)]
+    pub fn for_new_data(status: &Status, topology: &Topology) -> Space {
         let single = Redundancy::Replicated {
             replicas: 1,
             min_members: 1,
         };
-        let first = status.pools.first();
-        Space::at(status, first.map_or(single, |(_, pool, _)| pool.redundancy))
+        match status.pools.first() {
+            Some((_, pool, _)) => Space::in_pool(status, topology, pool),
+            None => Space::at(status, single),
+        }
     }
 
-    /// Computes the space in bytes of file data that is stored with this redundancy.
-    pub fn at(status: &Status, redundancy: Redundancy) -> Space {
-        let (copies, scheme) = (redundancy.members().max(1), redundancy.scheme());
-        let (mut hosts, mut disks) = (BTreeMap::new(), Vec::new());
-        for server in &status.servers {
-            let serving = server
-                .disks
-                .iter()
-                .filter(|disk| disk.serves != Liveness::Down && disk.state == DiskState::In);
-            for DiskStatus { report, .. } in serving {
-                // Clients cannot use the reserve.
-                let kept = report.total / 100 * u64::from(CLIENT_FREE_PERCENT);
-                let bytes = (report.total - kept, report.free.saturating_sub(kept));
-                let host: &mut (u64, u64) = hosts.entry(&server.host).or_default();
-                host.0 = host.0.saturating_add(bytes.0);
-                host.1 = host.1.saturating_add(bytes.1);
-                disks.push(bytes);
-            }
-        }
-        // With too few hosts, replicas share a host on different disks. Fragments never do.
-        let places = match hosts.len() >= copies {
-            true => hosts.into_values().collect(),
-            false if scheme.is_some() => Vec::new(),
-            false => disks,
-        };
-        let (total, free): (Vec<u64>, Vec<u64>) = places.into_iter().unzip();
-        let data = scheme.map_or(1, |scheme| scheme.data() as u64);
-        let [total, free] = [total, free].map(|all| storable(all, copies).saturating_mul(data));
+    fn under(
+        status: &Status,
+        topology: &Topology,
+        redundancy: Redundancy,
+        rules: &Rules<'_>,
+    ) -> Space {
+        let (total, free) = size_and_available(status, topology, redundancy, rules);
         Space {
             total,
             free,
@@ -97,31 +90,37 @@ impl Client {
     /// # Errors
     /// Those of any metaserver request.
     pub async fn space(&self) -> Result<Space> {
-        Ok(Space::of(&self.status().await?))
+        let status = self.status().await?;
+        let map = self.map_for(&status).await?;
+        Ok(Space::for_new_data(&status, &map.topology))
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_fullest_domain_is_the_limit_when_all_are_needed() {
-        for (places, copies, bytes) in [
-            (&[100, 100, 100][..], 3, 100),
-            (&[100, 10, 100], 3, 10),
-            (&[100, 0, 100], 3, 0),
-            // The other domains make up for the full one.
-            (&[100, 0, 100, 100], 3, 100),
-            (&[100, 100, 100, 100], 3, 133),
-            (&[1_000, 50, 50], 2, 100),
-            (&[100, 100], 3, 100),
-            (&[100], 3, 100),
-            (&[], 3, 0),
-            (&[7, 8], 1, 15),
-        ] {
-            assert_eq!(storable(places.to_vec(), copies), bytes, "{places:?}");
+    /// Returns a map whose racks and zones are as new as `status`, if any pool depends on them.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    #[doc(hidden)]
+    pub async fn map_for(&self, status: &Status) -> Result<Arc<ClusterMap>> {
+        let (map, mut pools) = (self.map(), status.pools.iter());
+        if map.epoch >= status.epoch
+            || pools.all(|(_, pool, _)| Rules::of(pool).domain == Domain::Host)
+        {
+            return Ok(map);
         }
-        assert_eq!(storable(vec![u64::MAX; 9], 2), u64::MAX);
+        Box::pin(self.refresh_map()).await
+    }
+
+    /// Returns what the chunks of each pool are kept for. A leader before release 0.3.0 has no measurement.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    #[doc(hidden)]
+    pub async fn chunk_usage(&self) -> Result<Usage> {
+        match self.admin(AdminOp::Usage).await {
+            Ok(AdminReply::Usage(usage)) => Ok(usage),
+            Ok(_) => Err(unexpected("the usage of the pools")),
+            Err(error) if error.code == Code::NotSupported => Ok(Usage::unknown(ShardId::FIRST)),
+            Err(error) => Err(error),
+        }
     }
 }

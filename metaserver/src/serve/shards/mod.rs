@@ -3,9 +3,10 @@
 //! Every metaserver is a member of shard 0, whose service knows the process's other `replicas`. `transport` carries
 //! `calls` from one shard to the leader of another, and `hold` stops them while `exports` begins a checkpoint. `members`
 //! makes a shard's Raft group follow the shard table, and `placement` chooses members and leaders. `host`, `transactions`
-//! and `copies` drive [`crate::shards`]. `reports`, `totals` and `sizes` describe a shard to shard 0.
+//! and `copies` drive [`crate::shards`]. `reports`, `totals`, `sizes` and `census` describe a shard to shard 0.
 
 mod calls;
+pub(super) mod census;
 pub(super) mod copies;
 pub(super) mod exports;
 #[cfg(debug_assertions)]
@@ -46,6 +47,7 @@ pub(super) struct ShardState {
     planner: Planner,
     exports: exports::Exports,
     totals: tokio::sync::Mutex<totals::TotalsCache>,
+    census: census::CensusCache,
 }
 
 impl ShardState {
@@ -62,6 +64,7 @@ impl ShardState {
             planner: Default::default(),
             exports: Default::default(),
             totals: Default::default(),
+            census: Default::default(),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Answers reads from one consistent view of the state, with POSIX permission checks.
 
 mod border;
+#[doc(hidden)]
+pub mod census;
 mod directory;
 pub mod extents;
 mod files;

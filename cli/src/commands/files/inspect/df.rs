@@ -1,5 +1,6 @@
 //! `quarry df`: shows the cluster's capacity and free space.
 
+use crate::commands::admin::storage::pool;
 use crate::context::Context;
 use crate::files::glob::expand;
 use crate::output::format::human;
@@ -7,6 +8,8 @@ use crate::output::table::Table;
 use crate::parse::path::RemotePath;
 use anyhow::Result;
 use clap::ArgAction;
+use quarry_admin::subsystems::space::SpaceReport;
+use quarry_client::Space;
 use serde_json::json;
 use std::ffi::OsString;
 
@@ -29,6 +32,9 @@ pub struct Df {
     /// Count file data as this pool stores it, by name or number [default: the replicated pool]
     #[arg(long, conflicts_with = "paths")]
     pool: Option<String>,
+    /// Also show each pool and device class, and what the disks hold: live data, undelete, snapshots, garbage, trash
+    #[arg(long, conflicts_with = "inodes")]
+    detail: bool,
     /// Print help
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
@@ -45,24 +51,34 @@ impl Df {
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let space = context.ask(async |client| {
-            if let Some(wanted) = &self.pool {
-                let status = client.status().await?;
-                let redundancy =
-                    crate::commands::admin::storage::pool::find(&status, wanted)?.redundancy;
-                return Ok(quarry_client::Space::at(&status, redundancy));
-            }
             for path in expand(client, &paths).await? {
                 client.stat(path.bytes()).await?;
             }
-            Ok(client.space().await?)
+            let report = match self.detail || context.json {
+                true => Some(SpaceReport::fetch(client).await?),
+                false => None,
+            };
+            let status = match &report {
+                Some(report) => report.status.clone(),
+                None => client.status().await?,
+            };
+            let map = client.map_for(&status).await?;
+            let space = match &self.pool {
+                Some(wanted) => {
+                    Space::in_pool(&status, &map.topology, pool::find(&status, wanted)?)
+                }
+                None => Space::for_new_data(&status, &map.topology),
+            };
+            Ok((space, report))
         });
-        let space = Box::pin(space).await?;
+        let (space, report) = Box::pin(space).await?;
         if context.json {
             return context.print_json(&json!({
                 "total": space.total,
                 "used": space.total.saturating_sub(space.free),
                 "available": space.free,
                 "inodes": space.files - space.files_free,
+                "space": report.as_ref().map(SpaceReport::json),
             }));
         }
         let (total, free, unit, columns) = match (self.inodes, self.human_readable, self.mebibytes)
@@ -109,12 +125,11 @@ impl Df {
             number(free),
             percent,
         ]);
-        let lines = table.text();
-        context.print(
-            &lines
-                .split_inclusive('\n')
-                .map(str::trim_start)
-                .collect::<String>(),
-        )
+        let mut text = table.text();
+        if let Some(report) = report {
+            text = format!("{text}\n{}", report.tables(&number));
+        }
+        let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
+        context.print(&(lines.join("\n") + "\n"))
     }
 }

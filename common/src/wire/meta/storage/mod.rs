@@ -7,3 +7,5 @@ pub mod fsck;
 pub mod pools;
 pub mod retirement;
 pub mod scrub;
+#[doc(hidden)]
+pub mod usage;

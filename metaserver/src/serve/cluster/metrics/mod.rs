@@ -21,7 +21,9 @@ pub(in crate::serve) async fn collect(
     samples: &mut Samples,
 ) -> Result<()> {
     let out = &mut samples.series();
-    status::collect(&service.status_without_scans().await?, out);
+    let (status, usage) = tokio::try_join!(service.status_without_scans(), service.usage())?;
+    status::collect(&status, out);
+    service.collect_capacity(&status, &usage, out)?;
     blocking(|| collect_stored(service, out))?;
 
     let now = Instant::now();
