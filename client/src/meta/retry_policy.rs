@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 /// The timeout of one attempt, after which a partitioned leader is abandoned.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The timeout doubles up to this with each attempt that uses it up, because a commit on slow disks can take longer.
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+
 /// An attempt gets at least this long, even just before the deadline.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
@@ -99,6 +102,7 @@ pub struct RetryPolicy {
     started_at: Instant,
     deadline: Instant,
     attempts: usize,
+    attempt_timeout: Duration,
     /// The code of the last transient error.
     last_code: Code,
     is_mutation: bool,
@@ -120,6 +124,7 @@ impl RetryPolicy {
             started_at: now,
             deadline,
             attempts: 0,
+            attempt_timeout: ATTEMPT_TIMEOUT,
             last_code: Code::Unreachable,
             is_mutation: false,
             in_doubt: false,
@@ -133,7 +138,7 @@ impl RetryPolicy {
     /// The timeout for an attempt that starts at `now`.
     pub fn attempt_timeout(&self, now: Instant) -> Duration {
         let left = self.deadline.saturating_duration_since(now);
-        left.clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT)
+        left.clamp(ATTEMPT_TIMEOUT_MIN, self.attempt_timeout)
     }
 
     /// Records a failed attempt. `servers` are the known metaservers, and `ever_reached` says whether any of
@@ -169,6 +174,9 @@ impl RetryPolicy {
         }
 
         self.attempts += 1;
+        if attempt.duration >= self.attempt_timeout {
+            self.attempt_timeout = ATTEMPT_TIMEOUT_MAX.min(2 * self.attempt_timeout);
+        }
         self.last_code = code;
         self.is_mutation = attempt.is_mutation;
         match attempt.replied {

@@ -9,7 +9,8 @@
 //!
 //! `transport` sends requests, entries and snapshots to the other members. `members` changes the membership.
 //! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader. `timing`
-//! holds the timeouts, `retention` purges the log, and `recovery` handles damaged files.
+//! holds the timeouts, `sync_times` extends them for slow disks, `retention` purges the log, and
+//! `recovery` handles damaged files.
 
 mod acknowledged;
 mod barrier;
@@ -23,6 +24,7 @@ mod members;
 mod recovery;
 mod retention;
 mod snapshot;
+mod sync_times;
 #[cfg(test)]
 mod tests;
 mod timing;

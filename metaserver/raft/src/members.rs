@@ -208,6 +208,14 @@ impl Raft {
         Err(last)
     }
 
+    /// Adds addresses at which members are tried when they do not answer at those in the log.
+    #[doc(hidden)]
+    pub fn suggest_addresses(&self, members: &[GroupMember]) {
+        for member in members {
+            self.network.suggest(member.id, &member.address);
+        }
+    }
+
     /// False if the others knew this metaserver at another address when its rebuild began. Its empty log cannot tell.
     fn is_known_at(&self, address: &str) -> bool {
         let members = self.members_ahead().unwrap_or_default();

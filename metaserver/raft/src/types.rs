@@ -4,6 +4,7 @@ use crate::snapshot::SnapshotCopy;
 use bytes::Bytes;
 use openraft::StorageIOError;
 use quarry_common::ids::ServerId;
+use quarry_common::note;
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::DiskSpace;
 use std::future::Future;
@@ -40,7 +41,7 @@ pub fn end_process(dir: &Path) -> Fatal {
         // Who has the log without errors is told all the same.
         match tracing::enabled!(tracing::Level::ERROR) {
             true => tracing::error!("{words}"),
-            false => eprintln!("{words}"),
+            false => note!("{words}"),
         }
         std::process::abort();
     })

@@ -182,11 +182,16 @@ impl Raft {
             }
             RaftCall::Moved(address) => {
                 self.check_member(peer)?;
+                self.network.suggest(peer, &address);
                 self.move_member(peer, address).await?;
                 Ok(RaftReply::Done)
             }
             // No membership check: a damaged metaserver learns from the reply whether it is still a member.
             RaftCall::Report => Ok(RaftReply::Report(Box::new(self.report_to(peer)))),
+            RaftCall::ReportWithSyncs => Ok(RaftReply::ReportWithSyncs(
+                Box::new(self.report_to(peer)),
+                self.network.syncs().report(),
+            )),
             RaftCall::TakeOver(vote) => {
                 self.check_member(peer)?;
                 self.take_over(peer, vote).await?;

@@ -46,12 +46,16 @@ impl Raft {
             .ok_or_else(|| refused(to, "another transfer is in progress"))?;
         self.step_down(vote, to).await?;
         tracing::info!(metaserver = %to, "stepped down to transfer the leadership");
-        let (call, timeout) = (RaftCall::TakeOver(vote), self.timer.timing.append_timeout());
+        let (call, timeout) = (RaftCall::TakeOver(vote), self.handover_timeout());
         let asked = self.network.call(self.shard, to, &address, call, timeout);
         if let Err(error) = asked.await {
             tracing::warn!(metaserver = %to, %error, "the successor did not confirm the transfer");
         }
         Ok(())
+    }
+
+    fn handover_timeout(&self) -> Duration {
+        self.timer.timing.append_timeout() + self.network.syncs().contact_slack()
     }
 
     /// Checks that `to` can lead at once, and returns its address.
@@ -74,12 +78,16 @@ impl Raft {
         if !member.votes || progress.is_new || lag > LAG_MAX {
             return Err(refused(to, "it has not caught up yet"));
         }
+        let slow = self.slow_disks();
+        if slow.contains_key(&to) && !slow.contains_key(&self.server) {
+            return Err(refused(to, "its disk is slow"));
+        }
         Ok(member.address)
     }
 
     /// Ends the leadership of `vote` as soon as `to` has the whole log.
     async fn step_down(&self, vote: Vote<NodeId>, to: ServerId) -> Result<()> {
-        let until = Instant::now() + self.timer.timing.append_timeout();
+        let until = Instant::now() + self.handover_timeout();
         let next = Vote::new(vote.leader_id.term + 1, node_id(to));
         while Instant::now() < until {
             let metrics = self.metrics_now();

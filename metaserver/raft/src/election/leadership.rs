@@ -5,7 +5,6 @@ use super::timer::ElectionTimer;
 use crate::Leader;
 use crate::group::failed;
 use crate::log::Growth;
-use crate::timing::Timing;
 use crate::types::{Fatal, LogId, NodeId, Types, server_id};
 use openraft::{BasicNode, RaftMetrics, ServerState};
 use quarry_common::{Code, Error};
@@ -87,7 +86,7 @@ impl LeadershipMonitor {
                 changed = metrics.changed() => {
                     let (state, term, role) = {
                         let now = metrics.borrow_and_update();
-                        let serves = is_serving_leader(&now, self.end_at_start, self.timer.timing);
+                        let serves = is_serving_leader(&now, self.end_at_start, self.timer.quorum_timeout());
                         let term = serves.then_some(now.current_term);
                         (now.running_state.clone(), term, (now.state, now.vote))
                     };
@@ -138,7 +137,7 @@ impl LeadershipMonitor {
 pub(crate) fn is_serving_leader(
     metrics: &RaftMetrics<NodeId, BasicNode>,
     end_at_start: Option<LogId>,
-    timing: Timing,
+    quorum_timeout: Duration,
 ) -> bool {
     // Two nodes can lead one after the other in the same term, so comparing terms is not enough.
     let is_own = |applied: LogId| applied.leader_id == metrics.vote.leader_id;
@@ -147,7 +146,7 @@ pub(crate) fn is_serving_leader(
         && metrics.vote.leader_id.node_id == metrics.id
         && metrics.last_applied.is_some_and(is_own)
         && metrics.last_applied >= end_at_start
-        && silence.is_some_and(|silence| silence < timing.quorum_timeout())
+        && silence.is_some_and(|silence| silence < quorum_timeout)
 }
 
 /// The `NotLeader` error that names the current leader, if one is known.

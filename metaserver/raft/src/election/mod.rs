@@ -20,8 +20,8 @@
 //!    has applied an entry of its own term, its state may lack committed entries. After 0.8 s without a majority it
 //!    redirects its clients, which would otherwise keep waiting for a partitioned leader.
 //!
-//! The times are the defaults of `raft::timing`. [`distance`] reports members that are too far apart for them.
-//! [`handover`] transfers the leadership on request.
+//! The times are the defaults of `raft::timing`, which `raft::sync_times` extends for slow disks. [`distance`] reports
+//! members that are too far apart for them. [`handover`] transfers the leadership on request.
 //!
 //! Three related rules are enforced elsewhere:
 //!

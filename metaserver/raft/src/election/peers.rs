@@ -7,6 +7,7 @@
 use super::eligibility::{Floor, Loss, Rebuild};
 use crate::group::failed;
 use crate::recovery::{RESTORE, Roster};
+use crate::sync_times::SyncReport;
 use crate::transport::wire::{RaftCall, RaftReply};
 use crate::types::{LogId, node_id};
 use crate::{Consensus, Network, Raft};
@@ -20,13 +21,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long a member has to report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The interval between attempts until the first member has answered.
 const UNANSWERED_EVERY: Duration = Duration::from_millis(100);
+
+/// A slow disk stays reported for this long while its member does not answer, which that disk may cause.
+const SLOW_DISK_KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// A member's report to another. The first release reports only its progress.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -39,6 +43,9 @@ pub(crate) struct Report {
     pub(crate) roster: Roster,
     /// The highest committed index that it knows the caller to have held.
     caller_held: Option<u64>,
+    /// Sent beside the report, from revision 3 on.
+    #[serde(skip)]
+    syncs: SyncReport,
 }
 
 /// The members' answers. A metaserver that runs but cannot take part answers `Busy`, with the reason.
@@ -56,11 +63,14 @@ pub(crate) async fn ask_reports(
         let network = network.clone();
         asked.spawn(async move {
             let call = |call| network.call(shard, id, &address, call, timeout);
-            let reply = match call(RaftCall::Report).await {
-                Err(error) if error.code == Code::NotSupported => call(RaftCall::Standing).await,
-                reply => reply,
-            };
+            let mut reply = call(RaftCall::ReportWithSyncs).await;
+            for older in [RaftCall::Report, RaftCall::Standing] {
+                if matches!(&reply, Err(error) if error.code == Code::NotSupported) {
+                    reply = call(older).await;
+                }
+            }
             let report = reply.and_then(|reply| match reply {
+                RaftReply::ReportWithSyncs(report, syncs) => Ok(Report { syncs, ..*report }),
                 RaftReply::Report(report) => Ok(*report),
                 RaftReply::Standing(progress) => Ok(Report {
                     progress,
@@ -89,6 +99,8 @@ pub(crate) struct Peers {
 struct Findings {
     /// One warning for each other member that cannot take part.
     warnings: Vec<String>,
+    /// The typical sync of each other member whose disk is slow, and when it reported that.
+    slow_disks: BTreeMap<ServerId, (Duration, Instant)>,
     /// Damage that a sole metaserver has found in its files.
     damage: Option<String>,
     /// Whether another member was being rebuilt from an empty log in the last round.
@@ -127,12 +139,16 @@ impl Raft {
     /// The directory cannot be written.
     pub(crate) async fn check_peers(&self) -> Result<()> {
         let reports = ask_reports(&self.network, self.shard, self.others(), REPORT_TIMEOUT).await;
+        self.note_syncs(&reports);
         let mut outcome = Ok(());
         for (id, report) in &reports {
             if let Ok(report) = report {
                 self.acknowledged
                     .note_held(node_id(*id), report.progress.applied);
                 outcome = outcome.and(self.check_rollback(*id, report));
+                if report.roster.at > self.members_at_now() {
+                    self.suggest_addresses(&report.roster.members);
+                }
             }
         }
         if self.other_voters().is_empty() || reports.values().any(Result::is_ok) {
@@ -154,6 +170,41 @@ impl Raft {
         self.peers.findings().warnings = warnings.collect();
         outcome = outcome.and(self.prepare_snapshot(&reports).await);
         outcome.and(self.store_roster())
+    }
+
+    fn note_syncs(&self, reports: &Reports) {
+        let voters = self.other_voters();
+        let answered = voters
+            .keys()
+            .filter_map(|id| reports.get(id)?.as_ref().ok());
+        let times = answered.map(|report| report.syncs.longest).collect();
+        self.network.syncs().set_others(times, voters.len());
+
+        let mut findings = self.peers.findings();
+        findings.slow_disks.retain(|id, (_, at)| {
+            reports.get(id).is_some_and(Result::is_err) && at.elapsed() < SLOW_DISK_KEPT_FOR
+        });
+        for (id, report) in reports {
+            if let Some(sync) = report.as_ref().ok().and_then(|report| report.syncs.slow) {
+                findings.slow_disks.insert(*id, (sync, Instant::now()));
+            }
+        }
+    }
+
+    /// The typical sync of each member whose disk is persistently slow, including this one.
+    pub(super) fn slow_disks(&self) -> BTreeMap<ServerId, Duration> {
+        let own = self
+            .network
+            .syncs()
+            .report()
+            .slow
+            .map(|sync| (self.server, sync));
+        let findings = self.peers.findings();
+        let others = findings
+            .slow_disks
+            .iter()
+            .map(|(id, (sync, _))| (*id, *sync));
+        others.chain(own).collect()
     }
 
     /// Takes a snapshot when another member's rebuild begins, so that it has few entries to replay afterwards.
@@ -217,6 +268,7 @@ impl Raft {
             loss: self.eligibility.rebuild().map(|rebuild| rebuild.loss),
             roster: self.roster(),
             caller_held: self.acknowledged.held(node_id(caller)),
+            syncs: SyncReport::default(),
         }
     }
 
@@ -236,13 +288,20 @@ impl Raft {
         }
     }
 
-    /// One warning for each member that is damaged, being rebuilt or out of space, including this one.
+    /// One warning for each member that is damaged, being rebuilt, out of space or slow to sync, including this one.
     pub(crate) fn member_warnings(&self) -> Vec<String> {
         let own = self.eligibility.rebuild();
         let own = own.map(|rebuild| warning(self.server, rebuild.loss));
+        let slow = self.slow_disks().into_iter().map(|(id, sync)| {
+            format!(
+                "the disk of metaserver {id} is slow: a sync of its log takes {} ms; move its directory to a \
+                 faster or less busy disk",
+                sync.as_millis()
+            )
+        });
         let findings = self.peers.findings();
         let found = findings.damage.iter().chain(&findings.warnings).cloned();
-        own.into_iter().chain(found).collect()
+        own.into_iter().chain(found).chain(slow).collect()
     }
 
     /// The members' warnings, if they may be the reason why no leader is heard.
@@ -332,6 +391,7 @@ pub(crate) mod testing {
                 loss: (state == 'c').then_some(Loss::Copied),
                 roster: roster(others.len() as u32 + 1),
                 caller_held: None,
+                syncs: SyncReport::default(),
             };
             let down = Error::new(Code::Unreachable, "down");
             (ServerId(id), (state != 'd').then_some(report).ok_or(down))

@@ -14,7 +14,8 @@ use crate::log::LogEnd;
 use crate::timing::Timing;
 use crate::transport::wire::{RaftCall, RaftReply};
 use crate::types::{LogId, NodeId, Types, server_id};
-use openraft::ServerState;
+use openraft::raft::VoteRequest;
+use openraft::{ServerState, Vote};
 use quarry_common::ids::ShardId;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, net};
@@ -50,6 +51,9 @@ pub(crate) struct ElectionTimer {
 #[derive(Default)]
 pub(crate) struct LeaderContact {
     timing: Timing,
+    /// The current extensions of the timeouts for slow disks.
+    contact_slack: Duration,
+    election_slack: Duration,
     /// The number of messages received from leaders, and the time of the last one.
     heard: u64,
     heard_at: Option<Instant>,
@@ -116,14 +120,14 @@ impl LeaderContact {
 
     fn is_electing(&self) -> bool {
         self.electing_until
-            .is_some_and(|until| Instant::now() < until)
+            .is_some_and(|until| Instant::now() < until + self.election_slack)
     }
 
     /// Whether the leader has been silent long enough for pre-votes to be granted.
     fn is_lease_expired(&self) -> bool {
         let expired = |silence| match self.gone {
             Some(_) => silence > self.timing.probe_after(),
-            None => silence > self.timing.pre_vote_lease(),
+            None => silence > self.timing.pre_vote_lease() + self.contact_slack,
         };
         self.silence().is_none_or(expired)
     }
@@ -154,7 +158,16 @@ impl ElectionTimer {
     fn begin_election(&self) -> Duration {
         let allowed = self.timing.campaign_timeout() + self.timing.allowance(self.round_trip());
         self.contact().electing_until = Some(Instant::now() + allowed);
-        allowed
+        allowed + self.network.syncs().election_slack()
+    }
+
+    fn election_timeout(&self) -> Duration {
+        self.timing.election_timeout() + self.network.syncs().contact_slack()
+    }
+
+    /// [`Timing::quorum_timeout`], extended for slow disks.
+    pub(crate) fn quorum_timeout(&self) -> Duration {
+        self.timing.quorum_timeout() + self.network.syncs().contact_slack()
     }
 
     /// The time to reach a majority, or zero if it is unknown.
@@ -166,7 +179,7 @@ impl ElectionTimer {
     /// Whether no leader has been heard for an election timeout.
     pub(super) fn is_leader_silent(&self) -> bool {
         let silence = self.contact().silence();
-        silence.is_none_or(|silence| silence > self.timing.election_timeout())
+        silence.is_none_or(|silence| silence > self.election_timeout())
     }
 
     /// Allows or forbids this metaserver to campaign.
@@ -203,7 +216,10 @@ impl ElectionTimer {
     }
 
     fn contact(&self) -> MutexGuard<'_, LeaderContact> {
-        lock(&self.contact)
+        let mut contact = lock(&self.contact);
+        contact.contact_slack = self.network.syncs().contact_slack();
+        contact.election_slack = self.network.syncs().election_slack();
+        contact
     }
 
     /// Runs the timer until `stopped` is cancelled.
@@ -259,7 +275,7 @@ impl ElectionTimer {
             }
             let after = match is_gone {
                 true => self.timing.vote_lease(),
-                false => self.timing.election_timeout(),
+                false => self.election_timeout(),
             };
             let rank = if skip_stagger { 0 } else { candidacy.rank };
             let is_due = silence >= after + self.timing.stagger() * rank;
@@ -271,9 +287,9 @@ impl ElectionTimer {
 
     /// Checks whether the leader's port is closed. `heard` is the current message count.
     async fn probe(&self, leader: NodeId, address: &str, heard: u64) {
-        // A host name may have other addresses, at which the leader never listened.
+        // The leader may have moved, and a host name may have addresses at which it never listened.
         let reached_at = self.network.last_address(server_id(leader));
-        let Some(address) = address.parse().ok().or(reached_at) else {
+        let Some(address) = reached_at.or(address.parse().ok()) else {
             return;
         };
         let refused = timeout(self.timing.probe_timeout(), net::nobody_there(address));
@@ -314,15 +330,31 @@ impl ElectionTimer {
             }
             contact.gone
         };
+        let end = self.end.get();
+        let call = || RaftCall::WouldVote { end, gone };
+        let agrees = self
+            .majority_agrees(others, call, self.timing.pre_vote_timeout())
+            .await;
+        // While the replies were on their way, a leader or another candidate may have appeared. openraft does not
+        // apply its lease to this metaserver's own vote.
+        let contact = self.contact();
+        agrees && contact.heard == heard && !contact.is_electing()
+    }
+
+    /// Sends a pre-vote or a vote request to the other voters, and returns as soon as a majority has granted it.
+    async fn majority_agrees(
+        &self,
+        others: &[(NodeId, String)],
+        call: impl Fn() -> RaftCall,
+        within: Duration,
+    ) -> bool {
         // This metaserver's own vote completes the majority.
         let needed = others.len().div_ceil(2);
         let mut yes = 0;
-        let within = self.timing.pre_vote_timeout();
         let mut asked = JoinSet::new();
         for (id, address) in others.iter().cloned() {
-            let (network, shard, end) = (self.network.clone(), self.shard, self.end.get());
+            let (network, shard, call) = (self.network.clone(), self.shard, call());
             asked.spawn(async move {
-                let call = RaftCall::WouldVote { end, gone };
                 let call = network.call(shard, server_id(id), &address, call, within);
                 (id, call.await)
             });
@@ -332,16 +364,36 @@ impl ElectionTimer {
         {
             match answer {
                 Ok((_, Ok(RaftReply::WouldVote(true)))) => yes += 1,
+                Ok((_, Ok(RaftReply::Vote(reply)))) if reply.vote_granted => yes += 1,
                 Ok((id, Err(error))) if error.code == Code::WrongRole => {
                     self.warn_rejected(id, &error)
                 }
                 _ => {}
             }
         }
-        // While the replies were on their way, a leader or another candidate may have appeared. openraft does not
-        // apply its lease to this metaserver's own vote.
-        let contact = self.contact();
-        yes >= needed && contact.heard == heard && !contact.is_electing()
+        yes >= needed
+    }
+
+    /// Lets voters with slow disks store their votes before the election, in which they then repeat them without a sync.
+    /// openraft waits for a vote for less than its lease, which cannot grow at run time.
+    ///
+    /// Returns false if a leader or another candidate has appeared meanwhile.
+    async fn request_votes_early(&self) -> bool {
+        let slack = self.network.syncs().election_slack();
+        let Some(candidacy) = self.candidacy().filter(|_| !slack.is_zero()) else {
+            return true;
+        };
+        let own = self.inner.metrics().borrow().id;
+        let before = self.inner.metrics().borrow().vote;
+        let (heard, end) = (self.contact().heard, self.end.get());
+        let vote = Vote::new(before.leader_id.term + 1, own);
+        let call = || RaftCall::Vote(VoteRequest::new(vote, end));
+        self.begin_election();
+        // After a refusal the election still takes place, because it discovers a higher term.
+        self.majority_agrees(&candidacy.others, call, self.timing.vote_timeout() + slack)
+            .await;
+        let after = self.inner.metrics().borrow().vote;
+        after == before && self.contact().heard == heard
     }
 
     /// Warns that another member rejects this metaserver, most likely because it was removed while it was down.
@@ -359,6 +411,9 @@ impl ElectionTimer {
         let mut metrics = self.inner.metrics();
         let before = metrics.borrow().current_term;
         tracing::info!("no contact with a leader: starting an election");
+        if !self.request_votes_early().await {
+            return;
+        }
         let allowed = self.begin_election();
         // If another member has a higher term, this only discovers that term.
         if self.inner.trigger().elect().await.is_err() {

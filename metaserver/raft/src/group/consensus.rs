@@ -36,7 +36,9 @@ impl Consensus for Raft {
         }
         let metrics = self.metrics_now();
         let id = metrics.current_leader?;
-        if id == metrics.id && !is_serving_leader(&metrics, self.end_at_start, self.timer.timing) {
+        if id == metrics.id
+            && !is_serving_leader(&metrics, self.end_at_start, self.timer.quorum_timeout())
+        {
             return None;
         }
         let node = metrics.membership_config.membership().get_node(&id)?;
@@ -108,7 +110,7 @@ impl Consensus for Raft {
         Metrics {
             term: metrics.current_term,
             leader: metrics.current_leader.map(server_id),
-            is_leader: is_serving_leader(&metrics, self.end_at_start, self.timer.timing),
+            is_leader: is_serving_leader(&metrics, self.end_at_start, self.timer.quorum_timeout()),
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),

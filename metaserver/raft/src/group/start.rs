@@ -103,7 +103,7 @@ impl Raft {
 
         let config = openraft_config(&options)?;
         let (id, timing) = (node_id(options.server), options.timing);
-        let network = options.network.with_timing(timing);
+        let network = options.network.with_timing(timing, log.sync_times());
         let acknowledged = Arc::new(Acknowledged::default());
         let members = Members::new(
             network.clone(),
@@ -168,12 +168,12 @@ impl Raft {
             leading: leading.clone(),
         });
         let barrier = {
-            let (inner, leading) = (inner.clone(), leading.clone());
+            let (inner, leading, network) = (inner.clone(), leading.clone(), network.clone());
             Barrier::start(move || {
                 Box::pin(pass_barrier(
                     inner.clone(),
                     leading.clone(),
-                    timing.barrier_timeout(),
+                    timing.barrier_timeout() + network.syncs().contact_slack(),
                 ))
             })
         };

@@ -16,6 +16,7 @@ pub(crate) use stored::StoredLog;
 pub use synced::SYNCED;
 pub(crate) use synced::Synced;
 
+use crate::sync_times::SyncTimes;
 use crate::types::{Fatal, LogEntry, LogId, NodeId, Open, StorageError, Types, any};
 use openraft::storage::LogFlushed;
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
@@ -205,6 +206,11 @@ impl LogStore {
         let file = SyncedFile::create(dir, self.last(), self.vote())?;
         self.shared.synced.get_or_init(|| Arc::new(file));
         Ok(())
+    }
+
+    /// The measurements of this log's syncs.
+    pub(crate) fn sync_times(&self) -> Arc<SyncTimes> {
+        Arc::clone(&self.shared.writer.times)
     }
 
     /// The stored vote.

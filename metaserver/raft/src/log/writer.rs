@@ -1,12 +1,13 @@
 //! The single thread that writes the Raft log. All queued writes share one sync.
 
 use super::{ENTRIES, META};
+use crate::sync_times::SyncTimes;
 use crate::types::Fatal;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::rocks_error;
 use rocksdb::{DB, WriteBatch, WriteOptions};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
@@ -51,20 +52,24 @@ struct Job {
 pub(super) struct Writer {
     jobs: Option<SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
+    pub(super) times: Arc<SyncTimes>,
 }
 
 impl Writer {
     pub(super) fn start(db: Arc<DB>, name: String, fatal: Fatal) -> Result<Writer> {
         let (jobs, waiting) = sync_channel(QUEUE);
+        let times = Arc::new(SyncTimes::default());
+        let measured = Arc::clone(&times);
         let thread = std::thread::Builder::new()
             .name("raft-log".to_owned())
-            .spawn(move || run(&db, &name, &fatal, &waiting))
+            .spawn(move || run(&db, &name, &fatal, &waiting, &measured))
             .map_err(|error| {
                 Error::new(Code::Io, "cannot start the Raft log writer thread").with_source(error)
             })?;
         Ok(Writer {
             jobs: Some(jobs),
             thread: Some(thread),
+            times,
         })
     }
 
@@ -94,11 +99,26 @@ impl Drop for Writer {
     }
 }
 
-fn run(db: &DB, name: &str, fatal: &Fatal, waiting: &Receiver<Job>) {
-    while let Ok(first) = waiting.recv() {
+/// Waits for a job. An empty one measures an idle disk that was slow. Returns `None` when the log is closed.
+fn next_job(waiting: &Receiver<Job>, times: &SyncTimes) -> Option<Job> {
+    let Some(pause) = times.probe_after() else {
+        return waiting.recv().ok();
+    };
+    match waiting.recv_timeout(pause) {
+        Err(RecvTimeoutError::Timeout) => Some(Job {
+            changes: Vec::new(),
+            durability: Durability::Now,
+            done: oneshot::channel().0,
+        }),
+        received => received.ok(),
+    }
+}
+
+fn run(db: &DB, name: &str, fatal: &Fatal, waiting: &Receiver<Job>, times: &SyncTimes) {
+    while let Some(first) = next_job(waiting, times) {
         let mut group = vec![first];
         group.extend(waiting.try_iter());
-        let result = write(db, name, &mut group);
+        let result = write(db, name, &mut group, times);
         if let Err(error) = &result {
             // What the disk holds now is not known, and the next sync may succeed without
             // having written it: nothing may be answered from here on.
@@ -115,7 +135,7 @@ fn run(db: &DB, name: &str, fatal: &Fatal, waiting: &Receiver<Job>) {
     }
 }
 
-fn write(db: &DB, name: &str, group: &mut [Job]) -> Result<()> {
+fn write(db: &DB, name: &str, group: &mut [Job], times: &SyncTimes) -> Result<()> {
     let missing = || Error::bug(format!("{name} was opened without its column families"));
     let entries = db.cf_handle(ENTRIES).ok_or_else(missing)?;
     let meta = db.cf_handle(META).ok_or_else(missing)?;
@@ -136,7 +156,10 @@ fn write(db: &DB, name: &str, group: &mut [Job]) -> Result<()> {
     }
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
-    db.write_opt(batch, &options)
-        .map_err(|error| rocks_error(name, "cannot be written", error))?;
+    let written = match is_synced {
+        true => times.measure(|| db.write_opt(batch, &options)),
+        false => db.write_opt(batch, &options),
+    };
+    written.map_err(|error| rocks_error(name, "cannot be written", error))?;
     afterwards.into_iter().try_for_each(|action| action())
 }

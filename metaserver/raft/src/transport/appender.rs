@@ -46,7 +46,7 @@ impl Target {
     async fn heartbeat(&self, request: AppendEntriesRequest<Types>) -> Result<Response> {
         let (call, timeout) = (
             RaftCall::Append(request),
-            self.network.timing().heartbeat_timeout(),
+            self.network.timing().heartbeat_timeout() + self.network.syncs().contact_slack(),
         );
         let reply = self
             .network

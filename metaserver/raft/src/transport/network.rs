@@ -6,6 +6,7 @@ use super::commit_pacer::{CommitPacer, Pace};
 use super::transfer;
 use super::wire::{RaftCall, RaftReply, RaftRequest};
 use crate::acknowledged::Acknowledged;
+use crate::sync_times::SyncTimes;
 use crate::timing::Timing;
 use crate::types::{LogId, NodeId, Types, server_id};
 use openraft::error::{
@@ -39,6 +40,7 @@ pub struct Network {
     /// `None` for a group of one.
     link: Option<Arc<Link>>,
     timing: Timing,
+    syncs: Arc<SyncTimes>,
 }
 
 struct Link {
@@ -60,6 +62,7 @@ impl Network {
         Network {
             link: None,
             timing: Timing::default(),
+            syncs: Arc::default(),
         }
     }
 
@@ -73,19 +76,33 @@ impl Network {
                 late: Mutex::default(),
             })),
             timing: Timing::default(),
+            syncs: Arc::default(),
         }
     }
 
     /// The same connections with other timeouts.
-    pub(crate) fn with_timing(&self, timing: Timing) -> Network {
+    pub(crate) fn with_timing(&self, timing: Timing, syncs: Arc<SyncTimes>) -> Network {
         Network {
             link: self.link.clone(),
             timing,
+            syncs,
         }
     }
 
     pub(crate) fn timing(&self) -> Timing {
         self.timing
+    }
+
+    pub(crate) fn syncs(&self) -> &SyncTimes {
+        &self.syncs
+    }
+
+    /// Adds an address at which a member is tried when it does not answer at the one in the log.
+    #[doc(hidden)]
+    pub fn suggest(&self, member: ServerId, address: &str) {
+        if let Some(link) = &self.link {
+            link.dial.suggest(&link.name(member), address);
+        }
     }
 
     /// The member, connected. Cancel-safe: the lookup and the handshake continue.

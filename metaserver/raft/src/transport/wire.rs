@@ -5,6 +5,7 @@
 //! the receiver replies with a [`SnapshotAnswer`]. All headers are bulk stream messages.
 
 use crate::election::Report;
+use crate::sync_times::SyncReport;
 use crate::types::{LogId, NodeId, SnapshotMeta, Types};
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -35,7 +36,7 @@ pub(crate) enum RaftCall {
     Members,
     /// How far it is. Reply: `Standing`.
     Standing,
-    /// To the leader: the asker is reached at this address now. Reply: `Done`.
+    /// The caller has moved to this address. Only the leader records it in the log. Reply: `Done`.
     Moved(String),
     /// Whether it would vote for the asker: without that nobody asks for votes. Reply: `WouldVote`.
     WouldVote {
@@ -48,6 +49,8 @@ pub(crate) enum RaftCall {
     Report,
     /// The caller led with this vote, and has stepped down in favour of the receiver. Reply: `Done`.
     TakeOver(Vote<NodeId>),
+    /// Like `Report`, with the speed of its disk. Reply: `ReportWithSyncs`.
+    ReportWithSyncs,
 }
 
 impl RaftCall {
@@ -55,6 +58,7 @@ impl RaftCall {
     pub(crate) fn revision(&self) -> Revision {
         match self {
             RaftCall::Report | RaftCall::TakeOver(_) => Revision::V2,
+            RaftCall::ReportWithSyncs => Revision::V3,
             _ => Revision::V1,
         }
     }
@@ -82,6 +86,8 @@ pub(crate) enum RaftReply {
     WouldVote(bool),
     /// To `Report`.
     Report(Box<Report>),
+    /// To `ReportWithSyncs`.
+    ReportWithSyncs(Box<Report>, SyncReport),
 }
 
 /// The header that precedes the files of a snapshot.
