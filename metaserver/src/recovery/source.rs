@@ -12,6 +12,7 @@ use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft as raft;
 use quarry_metaserver_raft::Replayed;
 use quarry_metaserver_state::engine::level;
+use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
 use quarry_metaserver_state::machine::apply::Machine;
 use quarry_metaserver_store::{Batch, Family, Kv, Rocks, RocksOptions};
 use std::fs::{self, DirBuilder};
@@ -110,9 +111,17 @@ impl Source {
                  of that shard, or restore from a checkpoint"
             )));
         }
+        let cancellations = Cancellations::load(&*kv)?;
         let mut shards = vec![kv];
         for shard in others {
-            shards.push(replay_copy(&shard_dir(dir, shard), &shard_dir(scratch, shard), shard)?.0);
+            let (kv, log) = replay_copy(&shard_dir(dir, shard), &shard_dir(scratch, shard), shard)?;
+            if cancellations.has_leftover(shard, log.server) {
+                return Err(refuse(format!(
+                    "holds a cancelled shard in shards/{shard}: replace that directory with the one of a stopped \
+                     member of shard {shard}, or restore from a checkpoint"
+                )));
+            }
+            shards.push(kv);
         }
         Ok(Source {
             header,

@@ -1,4 +1,5 @@
-//! Starts this metaserver's replicas of the shards other than shard 0, and deletes those that have moved away.
+//! Starts this metaserver's replicas of the shards other than shard 0, and deletes those that have moved away or
+//! were cancelled.
 //!
 //! Each replica is checked and opened by a task of its own, so one that waits for a rebuild does not hold up the others.
 
@@ -16,6 +17,7 @@ use quarry_common::task::Stop;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::{Consensus, GroupMember, MEMBERS, RESTORE};
+use quarry_metaserver_state::engine::sharding::cancellation::Step;
 use quarry_metaserver_store::{blocking, io_error};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -67,7 +69,31 @@ impl Hosting {
                     self.spawn(shard);
                 }
             }
+            if let Err(error) = Box::pin(self.report_deleted()).await {
+                tracing::debug!(%error, "cannot report a deleted replica; will retry");
+            }
         }
+    }
+
+    /// Tells shard 0 which cancelled shards have left nothing here.
+    async fn report_deleted(&self) -> Result<()> {
+        let cancellations = self.first.local_cancellations()?;
+        let count = cancellations.count;
+        for (shard, server) in cancellations.leftovers {
+            if server == self.setup.server
+                && !self.first.has_replica(shard)
+                && !shard_dir(&self.setup.config.dir, shard).exists()
+            {
+                self.first
+                    .report_step(Step::Deleted {
+                        shard,
+                        server,
+                        count,
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     fn spawn(self: &Arc<Self>, shard: ShardId) {
@@ -108,7 +134,7 @@ impl Hosted {
         if has_left {
             match blocking(|| directory::remove_replica(&self.dir)) {
                 Ok(()) => {
-                    tracing::info!(shard = %self.shard, "the shard has moved away: deleted its files")
+                    tracing::info!(shard = %self.shard, "the shard has moved away or was cancelled: deleted its files")
                 }
                 Err(error) => tracing::warn!(%error, "cannot delete {}", self.dir.display()),
             }
@@ -123,9 +149,9 @@ impl Hosted {
             .any(|(shard, info)| shard == self.shard && info.is_on(own))
     }
 
-    /// Returns when the leaders of both shard 0 and this shard say that this metaserver is not a member.
+    /// Returns when the leader of shard 0 says that this metaserver is not a member, and the replica is not needed.
     async fn wait_until_left(&self) {
-        let (first, own) = (&self.hosting.first, self.hosting.setup.server);
+        let first = &self.hosting.first;
         loop {
             tokio::time::sleep(CHECK_EVERY).await;
             if first
@@ -133,12 +159,28 @@ impl Hosted {
                 .is_ok_and(|table| !self.is_assigned(&table))
                 && let Ok((table, _)) = first.current_shard_table().await
                 && !self.is_assigned(&table)
-                && let Ok(members) = first.current_members(self.shard).await
-                && members.iter().all(|member| member.id != own)
+                && self.is_unneeded().await
             {
                 return;
             }
         }
+    }
+
+    /// Whether the replica has no files, belongs to a cancelled shard, or is no member according to the shard's leader.
+    async fn is_unneeded(&self) -> bool {
+        let (first, own) = (&self.hosting.first, self.hosting.setup.server);
+        if !self.dir.exists() {
+            return true;
+        }
+        if first
+            .local_cancellations()
+            .is_ok_and(|local| local.has_leftover(self.shard, own))
+        {
+            let current = first.current_cancellations().await;
+            return current.is_ok_and(|current| current.has_leftover(self.shard, own));
+        }
+        let members = first.current_members(self.shard).await;
+        members.is_ok_and(|members| members.iter().all(|member| member.id != own))
     }
 
     /// Runs the replica until it is to stop, and returns when its files are closed.

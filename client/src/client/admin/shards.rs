@@ -1,4 +1,4 @@
-//! Lists, adds and moves metadata shards.
+//! Lists, adds, moves and cancels metadata shards.
 
 use crate::client::Client;
 use crate::meta::expect_reply;
@@ -59,6 +59,12 @@ impl Client {
         let shard = ShardId(self.shard_table().await?.count());
         let mut table = self.ask_for_table(ShardsOp::Add { shard, on }).await?;
         while table.get(shard).is_none() || !self.has_joined(shard).await? {
+            if table.get(shard).is_none() && table.pending.is_none() {
+                return Err(Error::new(
+                    Code::NotFound,
+                    format!("shard {shard} was cancelled"),
+                ));
+            }
             if Instant::now() > until {
                 let text = format!(
                     "shard {shard} was added, but has not started on all its members: see 'quarry shard status'"
@@ -93,6 +99,15 @@ impl Client {
     pub async fn move_shard(&self, shard: ShardId, on: &[ServerId]) -> Result<ShardTable> {
         let on = members(on)?;
         self.ask_for_table(ShardsOp::Move { shard, on }).await
+    }
+
+    /// Drops a shard that was added and has not started. The next shard gets its number.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; `NotSupported` below feature level 3; `Invalid` if the shard serves.
+    #[doc(hidden)]
+    pub async fn cancel_shard(&self, shard: ShardId) -> Result<ShardTable> {
+        self.ask_for_table(ShardsOp::Cancel(shard)).await
     }
 
     /// Returns the transactions across shards that `shard` has not finished.

@@ -64,7 +64,7 @@ impl ClusterService {
         let table = self.local_shard_table()?;
         if let Some(founder) = table.pending.as_ref().and_then(|info| info.members.first()) {
             warnings.push(format!(
-                "shard {} has not started yet: it needs metaserver {founder} and a majority of its members",
+                "shard {} has not started yet: it needs metaserver {founder} and a majority of its members ('quarry shard cancel' gives it up)",
                 table.count()
             ));
         }

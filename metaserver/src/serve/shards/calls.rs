@@ -14,6 +14,7 @@ use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result, codec};
 use quarry_metaserver_raft::GroupMember;
+use quarry_metaserver_state::engine::sharding::cancellation::{Cancellations, Step};
 use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_store::blocking;
@@ -56,6 +57,12 @@ pub(in crate::serve) enum Call {
     Schedules(Caller),
     /// A step of a checkpoint.
     Export(ExportCall),
+    /// To shard 0, from feature level 3 on. Reply: `Cancellations`.
+    Cancellations,
+    /// To shard 0, from feature level 3 on. Reply: `()`.
+    Cancellation(Step),
+    /// Reply: `Usage`. A leader before release 0.3.0 refuses it as malformed.
+    Usage,
 }
 
 fn encoded<T: Serialize>(value: T) -> Result<Bytes> {
@@ -116,6 +123,23 @@ impl ShardService {
             .await
     }
 
+    /// The cancelled shards in this process's replica of shard 0, which may be outdated.
+    pub(crate) fn local_cancellations(&self) -> Result<Cancellations> {
+        Cancellations::load(&*self.first().kv)
+    }
+
+    /// The cancelled shards, from the leader of shard 0.
+    pub(crate) async fn current_cancellations(&self) -> Result<Cancellations> {
+        self.ask_shard(ShardId::FIRST, Call::Cancellations, LONG_CALL)
+            .await
+    }
+
+    /// Has shard 0 apply a step that follows the cancellation of a shard.
+    pub(crate) async fn report_step(&self, step: Step) -> Result<()> {
+        self.ask_shard(ShardId::FIRST, Call::Cancellation(step), LONG_CALL)
+            .await
+    }
+
     /// Answers an encoded call from another process.
     pub(in crate::serve) async fn handle_call(&self, peer: &Peer, call: &[u8]) -> Result<Bytes> {
         if peer.name.role != Role::Metaserver {
@@ -159,13 +183,25 @@ impl ShardService {
                     .await?;
                 encoded(())
             }
+            Call::Cancellations if self.is_first() => encoded(self.local_cancellations()?),
+            Call::Cancellation(step) if self.is_first() => {
+                self.propose(Version::default(), Action::ShardCancellation(step))
+                    .await?;
+                encoded(())
+            }
             Call::Members => encoded(self.consensus.members()),
             Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
+            Call::Usage => encoded(self.own_usage().await),
             Call::Warnings => encoded(self.shard_warnings()?),
             Call::Report => encoded(self.shard_report().await?),
             Call::Schedules(caller) => encoded(blocking(|| self.visible_schedules(&caller))?),
             Call::Export(call) => self.answer_export(call),
-            Call::Ping | Call::Intershard(_) | Call::Table | Call::Change(_) => {
+            Call::Ping
+            | Call::Intershard(_)
+            | Call::Table
+            | Call::Change(_)
+            | Call::Cancellations
+            | Call::Cancellation(_) => {
                 let text = format!("shard {} cannot answer {call:?}", self.shard());
                 Err(Error::malformed(text))
             }

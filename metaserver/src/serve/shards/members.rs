@@ -9,6 +9,7 @@ use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, task};
 use quarry_metaserver_raft::GroupMember;
 use quarry_metaserver_state::cluster::copies;
+use quarry_metaserver_state::engine::sharding::cancellation;
 use quarry_metaserver_state::engine::sharding::shard_table::Change;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -64,9 +65,23 @@ pub(in crate::serve) async fn follow_shard_table(service: Arc<ShardService>) {
 impl ShardService {
     /// Has shard 0 count this shard, before its first leader serves.
     pub(in crate::serve) async fn activate_shard(&self) -> Result<()> {
-        match copies::has_copy(&*self.kv)? {
-            true => Ok(()),
-            false => self.report_change(Change::Activate(self.shard())).await,
+        if copies::has_copy(&*self.kv)? {
+            return Ok(());
+        }
+        let (shard, cancellations) = (self.shard(), self.local_cancellations()?);
+        if cancellations.has_leftover(shard, self.own_id()?) {
+            return Err(Error::new(
+                Code::NotFound,
+                format!("shard {shard} was cancelled"),
+            ));
+        }
+        // Shard 0 refuses either request if the local record is outdated.
+        match cancellations.count {
+            0 => self.report_change(Change::Activate(shard)).await,
+            count => {
+                self.report_step(cancellation::Step::Activate { shard, count })
+                    .await
+            }
         }
     }
 

@@ -1,11 +1,11 @@
-//! `quarry shard`: adds, moves and shows the metadata shards.
+//! `quarry shard`: adds, moves, cancels and shows the metadata shards.
 
 use crate::context::Context;
 use crate::error::{Reported, report_one};
 use crate::output::format::joined;
 use crate::output::table::Table;
 use crate::parse::id;
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail, ensure};
 use clap::Subcommand;
 use quarry_admin::subsystems::shards::{Report, is_moving};
 use quarry_client::Client;
@@ -33,7 +33,7 @@ pub struct Shard {
 enum Action {
     /// Add a shard, and wait until it serves
     ///
-    /// A shard cannot be removed. Existing files stay in their shards.
+    /// A shard that serves cannot be removed. Existing files stay in their shards.
     Add {
         /// Its metaservers, such as 1,2,3 [default: up to three with the fewest shards]
         #[arg(long, value_name = "IDS", value_delimiter = ',', value_parser = id::metaserver)]
@@ -50,6 +50,13 @@ enum Action {
         /// All its metaservers from now on, such as 1,2,4
         #[arg(long, required = true, value_name = "IDS", value_delimiter = ',', value_parser = id::metaserver)]
         on: Vec<ServerId>,
+    },
+    /// Give up a shard that has not started, or a move that has not finished
+    ///
+    /// A shard that was moving stays on the metaservers that vote in it now.
+    Cancel {
+        /// The shard [default: the only one that is starting or moving]
+        shard: Option<u32>,
     },
     /// List the shards and their metaservers
     List,
@@ -82,9 +89,27 @@ impl Shard {
                         tokio::time::sleep(POLL_EVERY).await;
                         table = client.shard_table().await?;
                     }
+                    let has_arrived = |info: &ShardInfo| {
+                        info.members.len() == on.len() && on.iter().all(|id| info.is_on(*id))
+                    };
+                    ensure!(
+                        table.get(shard).is_some_and(has_arrived),
+                        "the move of shard {shard} was cancelled or changed: see 'quarry shard list'"
+                    );
                     Ok(table)
                 };
                 print_placement(context, shard, &context.with_client(wait).await?)
+            }
+            Action::Cancel { shard } => {
+                let ask =
+                    async |client: &Client| Box::pin(cancel(client, shard.map(ShardId))).await;
+                let (shard, table) = context.with_client(ask).await?;
+                match table.get(shard) {
+                    None if !context.json => {
+                        context.print(&format!("shard {shard} is cancelled\n"))
+                    }
+                    _ => print_placement(context, shard, &table),
+                }
             }
             Action::List => {
                 let ask = async |client: &Client| Ok(client.shard_table().await?);
@@ -96,6 +121,36 @@ impl Shard {
             }
         }
     }
+}
+
+/// Cancels the start or the move of a shard. Returns the shard and the new table.
+async fn cancel(client: &Client, named: Option<ShardId>) -> Result<(ShardId, ShardTable)> {
+    let table = client.shard_table().await?;
+    let changing = table
+        .with_pending()
+        .skip(1)
+        .filter(|(id, info)| table.get(*id).is_none() || is_moving(info));
+    let changing: Vec<ShardId> = changing.map(|(id, _)| id).collect();
+    let shard = match (named, changing.as_slice()) {
+        (Some(shard), _) if changing.contains(&shard) => shard,
+        (Some(ShardId::FIRST), _) => {
+            bail!("shard 0 runs on every metaserver: use 'quarry metaserver remove'")
+        }
+        (Some(shard), _) => {
+            bail!("shard {shard} is neither starting nor moving: see 'quarry shard list'")
+        }
+        (None, [only]) => *only,
+        (None, []) => bail!("no shard is starting or moving"),
+        (None, _) => bail!(
+            "shards {} are starting or moving: name one",
+            joined(&changing)
+        ),
+    };
+    let changed = match table.get(shard) {
+        Some(info) => client.move_shard(shard, &info.members).await?,
+        None => client.cancel_shard(shard).await?,
+    };
+    Ok((shard, changed))
 }
 
 fn info_json(shard: ShardId, info: &ShardInfo) -> Value {

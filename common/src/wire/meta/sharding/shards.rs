@@ -32,6 +32,8 @@ pub enum ShardsOp {
     },
     /// Asks the leader of every shard. Open to all users. → `Status`
     Status,
+    /// Drops the pending shard. It can be repeated. → `Table`
+    Cancel(ShardId),
 }
 
 /// The reply to a [`ShardsOp`].

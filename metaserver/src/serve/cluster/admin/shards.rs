@@ -7,6 +7,7 @@ use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable, ShardsOp, ShardsReply};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::cancellation::Step;
 use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
 use quarry_metaserver_state::machine::command::Action;
 
@@ -24,7 +25,24 @@ impl ClusterService {
                 self.check_admin(peer)?;
                 self.require(Feature::Shards, "moving a shard")?;
                 self.check_voters(&on)?;
+                let table = self.local_shard_table()?;
+                if table.pending.is_some() && shard.0 == table.count() {
+                    let text = format!(
+                        "shard {shard} has not started: run 'quarry shard cancel {shard}', and add it again"
+                    );
+                    return Err(Error::new(Code::NotFound, text));
+                }
                 self.change_shards(Change::Move { shard, on }).await?;
+            }
+            ShardsOp::Cancel(shard) => {
+                self.check_admin(peer)?;
+                self.require(Feature::CancellingShards, "cancelling a shard")?;
+                self.propose(
+                    Version::default(),
+                    Action::ShardCancellation(Step::Cancel(shard)),
+                )
+                .await?;
+                tracing::info!(%shard, "cancelled the pending shard");
             }
         }
         self.shard_table().map(ShardsReply::Table)
@@ -73,6 +91,12 @@ impl ClusterService {
         let leaders = preferred_leaders(self.own_id()?, targets(&table).chain([on.as_slice()]));
         let founder = leaders.last().copied().flatten();
         on.sort_by_key(|server| Some(*server) != founder);
+        // The members are running and delete a cancelled replica in a moment, so the client retries.
+        let checked = self.local_cancellations()?.check(&Change::Add {
+            shard,
+            on: on.clone(),
+        });
+        checked.map_err(|error| Error::new(Code::Overloaded, error.text))?;
         tracing::info!(%shard, members = ?on, "adding a shard");
         self.change_shards(Change::Add { shard, on }).await
     }
@@ -99,12 +123,17 @@ impl ClusterService {
     /// Refuses to remove a metaserver from the cluster while it hosts a shard other than shard 0.
     pub(super) fn check_hosts_no_shard(&self, server: ServerId) -> Result<()> {
         let table = shard_table::table(&*self.kv)?;
-        let Some((shard, _)) = table.with_pending().find(|(_, info)| info.is_on(server)) else {
+        let Some((shard, info)) = table.with_pending().find(|(_, info)| info.is_on(server)) else {
             return Ok(());
         };
-        let text = format!(
-            "metaserver {server} is a member of shard {shard}: move that first with 'quarry shard move {shard} --on IDS'"
-        );
+        let text = match table.get(shard).is_some() && info.members.contains(&server) {
+            true => format!(
+                "metaserver {server} is a member of shard {shard}: move that first with 'quarry shard move {shard} --on IDS'"
+            ),
+            false => format!(
+                "shard {shard} is waiting for metaserver {server}: run 'quarry shard cancel {shard}' first"
+            ),
+        };
         Err(Error::new(Code::Busy, text))
     }
 }

@@ -1,6 +1,7 @@
 //! The checks that every command needs in a cluster with several shards: whether it involves another shard, and
 //! whether a transaction across shards is in its way.
 
+pub mod cancellation;
 pub mod commit_records;
 pub mod crossing;
 pub(crate) mod footprint;

@@ -2,6 +2,7 @@
 //!
 //! A cluster with one shard has no table. The entry of shard 0 stays empty, because every metaserver is a member of it.
 
+use super::cancellation::{self, Cancellations};
 use crate::engine::txn::{Txn, load};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
@@ -71,9 +72,12 @@ pub fn all(state: &dyn KvRead) -> Result<impl Iterator<Item = ShardId> + use<>> 
 ///
 /// # Errors
 /// `Invalid` for an impossible list of members, `NotFound` for an unknown shard, `Exists` if the shard was added with
-/// other members, and `TooBig` at the limit on shards.
+/// other members, `TooBig` at the limit on shards, and `Busy` if a cancelled shard is in the way.
 pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     let mut table = table(txn.state()).map_err(OpError::Broken)?;
+    Cancellations::load(txn.state())
+        .map_err(OpError::Broken)?
+        .check(&change)?;
     update(&mut table, change)?;
     txn.put(Family::System, KEY.to_vec(), &table);
     Ok(())
@@ -84,6 +88,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>, server: ServerId) -> OpResult<()> {
     let Some(mut table) = txn.get::<ShardTable>(Family::System, KEY)? else {
         return Ok(());
     };
+    cancellation::restore(txn)?;
     table.pending = None;
     for info in table.shards.iter_mut().skip(1) {
         (info.members, info.target) = (vec![server], vec![server]);
@@ -92,7 +97,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>, server: ServerId) -> OpResult<()> {
     Ok(())
 }
 
-fn update(table: &mut ShardTable, change: Change) -> Result<()> {
+pub(super) fn update(table: &mut ShardTable, change: Change) -> Result<()> {
     match change {
         Change::Add { shard, on } => add(table, shard, on)?,
         Change::Activate(shard) if shard.0 < table.count() => {}
@@ -159,7 +164,7 @@ fn member_set(members: &[ServerId]) -> Result<Vec<ServerId>> {
     Err(Error::new(Code::Invalid, text))
 }
 
-fn unknown(shard: ShardId) -> Error {
+pub(super) fn unknown(shard: ShardId) -> Error {
     let text = format!("there is no shard {shard}: 'quarry shard list' lists the shards");
     Error::new(Code::NotFound, text)
 }
