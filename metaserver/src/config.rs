@@ -33,8 +33,8 @@ pub struct MetaserverConfig {
     pub advertise: Option<String>,
     /// Its directory: state, log, snapshots.
     pub dir: PathBuf,
-    /// The cluster's metaservers when this one was made by 'quarry metaserver add': whom it hears until it
-    /// has the state from them.
+    /// The cluster's metaservers. A new metaserver accepts them until it has the state, and any metaserver tries these
+    /// addresses for members that do not answer at their recorded ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metaservers: Vec<(ServerId, String)>,
     /// Memory for the state's block cache, in MiB.
@@ -82,6 +82,10 @@ pub struct MetaserverConfig {
     /// The program `quarry`, which makes the backups of schedules; without, there are none.
     #[serde(skip)]
     pub program: Option<PathBuf>,
+    /// The settings of the process's other services, such as the dashboard. They are only stored in checkpoints.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub other_settings: BTreeMap<String, String>,
 }
 
 impl MetaserverConfig {
@@ -105,6 +109,7 @@ impl MetaserverConfig {
             audit_log_keep: default_audit_log_keep(),
             commit_protocol: Protocol::default(),
             program: None,
+            other_settings: BTreeMap::new(),
         }
     }
 
@@ -165,6 +170,24 @@ impl MetaserverConfig {
             }
         }
         self.timing().map(drop)
+    }
+
+    /// All settings, for the header of a checkpoint. Its entries hold numbers, so any other setting is stored as the name
+    /// `KEY = VALUE` in TOML, which release 0.2.0 ignores.
+    pub(crate) fn for_checkpoints(&self) -> Vec<(String, u64)> {
+        let mut all = match serde_json::to_value(self) {
+            Ok(serde_json::Value::Object(own)) => own,
+            _ => serde_json::Map::new(),
+        };
+        for (key, text) in &self.other_settings {
+            all.insert(key.clone(), text.as_str().into());
+        }
+        let set = all.into_iter().filter(|(_, value)| !value.is_null());
+        let entries = set.map(|(key, value)| match value.as_u64() {
+            Some(number) => (key, number),
+            None => (format!("{key} = {value}"), 0),
+        });
+        entries.collect()
     }
 
     /// The Raft timeouts.

@@ -52,6 +52,8 @@ pub struct Settings {
     pub program: Option<PathBuf>,
     /// The protocol for transactions among three or more shards.
     pub commit_protocol: crate::shards::commit::Protocol,
+    /// The whole configuration, as the header of a checkpoint stores it.
+    pub for_checkpoints: Vec<(String, u64)>,
 }
 
 impl Settings {

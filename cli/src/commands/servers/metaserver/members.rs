@@ -7,6 +7,7 @@ use quarry_admin::status::Role;
 use quarry_client::Client;
 use quarry_command::parse::address::{Address, METASERVER_PORT};
 use quarry_common::ids::ServerId;
+use quarry_common::note;
 use quarry_common::wire::meta::MetaserverStatus;
 use quarry_deploy::server::config_dir::{MetaserverFiles, metaservers_toml};
 use serde_json::{Value, json};
@@ -122,7 +123,7 @@ impl Add {
             id = new.id
         ))?;
         if let Some(error) = lookup_error {
-            eprintln!(
+            note!(
                 "quarry: {}: warning: cannot resolve {} on this machine ({error}): the other \
                  metaservers must be able to; if the address is wrong, undo with 'quarry \
                  metaserver remove {}'",

@@ -44,7 +44,7 @@ pub struct Run {
     /// Address at which clients and other servers reach this server
     #[arg(long, value_name = "HOST:PORT", env = "QUARRY_ADVERTISE")]
     advertise: Option<String>,
-    /// Metaservers of the existing cluster to join, separated by commas
+    /// The cluster's metaservers, separated by commas: for joining it, or for finding those that have moved
     #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', env = "QUARRY_METASERVERS", value_parser = server::parse_metaserver)]
     metaservers: Vec<(u32, String)>,
     /// State directory
@@ -163,6 +163,11 @@ impl Run {
         }
         server::run(async move |mut stopped| {
             let _exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
+            let health = settings.metrics_listen.map(|_| {
+                let config = &settings.server;
+                server::metrics::export_health(config, &identity, &authority, seed.as_ref())
+            });
+            let _health = health.transpose()?;
             let dashboard = settings.dashboard.map(|dashboard| {
                 dashboard.bind(&settings.server, &identity, &authority, seed.as_ref())
             });
@@ -182,7 +187,7 @@ impl Run {
             if let Some(links) = dashboard.as_ref().and_then(|running| running.link_issuer()) {
                 server.set_dashboard(links);
             }
-            quarry_deploy::server::announce_ready(&format!("metaserver at {address}"))?;
+            quarry_deploy::server::announce(&format!("metaserver at {address} is ready\n"));
             stopped.await;
             drop(dashboard);
             Ok(server.stop().await?)
@@ -222,7 +227,13 @@ impl Run {
         let metrics_listen =
             server::metrics::take_address(&mut file, self.metrics_listen.as_deref())?;
         let dashboard = self.dashboard.take(&mut file)?;
+        let mut others = toml::Table::new();
+        server::metrics::store_address(&mut others, metrics_listen);
+        if let Some(dashboard) = &dashboard {
+            dashboard.store(&mut others)?;
+        }
         let server = MetaserverConfig {
+            other_settings: toml::Value::Table(others).try_into()?,
             program: std::env::current_exe().ok(),
             ..file.decode()?
         };

@@ -89,7 +89,7 @@ impl ClusterService {
         Ok(enrolment)
     }
 
-    pub(in crate::serve) fn shared_settings(&self) -> Vec<(String, u64)> {
+    fn shared_settings(&self) -> Vec<(String, u64)> {
         let settings = &self.settings;
         let seconds = [
             ("doom_grace_seconds", settings.doom_grace),

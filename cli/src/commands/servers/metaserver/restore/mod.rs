@@ -1,6 +1,7 @@
 //! `quarry metaserver restore`: creates a metaserver's directory from a checkpoint or from a survivor.
 
 mod origin;
+mod settings;
 mod target;
 
 use crate::context::Context;
@@ -93,28 +94,28 @@ impl Restore {
             server: self.id.map(ServerId).or(at_address),
             address: address.text(),
         };
+        let (settings, left_out) = origin.settings(&source.header, &address)?;
         let restored = Box::pin(recovery::restore(&source, &plan, &target.state()?)).await?;
-        let (header, mut value, described) = (
+        let (header, mut value, mut described) = (
             source.header.clone(),
             source_json(&origin, &source),
             source_text(&origin, &source),
         );
         drop(source);
-        target.finish(
-            &header,
-            origin.settings(&header, &address)?,
-            &address,
-            &restored,
-        )?;
+        target.finish(&header, settings, &address, &restored)?;
 
         let is_known = at_address == Some(restored.server);
         if !context.json {
+            for note in &left_out {
+                described.push_str(&format!("left out     {note}\n"));
+            }
             return context.print(&(described + &next_steps(out, &address, &restored, is_known)));
         }
         value["incarnation"] = restored.incarnation.number.into();
         value["metaserver"] = json!(restored.server);
         value["address"] = address.text().into();
         value["config"] = out.join(target::CONFIG).display().to_string().into();
+        value["settings_left_out"] = left_out.into();
         value["is_former_address"] = is_known.into();
         context.print_json(&value)
     }

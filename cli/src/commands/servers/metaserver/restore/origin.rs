@@ -4,10 +4,10 @@ use crate::commands::servers::metaserver::Run;
 use anyhow::{Context as _, Result, bail};
 use quarry_command::parse::address::Address;
 use quarry_common::identity::Authority;
+use quarry_metaserver::has_state;
 use quarry_metaserver::recovery::{Header, Source, newest_checkpoint};
-use quarry_metaserver::{MetaserverConfig, has_state};
 use std::path::{Path, PathBuf};
-use toml::{Table, Value};
+use toml::Table;
 
 /// The source of a restore.
 pub enum Origin {
@@ -17,7 +17,7 @@ pub enum Origin {
     Survivor {
         dir: PathBuf,
         authority: PathBuf,
-        config: Option<Box<MetaserverConfig>>,
+        config: Option<Table>,
     },
 }
 
@@ -78,7 +78,7 @@ impl Origin {
         Ok(Origin::Survivor {
             dir: settings.server.dir.clone(),
             authority: authority.map_or(settings.authority, Path::to_owned),
-            config: Some(Box::new(settings.server)),
+            config: Some(super::settings::in_file(config)?),
         })
     }
 
@@ -102,30 +102,24 @@ impl Origin {
         })
     }
 
-    /// The keys of the former configuration that differ from the defaults and still apply at `address`.
+    /// The former settings that apply at `address`, and a note for each one that is left out.
     ///
     /// # Errors
-    /// A value cannot be written in TOML.
-    pub fn settings(&self, header: &Header, address: &Address) -> Result<Table> {
-        let mut settings = Table::new();
-        for (key, value) in &header.settings {
-            settings.insert(key.clone(), Value::try_from(value)?);
-        }
-        if let Origin::Survivor {
-            config: Some(config),
-            ..
-        } = self
-        {
-            settings = Table::try_from(&**config)?;
-            if header.metaservers.get(&header.server) != Some(&address.text()) {
-                settings.remove("listen");
+    /// The settings in a checkpoint are invalid.
+    pub fn settings(&self, header: &Header, address: &Address) -> Result<(Table, Vec<String>)> {
+        let mut settings = match self {
+            Origin::Checkpoint(_) => super::settings::in_header(header, address)?,
+            Origin::Survivor {
+                config: Some(config),
+                ..
+            } => config.clone(),
+            Origin::Survivor { config: None, .. } => {
+                let note = "all settings: the former configuration file was not found";
+                return Ok((Table::new(), vec![note.to_owned()]));
             }
-        }
-        let defaults = Table::try_from(MetaserverConfig::new(address.listen(), PathBuf::new()))?;
-        settings.retain(|key, value| {
-            key == "audit_log"
-                || (key != "dir" && defaults.get(key).is_some_and(|usual| usual != value))
-        });
-        Ok(settings)
+        };
+        let has_moved = header.metaservers.get(&header.server) != Some(&address.text());
+        let left_out = super::settings::adapt(&mut settings, has_moved);
+        Ok((settings, left_out))
     }
 }
