@@ -22,7 +22,8 @@ pub struct Metaservers {
 }
 
 impl Metaservers {
-    /// Takes the configured and the previously seen addresses. If a server is listed twice, the later address wins.
+    /// Takes the configured and the previously seen addresses. If a server is listed twice, the later address is
+    /// tried first.
     pub fn new(
         dial: Dial,
         cluster: ClusterId,
@@ -34,7 +35,14 @@ impl Metaservers {
             tracker: Arc::default(),
             follower: Arc::default(),
         };
-        metaservers.learn(&addresses.into_iter().collect());
+        let mut latest = BTreeMap::new();
+        for (id, address) in addresses {
+            metaservers
+                .dial
+                .suggest(&PeerName::metaserver(cluster, id), &address);
+            latest.insert(id, address);
+        }
+        metaservers.learn(&latest);
         metaservers
     }
 

@@ -30,9 +30,10 @@ use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::dashboard::LinkIssuer;
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_raft::Raft;
+use quarry_metaserver_raft::{Network, Raft};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -146,6 +147,15 @@ impl Setup {
             dir: self.config.dir.clone(),
             members: founders.chain(&self.config.metaservers).cloned().collect(),
         }
+    }
+
+    /// The connections of one replica. The configured addresses let members that have all moved find each other.
+    fn network(&self, endpoint: &Endpoint) -> Network {
+        let network = Network::over(endpoint.offering(Revision::LATEST));
+        for (id, address) in self.first_replica().members {
+            network.suggest(id, &address);
+        }
+        network
     }
 
     /// Where the others reach this metaserver.

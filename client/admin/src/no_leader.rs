@@ -17,7 +17,14 @@ pub struct NoLeader(pub Diagnosis);
 
 impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the cluster has no leader: {}", self.0.verdict())
+        let verdict = self.0.verdict();
+        match self.0.probe.0.iter().any(ProbeResult::answers) {
+            true => write!(f, "the cluster has no leader: {verdict}"),
+            false => write!(
+                f,
+                "the cluster is unreachable: {verdict}, or check the network and the addresses in the client file"
+            ),
+        }
     }
 }
 

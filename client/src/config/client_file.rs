@@ -134,8 +134,8 @@ impl ClientFile {
         Ok(identity)
     }
 
-    /// Returns advice if at least half of the listed metaservers were replaced. Once all are, the file cannot reach the
-    /// cluster.
+    /// Returns advice if at least half of the listed metaservers were replaced. Once all are, the file reaches the
+    /// cluster only where their successors are remembered.
     pub(crate) fn outdated(&self, present: &BTreeMap<ServerId, String>) -> Option<String> {
         let named = self.metaservers.len();
         let there = self.metaservers.iter();
@@ -153,7 +153,7 @@ impl ClientFile {
         let are = if left == 1 { "is" } else { "are" };
         Some(format!(
             "{left} of the {named} metaservers that it lists {are} still in the cluster: replace its \
-             [[metaservers]] entries with metaservers = [{}], or it will stop working when the rest are replaced",
+             [[metaservers]] entries with metaservers = [{}], or it will not work on other machines once the rest are replaced",
             entries.join(", ")
         ))
     }

@@ -365,7 +365,7 @@ impl MetaLink {
             }
             Reason::NoReply => {
                 let mut text = format!(
-                    "no metaserver answered within {waited} s ({} attempts, the last to metaserver {} at {}): {last}",
+                    "the cluster is unreachable: no metaserver answered within {waited} s ({} attempts, the last to metaserver {} at {}): {last}",
                     policy.attempts(),
                     peer.server,
                     peer.address

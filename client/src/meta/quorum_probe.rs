@@ -1,10 +1,11 @@
 //! Queries each metaserver individually, to diagnose a cluster that has no leader.
 
 use crate::config::client_file::ClientFile;
+use crate::config::known_servers::KnownServers;
 use crate::transport::{Peer, SyncFuture, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
-use quarry_common::retry::{LeaderTracker, Learned, redirect_target};
+use quarry_common::retry::redirect_target;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{
     AdminOp, Members, MetaBody, MetaReply, MetaRequest, no_leader_reason,
@@ -88,11 +89,8 @@ impl Diagnosis {
     /// # Errors
     /// `Configuration` if the identity in the client file is unusable.
     pub async fn of(file: &ClientFile) -> Result<Diagnosis> {
-        let servers = file.metaservers.iter().map(|server| Peer {
-            server: server.id,
-            address: server.address.clone(),
-        });
-        Ok(Diagnosis::over(Arc::new(Quic::new(file)?), servers.collect()).await)
+        let servers = KnownServers::of(file).candidates();
+        Ok(Diagnosis::over(Arc::new(Quic::new(file)?), servers).await)
     }
 
     /// Like [`Diagnosis::of`], over a custom transport and starting from `servers`.
@@ -107,9 +105,10 @@ impl Diagnosis {
     ) -> SyncFuture<'static, Diagnosis> {
         Box::pin(async move {
             let mut probes = JoinSet::new();
-            let mut known = LeaderTracker::default();
+            let mut known = Vec::<Peer>::new();
             let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
-                if known.learn(peer.clone()) == Learned::Added {
+                if !known.contains(&peer) {
+                    known.push(peer.clone());
                     let transport = Arc::clone(&transport);
                     probes.spawn(async move { ask(&*transport, peer).await });
                 }
@@ -138,7 +137,9 @@ impl Diagnosis {
             for result in &mut found {
                 result.is_removed = !newest.voters.is_empty() && !votes(result.server);
             }
-            found.sort_by_key(|result| result.server);
+            // A metaserver that has moved was probed at several addresses.
+            found.sort_by_key(|result| (result.server, !result.answers()));
+            found.dedup_by_key(|result| result.server);
             let probe = QuorumProbe(found);
             Diagnosis {
                 obstacle: obstacle.filter(|_| !probe.has_leader()),

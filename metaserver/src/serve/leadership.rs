@@ -3,6 +3,7 @@
 //! The leader's in-memory state lives exactly as long as its leadership. It is built from the replicated state, which
 //! holds everything that earlier leaders acknowledged, and is discarded at the end.
 
+use super::shards::census::measure_usage;
 use super::shards::copies::follow_first_shard;
 use super::shards::exports::take_checkpoints;
 use super::shards::follow_shard_table;
@@ -105,6 +106,7 @@ fn spawn_tasks(service: &Arc<ShardService>, part: &Stop) {
     part.spawn_cancellable("schedules", run_schedules(own()));
     part.spawn_cancellable("checkpoints", take_checkpoints(own()));
     part.spawn_cancellable("transactions", finish_transactions(own()));
+    part.spawn_cancellable("space accounting", measure_usage(own()));
     part.spawn_cancellable("shadows", drop_shadows(own()));
     if let Some(cluster) = service.cluster() {
         cluster.spawn_workers(part);

@@ -13,10 +13,9 @@ use quarry_common::identity::Authority;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
-use quarry_common::wire::Revision;
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_raft::{Consensus, Network, Raft, RaftOptions};
+use quarry_metaserver_raft::{Consensus, Raft, RaftOptions};
 use quarry_metaserver_state::cluster::map_state;
 use quarry_metaserver_state::engine::audit::Sink;
 use quarry_metaserver_state::engine::level;
@@ -91,7 +90,7 @@ impl Group {
         let (entry_clock, raised) = (Arc::clone(&clock), Arc::clone(alarm));
         let options = RaftOptions {
             clock: Arc::new(move || entry_clock.entry_time().micros()),
-            network: Network::over(endpoint.offering(Revision::LATEST)),
+            network: setup.network(endpoint),
             told_of: replica.members.clone(),
             timing: setup.config.timing()?,
             fatal: Arc::new(move |error| raised.raise(error)),
@@ -144,7 +143,7 @@ impl Group {
         let worker = workers.register("announce address", Pace::Every(10 * ANNOUNCE_EVERY));
         stop.spawn_cancellable(
             "announcing",
-            announce(raft(), shard, setup.address(), worker),
+            announce(raft(), service(), setup.address(), worker),
         );
         stop.spawn_cancellable("clock", keep_time(service()));
         stop.spawn_cancellable("metrics", publish_metrics(service(), raft(), setup.server));
@@ -183,6 +182,7 @@ fn settings(setup: &Setup, replica: &Replica) -> Settings {
         dir: replica.dir.clone(),
         program: config.program.clone(),
         commit_protocol: config.commit_protocol,
+        for_checkpoints: config.for_checkpoints(),
     }
 }
 
@@ -192,8 +192,11 @@ async fn monitor_audit_log(audit: Arc<Queue>, worker: Worker) {
 }
 
 /// Tells the other metaservers where this one is reached, until they know.
-async fn announce(raft: Arc<Raft>, shard: ShardId, address: String, worker: Worker) {
+async fn announce(raft: Arc<Raft>, service: Arc<ShardService>, address: String, worker: Worker) {
+    let shard = service.shard();
     loop {
+        // Shard 0 may know where the members of this shard have moved.
+        raft.suggest_addresses(&service.known_metaservers());
         let announced = raft.announce(&address).await;
         worker.record(announced.as_ref().copied());
         match announced {

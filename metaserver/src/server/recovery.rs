@@ -6,10 +6,9 @@ use super::{Setup, check_cluster, has_state};
 use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
-use quarry_common::wire::Revision;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::{
-    Decision, Finding, Inspection, Network, RESTORE, Rebuilder, SYNCED, set_snapshots_aside,
+    Decision, Finding, Inspection, RESTORE, Rebuilder, SYNCED, set_snapshots_aside,
 };
 use quarry_metaserver_state::cluster::map_state;
 use quarry_metaserver_state::engine::level;
@@ -199,7 +198,7 @@ impl Recovery<'_> {
             // The certificate may have expired while the server was off.
             self.setup.renewer(self.endpoint)?.renew_if_due().await;
         }
-        let network = Network::over(self.endpoint.offering(Revision::LATEST));
+        let network = self.setup.network(self.endpoint);
         let mut standby = self.standby(damaged.clone());
         let decision = loop {
             let decision = rebuilder.ask(&network).await;

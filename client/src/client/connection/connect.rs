@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::client::connection::certificate::Renewal;
 use crate::config::client_file::ClientFile;
+use crate::config::known_servers::KnownServers;
 use crate::config::options::Options;
 use crate::context::group_commit::CommitGroups;
 use crate::context::{RequestContext, Shared};
@@ -15,9 +16,10 @@ use crate::meta::atime::{AccessTimes, FLUSH_EVERY};
 use crate::meta::locks::Locks;
 use crate::meta::map_cache::MapCache;
 use crate::meta::shards::Shards;
-use crate::transport::{Peer, Transport, quic::Quic};
+use crate::transport::{Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::ShardId;
+use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
 use quarry_common::task::{self, BoxFuture};
 use std::path::PathBuf;
@@ -65,11 +67,11 @@ impl Client {
         options: Options,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
-            let servers = file.metaservers.iter().map(|server| Peer {
-                server: server.id,
-                address: server.address.clone(),
-            });
-            let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
+            let known = match transport.endpoint() {
+                Some(_) => KnownServers::of(&file),
+                None => KnownServers::listed_in(&file),
+            };
+            let meta = Arc::new(MetaLink::new(transport.clone(), known.candidates()));
             let renews = |endpoint: &Endpoint| !endpoint.identity().credential().is_delegated();
             let renewal = match transport.endpoint().filter(renews) {
                 Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
@@ -92,10 +94,11 @@ impl Client {
             let (shards, lost_sessions) = Shards::new(meta.clone());
             let shards = Arc::new(shards);
             shards.learn(&found);
+            known.remember(&found);
             if let Some(renewal) = renewal {
                 Box::pin(renewal.start(&meta)).await;
             }
-            spawn_follower(Arc::downgrade(&map), &shards);
+            spawn_follower(Arc::downgrade(&map), &shards, known, &found);
             let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);
             let disk_cache = options.disk_cache.as_ref().map(open).transpose()?;
             let data_options = DataOptions {
@@ -133,7 +136,13 @@ impl Client {
 }
 
 /// Starts the task that fetches the cluster map whenever a reply names a newer epoch. It ends with the connection.
-fn spawn_follower(map: Weak<MapCache>, shards: &Arc<Shards>) {
+fn spawn_follower(
+    map: Weak<MapCache>,
+    shards: &Arc<Shards>,
+    known: KnownServers,
+    first: &ClusterMap,
+) {
+    let mut metaservers = first.topology.metaservers.clone();
     let mut newest = shards.get(ShardId::FIRST).meta.newest_epoch();
     let shards = Arc::downgrade(shards);
     task::spawn(async move {
@@ -145,7 +154,15 @@ fn spawn_follower(map: Weak<MapCache>, shards: &Arc<Shards>) {
             let deadline = Instant::now() + Duration::from_secs(60);
             let meta = &shards.get(ShardId::FIRST).meta;
             match map.fetch(meta, Some(wanted), deadline).await {
-                Ok(map) => shards.learn(&map),
+                Ok(map) => {
+                    shards.learn(&map);
+                    if metaservers != map.topology.metaservers {
+                        metaservers.clone_from(&map.topology.metaservers);
+                        // Not awaited: the state directory may be on a mount that this client serves.
+                        let known = known.clone();
+                        task::spawn_blocking(move || known.remember(&map));
+                    }
+                }
                 Err(error) => tracing::warn!(%error, "cannot fetch the cluster map"),
             }
         }

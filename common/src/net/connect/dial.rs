@@ -50,6 +50,13 @@ impl Dial {
         }
     }
 
+    /// Adds an address at which the peer may be now. It is tried in the background whenever a caller's address fails
+    /// or is slow to answer, and a later call finds the connection. The handshake verifies the peer at any address.
+    #[doc(hidden)]
+    pub fn suggest(&self, name: &PeerName, address: &str) {
+        self.peers.suggest(name, address);
+    }
+
     /// Resolves `host:port` in the background if it has never resolved, so that a later DNS outage cannot prevent the
     /// first connection.
     pub fn preresolve(&self, address: &str) {

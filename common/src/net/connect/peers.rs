@@ -27,6 +27,12 @@ const BACK_OFF: Duration = Duration::from_millis(200);
 /// that take three seconds under 33 % packet loss still complete.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
 
+/// The head start of a caller's address over the suggested ones.
+const SUGGESTED_AFTER: Duration = Duration::from_millis(500);
+
+/// The limit on the suggested addresses of one peer. The oldest is dropped.
+const SUGGESTED_MAX: usize = 8;
+
 /// A peer that is connected. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Peer {
@@ -69,6 +75,8 @@ struct Slot {
     peer: Option<Peer>,
     /// Running and recently failed attempts, by `host:port`. One to an outdated address does not delay another.
     attempts: HashMap<String, Attempt>,
+    /// Further addresses at which the peer may be, the newest first.
+    suggested: Vec<String>,
 }
 
 impl Slot {
@@ -193,8 +201,38 @@ impl Peers {
         Some(slots.get(name)?.peer.as_ref()?.connection.remote_address())
     }
 
-    /// Returns the current attempt to connect at `address`, and starts one if there is none.
+    pub(in crate::net) fn suggest(&self, name: &PeerName, address: &str) {
+        let mut slots = self.slots();
+        let suggested = &mut slots.entry(name.clone()).or_default().suggested;
+        suggested.retain(|known| known != address);
+        suggested.insert(0, address.to_owned());
+        suggested.truncate(SUGGESTED_MAX);
+    }
+
+    /// Like [`Peers::attempt_at`], and falls back to the suggested addresses in the background.
     pub(in crate::net) fn attempt(&self, name: &PeerName, address: &str) -> Attempt {
+        let attempt = self.attempt_at(name, address);
+        let suggested = self.slots().get(name).map(|slot| slot.suggested.clone());
+        let mut others = suggested.unwrap_or_default();
+        others.retain(|other| other != address);
+        if !others.is_empty() {
+            let (peers, name, mut first) = (self.clone(), name.clone(), attempt.clone());
+            task::spawn(async move {
+                // The channel closes when the attempt ends.
+                let ended = async { while first.changed().await.is_ok() {} };
+                let _late = tokio::time::timeout(SUGGESTED_AFTER, ended).await;
+                if peers.connected(&name).is_none() {
+                    for other in &others {
+                        peers.attempt_at(&name, other);
+                    }
+                }
+            });
+        }
+        attempt
+    }
+
+    /// Returns the current attempt to connect at `address`, and starts one if there is none.
+    fn attempt_at(&self, name: &PeerName, address: &str) -> Attempt {
         let (progress, attempt) = watch::channel(Progress::Resolving);
         {
             let mut slots = self.slots();
