@@ -3,6 +3,8 @@
 //! The tests are in `tests/cluster`. They run the `quarry` binary that `scripts/test.sh` builds, and need root for
 //! namespaces and loop devices.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 pub mod aio;
 pub mod annotate;
 pub mod cluster;
@@ -17,13 +19,14 @@ pub mod hosts;
 pub mod load;
 pub mod model;
 pub mod mounts;
+pub mod packaged;
 pub mod processes;
 pub mod releases;
 pub mod run;
 pub mod runbook;
 pub mod sampler;
 
-pub use faults::{clocks, damage, network, power};
+pub use faults::{clocks, damage, network, power, syncs};
 
 /// Defines one test for each scenario. Every test gets a fixture of its own from `$start`, and ends it with its `end`
 /// method.

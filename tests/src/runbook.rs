@@ -1,5 +1,6 @@
 //! Runs the `sh` blocks of a runbook against a cluster that a test has put into the situation it describes.
 
+use crate::packaged::Machine;
 use crate::run::{ok, quarry};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
@@ -82,22 +83,40 @@ impl Runbook {
         done.with_context(|| format!("runbook {}, section '{heading}'", self.name))
     }
 
-    fn execute(&self, heading: Option<&str>) -> Result<String> {
+    /// Runs these sections as one script on a machine with the package, and returns its standard output.
+    pub fn run_on(&self, machine: &Machine, headings: &[&str]) -> Result<String> {
+        let scripts = headings.iter().map(|heading| self.script(Some(heading)));
+        let script: Result<String> = scripts.collect();
+        let done = script.and_then(|script| self.output(&mut machine.shell(&script)));
+        done.with_context(|| format!("runbook {}, sections {headings:?}", self.name))
+    }
+
+    fn script(&self, heading: Option<&str>) -> Result<String> {
         let mut lines = commands(&self.text, heading);
         ensure!(!lines.is_empty(), "there is no sh block");
         lines.retain(|line| {
             let assigned = line.trim_start_matches("export ").split_once('=');
             !assigned.is_some_and(|(variable, _)| self.variables.contains_key(variable))
         });
-        let script = format!("{}set -x\n{}\n", self.stubs, lines.join("\n"));
+        Ok(format!("{}set -x\n{}\n", self.stubs, lines.join("\n")))
+    }
+
+    fn execute(&self, heading: Option<&str>) -> Result<String> {
+        let script = self.script(heading)?;
         let binary = quarry();
         let binaries = binary.parent().context("the binary is in a directory")?;
-        let output = ok(Command::new("bash")
-            .args(["-euo", "pipefail", "-c", &script])
+        self.output(
+            Command::new("bash")
+                .args(["-euo", "pipefail", "-c", &script])
+                .env_clear()
+                .env("PATH", format!("{}:/usr/sbin:/usr/bin", binaries.display())),
+        )
+    }
+
+    fn output(&self, shell: &mut Command) -> Result<String> {
+        let output = ok(shell
             .current_dir(&self.dir)
-            .env_clear()
             .env("HOME", self.home.path())
-            .env("PATH", format!("{}:/usr/sbin:/usr/bin", binaries.display()))
             .envs(&self.variables))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
