@@ -95,7 +95,18 @@ export interface Work {
 }
 
 /** The part of `quarry status --json` that the pages use. Its times are in RFC 3339. */
+export type SpaceKind = "live" | "undelete" | "snapshots" | "overwritten" | "garbage" | "other" | "trash";
+
+export interface SpaceReport extends Record<SpaceKind, number> {
+  sampled: boolean;
+  measured_ms_ago: number;
+  unmeasured_shards: number[];
+  pools: { name: string; size: number; available: number }[];
+  classes: Record<string, Space>;
+}
+
 export interface Status {
+  space?: SpaceReport;
   pools: Pool[];
   /** Present if the cluster has several shards. */
   shards?: Shard[];

@@ -42,7 +42,7 @@ export function toneOf(state) {
  * @returns {Tone}
  */
 export function fillTone(percent) {
-  return percent >= 95 ? "critical" : percent >= 85 ? "warning" : "busy";
+  return percent >= 95 ? "critical" : percent >= 90 ? "warning" : "busy";
 }
 
 /**

@@ -10,17 +10,21 @@
 //! | `api` | The HTTP interface: access checks, the JSON API and the embedded pages |
 //! | `observer` | Polling the cluster, and the cached results |
 //! | `overview` | Health, hardware, background work and events, derived without IO |
+//! | `health_metrics` | The same health for Prometheus, with or without a dashboard |
 //! | `connections` | Connections to the cluster on behalf of users |
 //! | `logins`, `tls` | Links and sessions, and the certificate that browsers see |
 
 mod api;
 mod connections;
+mod health_metrics;
 mod logins;
 mod observer;
 mod overview;
 mod server;
 mod tls;
 
+#[doc(hidden)]
+pub use health_metrics::HealthMetrics;
 pub use overview::Report;
 pub use server::{Access, Config, Dashboard, Reporter};
 pub use tls::{CertificateFiles, CertificateSource};

@@ -27,6 +27,8 @@ macro_rules! metrics {
 metrics! {
     /// Always 1, with the release as a label.
     BUILD_INFO: Gauge = "quarry_build_info";
+    /// Always 1: this process serves /runbooks.
+    RUNBOOKS_INFO: Gauge = "quarry_runbooks_info";
     /// 1 if /readyz succeeds.
     READY: Gauge = "quarry_ready";
     /// Parts of this scrape that are missing because of an error or a timeout.
@@ -130,6 +132,22 @@ metrics! {
     CLUSTER_DISK_LOST_CHUNKS: Gauge = "quarry_cluster_disk_lost_chunks";
     /// 1 if a part of a disk was not verified within the scrub interval.
     CLUSTER_DISK_SCRUB_OVERDUE: Gauge = "quarry_cluster_disk_scrub_overdue";
+    /// The severity of the verdict: 0 ok, 1 notice, 2 warning, 3 critical.
+    CLUSTER_HEALTH: Gauge = "quarry_cluster_health";
+    /// The problems and notices that the status lists.
+    CLUSTER_CONDITIONS: Gauge = "quarry_cluster_conditions";
+    /// File data that a pool could hold on empty disks.
+    CLUSTER_POOL_SIZE: Gauge = "quarry_cluster_pool_size_bytes";
+    /// File data that still fits in a pool.
+    CLUSTER_POOL_AVAILABLE: Gauge = "quarry_cluster_pool_available_bytes";
+    /// Space that would be missing to rebuild a pool after the loss of a host.
+    CLUSTER_POOL_HOST_LOSS_LACKING: Gauge = "quarry_cluster_pool_host_loss_lacking_bytes";
+    /// Disk space by kind: live, undelete, snapshots, overwritten, garbage, other or trash.
+    CLUSTER_SPACE: Gauge = "quarry_cluster_space_bytes";
+    /// The capacity of the disks of a device class that are in service.
+    CLUSTER_CLASS_SIZE: Gauge = "quarry_cluster_class_size_bytes";
+    /// Free space on the disks of a device class that are in service.
+    CLUSTER_CLASS_FREE: Gauge = "quarry_cluster_class_free_bytes";
     /// The placement groups of a pool.
     CLUSTER_PGS: Gauge = "quarry_cluster_pgs";
     /// Placement groups in a state. One group can be in several.
@@ -243,7 +261,7 @@ mod tests {
         assert_eq!(alerts.len(), runbooks.matches("\n### ").count());
         for alert in alerts {
             let name = alert.lines().next().unwrap();
-            let link = format!("runbooks/alerts.md#{}\n", name.to_lowercase());
+            let link = format!("/runbooks#{}\n", name.to_lowercase());
             assert!(alert.contains(&link), "{name}");
             assert!(runbooks.contains(&format!("\n### {name}\n")), "{name}");
         }

@@ -1,11 +1,11 @@
-//! Serves `/metrics`, `/healthz` and `/readyz`.
+//! Serves `/metrics`, `/healthz`, `/readyz` and `/runbooks`.
 
 use crate::http::{Limits, Listener};
-use crate::registry::REGISTRY;
-use crate::{catalog, process};
+use crate::registry::{AUXILIARY, REGISTRY};
+use crate::{catalog, process, runbooks};
 use axum::Router;
 use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
 use quarry_common::time::Nanos;
@@ -21,7 +21,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a readiness probe waits for a source.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-const PATHS: &str = "Quarry serves /metrics, /healthz and /readyz on this port\n";
+const PATHS: &str = "Quarry serves /metrics, /healthz, /readyz and /runbooks on this port\n";
 
 /// The metrics endpoint of this process. It serves until it is dropped.
 ///
@@ -84,18 +84,22 @@ fn router(started_at: Nanos) -> Router {
         .route("/metrics", get(move || metrics(started_at)))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readiness))
+        .route("/runbooks", get(|| async { Html(runbooks::page()) }))
         .fallback(|| async { (StatusCode::NOT_FOUND, PATHS) })
 }
 
 async fn metrics(started_at: Nanos) -> Response {
-    let (mut samples, ready) = tokio::join!(
+    let (mut samples, auxiliary, ready) = tokio::join!(
         REGISTRY.collect(SCRAPE_TIMEOUT),
+        AUXILIARY.collect(SCRAPE_TIMEOUT),
         REGISTRY.readiness(PROBE_TIMEOUT)
     );
+    samples.merge(auxiliary);
     let failures = samples.failures();
     let mut out = samples.series();
     out.set(&catalog::READY, ready.is_ok());
     out.set(&catalog::COLLECTION_FAILURES, failures);
+    out.set(&catalog::RUNBOOKS_INFO, true);
     process::collect(&mut out, started_at);
     match samples.encode() {
         Ok(text) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response(),

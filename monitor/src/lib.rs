@@ -16,6 +16,7 @@ pub mod http;
 mod process;
 mod registry;
 mod requests;
+mod runbooks;
 mod samples;
 mod server;
 pub mod tcp;
@@ -25,6 +26,8 @@ pub mod tls;
 pub use counter::Counter;
 pub use exporter::Exporter;
 pub use histogram::Histogram;
+#[doc(hidden)]
+pub use registry::publish_auxiliary;
 pub use registry::{Source, publish};
 pub use requests::RequestMetrics;
 pub use samples::{Samples, Series, Value};

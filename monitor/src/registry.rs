@@ -17,6 +17,9 @@ const QUESTIONS_MAX: usize = 128;
 /// The sources of this process.
 pub(crate) static REGISTRY: Registry = Registry::new();
 
+/// The sources that add metrics, but do not make the process ready.
+pub(crate) static AUXILIARY: Registry = Registry::new();
+
 /// A server, gateway or mount that has metrics.
 pub trait Source: Send + Sync + 'static {
     /// Reads the current values. The cost must not grow with the number of files or chunks.
@@ -33,6 +36,11 @@ pub trait Source: Send + Sync + 'static {
 /// the source. It never completes, and costs nothing while there is no scrape.
 pub fn publish(source: impl Source) -> BoxFuture<'static, ()> {
     REGISTRY.publish(Box::new(source))
+}
+
+/// Like [`publish`], for a source that has no bearing on the readiness of the process.
+pub fn publish_auxiliary(source: impl Source) -> BoxFuture<'static, ()> {
+    AUXILIARY.publish(Box::new(source))
 }
 
 type Questions<T> = mpsc::Sender<oneshot::Sender<T>>;

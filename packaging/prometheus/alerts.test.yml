@@ -147,3 +147,19 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="QuarryClockSkew"}', value: 1}
+  - name: the model's problems keep their severity, and a server that is out is only a notice
+    interval: 1m
+    input_series:
+      - {series: 'quarry_cluster_conditions{job="quarry",kind="single_replica",severity="warning"}', values: 1x20}
+      - {series: 'quarry_cluster_conditions{job="quarry",kind="draining",severity="notice"}', values: 1x20}
+      - {series: 'quarry_cluster_dataserver_up{job="quarry",server="1"}', values: 0x20}
+      - {series: 'quarry_cluster_disk_state{job="quarry",server="1",disk="1",state="out"}', values: 1x20}
+      - {series: 'quarry_cluster_pool_size_bytes{job="quarry",pool="main"}', values: 100x20}
+      - {series: 'quarry_cluster_pool_available_bytes{job="quarry",pool="main"}', values: 2x20}
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuarryProblem",severity="warning"}', value: 1}
+          - {labels: '{alertname="QuarryDiskOut",severity="notice"}', value: 1}
+          - {labels: '{alertname="QuarryClusterFull",severity="critical"}', value: 1}

@@ -5,6 +5,22 @@
 groups:
   - name: quarry-availability
     rules:
+      # The target to which the runbook links point: one that is up, if there is any.
+      - record: quarry:runbooks
+        expr: topk(1, quarry_runbooks_info) or on () topk(1, up{job=~"quarry.*"})
+      # Every problem that 'quarry status' lists, with its severity, except for the kinds that have a rule below.
+      - alert: QuarryProblem
+        expr: |
+          max by (job, kind, severity) (quarry_cluster_conditions{
+            severity=~"warning|critical",
+            kind!~"shard_down|metaserver_down|dataserver_down|disk_down|disk_nearly_full|pool_nearly_full",
+            kind!~"lost_chunks|unavailable|unwritable|last_replica|under_replicated|too_few_disks|rebuild_held_back",
+            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|worker_failing"
+          })
+        for: 5m
+        annotations:
+          summary: The cluster has a problem of the kind {{ $labels.kind }}, for which 'quarry status' has the remedy.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryproblem
       - alert: QuarryNoLeader
         expr: |
           max by (job) (max_over_time(quarry_raft_is_leader[1d]))
@@ -13,63 +29,66 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The cluster has no leader, so all metadata operations wait.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrynoleader
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrynoleader
       - alert: QuarryShardDown
         expr: min by (job, shard) (quarry_cluster_shard_up) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Shard {{ $labels.shard }} has no leader, so operations on its files wait.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrysharddown
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrysharddown
       - alert: QuarryMetaserverDown
         expr: min by (job, server) (quarry_cluster_metaserver_up) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Metaserver {{ $labels.server }} does not respond to the leader.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrymetaserverdown
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymetaserverdown
       - alert: QuarryDataserverDown
         expr: |
           min by (job, server, host) (quarry_cluster_dataserver_up) == 0
           unless on (job, server) quarry_cluster_dataserver_maintenance == 1
+          unless on (job, server) (
+            quarry_cluster_disk_state{state="out"} unless on (job, server) quarry_cluster_disk_state{state!="out"}
+          )
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Dataserver {{ $labels.server }} on {{ $labels.host }} is down.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrydataserverdown
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydataserverdown
       - alert: QuarryTargetDown
         expr: up{job=~"quarry.*"} == 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrytargetdown
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrytargetdown
       - alert: QuarryNotReady
         expr: quarry_ready == 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} runs but cannot serve.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrynotready
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrynotready
       - alert: QuarryRestarting
         expr: changes(process_start_time_seconds{job=~"quarry.*"}[30m]) > 3
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} restarted {{ $value }} times in 30 minutes.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryrestarting
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryrestarting
       - alert: QuarryLeaderUnstable
         expr: max by (job) (changes(quarry_raft_term[30m])) > 5
         labels: {severity: warning}
         annotations:
           summary: The cluster had at least {{ $value }} elections in 30 minutes.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryleaderunstable
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryleaderunstable
       - alert: QuarryMountStalled
         expr: quarry_mount_longest_wait_seconds > 60
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Programs on {{ $labels.instance }} hang in {{ $labels.mountpoint }}.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrymountstalled
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymountstalled
   - name: quarry-data
     rules:
       - alert: QuarryChunksLost
@@ -78,114 +97,127 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} chunks of disk {{ $labels.disk }} have no good replica.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrychunkslost
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrychunkslost
       - alert: QuarryDataUnavailable
         expr: max by (job, pool) (quarry_cluster_pgs_in_state{state="unavailable"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} placement groups have chunks with no replica up.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrydataunavailable
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydataunavailable
       - alert: QuarryWritesBlocked
         expr: max by (job, pool) (quarry_cluster_pgs_in_state{state="unwritable"}) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} placement groups accept no writes.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrywritesblocked
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrywritesblocked
       - alert: QuarryLastReplica
         expr: max by (job, pool) (quarry_cluster_pgs_in_state{state="last_replica"}) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} placement groups have chunks with one replica left.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrylastreplica
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrylastreplica
       - alert: QuarryUnderReplicated
         expr: max by (job, pool) (quarry_cluster_pgs_in_state{state="under_replicated"}) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} placement groups have lacked a replica for an hour.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryunderreplicated
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryunderreplicated
       - alert: QuarryRebuildHeldBack
         expr: max by (job) (quarry_cluster_rebuild_held_back) == 1
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: So many disks are down that no rebuild starts.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryrebuildheldback
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryrebuildheldback
       - alert: QuarryDiskDown
         expr: |
           min by (job, server, host, disk) (quarry_cluster_disk_up) == 0
           and on (job, server) quarry_cluster_dataserver_up == 1
+          unless on (job, disk) quarry_cluster_disk_state{state="out"}
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: Disk {{ $labels.disk }} on {{ $labels.host }} is out of service.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrydiskdown
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydiskdown
+      - alert: QuarryDiskOut
+        expr: max by (job, server, host, disk) (quarry_cluster_disk_state{state="out"})
+        for: 1m
+        labels: {severity: notice}
+        annotations:
+          summary: Disk {{ $labels.disk }} on {{ $labels.host }} is out, and should be repaired or removed.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydiskout
       - alert: QuarryBadReplicas
         expr: max by (job, server, disk) (quarry_cluster_disk_bad_replicas) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: Disk {{ $labels.disk }} has {{ $value }} bad replicas that are not repaired.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrybadreplicas
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrybadreplicas
       - alert: QuarryScrubOverdue
         expr: max by (job, server, disk) (quarry_cluster_disk_scrub_overdue) == 1
         for: 1d
         labels: {severity: warning}
         annotations:
           summary: Disk {{ $labels.disk }} was not verified within the scrub interval.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryscruboverdue
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryscruboverdue
       - alert: QuarryScheduleFailed
         expr: max by (job) (quarry_cluster_schedules{state="failed"}) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The last run of {{ $value }} snapshot or backup schedules failed.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryschedulefailed
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryschedulefailed
       - alert: QuarryCheckpointFailed
         expr: max by (job) (quarry_cluster_checkpoint_failing) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: The last scheduled metadata checkpoint failed.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrycheckpointfailed
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrycheckpointfailed
   - name: quarry-capacity
     rules:
       - alert: QuarryDiskNearlyFull
-        expr: min by (job, server, host, disk) (quarry_cluster_disk_free_bytes / quarry_cluster_disk_size_bytes) < 0.15
+        expr: min by (job, server, host, disk) (quarry_cluster_disk_free_bytes / quarry_cluster_disk_size_bytes) <= 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Disk {{ $labels.disk }} on {{ $labels.host }} has {{ $value | humanizePercentage }} free.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrydisknearlyfull
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydisknearlyfull
       - alert: QuarryClusterFull
+        # A pool's space ends with the host that fills first. A leader of release 0.2.0 exports only its disks.
         expr: |
-          max by (job) (
-            sum by (job, instance) (quarry_cluster_disk_free_bytes) / sum by (job, instance) (quarry_cluster_disk_size_bytes)
-          ) < 0.08
+          min by (job, pool) (quarry_cluster_pool_available_bytes / quarry_cluster_pool_size_bytes) < 0.03
+          or (
+            min by (job) (
+              sum by (job, host) (quarry_cluster_disk_free_bytes) / sum by (job, host) (quarry_cluster_disk_size_bytes)
+            ) < 0.08
+            unless on (job) quarry_cluster_pool_size_bytes
+          )
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The cluster has {{ $value | humanizePercentage }} free, and writes fail at 5%.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryclusterfull
+          summary: Only {{ $value | humanizePercentage }} of the space is left, so writes fail or soon will.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryclusterfull
       - alert: QuarryMetaserverDiskNearlyFull
         expr: |
           quarry_metaserver_disk_free_bytes
           < clamp(quarry_metaserver_disk_size_bytes / 20, 2^30, 10 * 2^30)
         for: 5m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: Metaserver {{ $labels.server }} has {{ $value | humanize1024 }}B free.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrymetaserverdisknearlyfull
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymetaserverdisknearlyfull
       - alert: QuarryFileDescriptorsLow
         expr: process_open_fds{job=~"quarry.*"} / process_max_fds > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryfiledescriptorslow
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryfiledescriptorslow
   - name: quarry-operations
     rules:
       - alert: QuarryMetadataSlow
@@ -197,21 +229,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 1% of metadata {{ $labels.class }}s take more than {{ $value | humanizeDuration }}.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrymetadataslow
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymetadataslow
       - alert: QuarryWorkerFailing
         expr: quarry_worker_failing == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: 'Worker "{{ $labels.worker }}" of {{ $labels.role }} {{ $labels.server }} keeps failing.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryworkerfailing
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryworkerfailing
       - alert: QuarryCertificateNotRenewed
         expr: quarry_certificate_renewal_timestamp_seconds < time()
         for: 1h
         labels: {severity: warning}
         annotations:
           summary: The certificate of {{ $labels.role }} {{ $labels.server }} is overdue for renewal.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrycertificatenotrenewed
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrycertificatenotrenewed
       - alert: QuarryClockSkew
         expr: |
           abs(
@@ -222,7 +254,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clock of {{ $labels.role }} {{ $labels.server }} is off by {{ $value | humanizeDuration }}.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryclockskew
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryclockskew
       - alert: QuarryAuditLogFailing
         expr: |
           quarry_audit_log_failing == 1
@@ -231,11 +263,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Metaserver {{ $labels.server }} cannot write its audit log, or has dropped records.
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarryauditlogfailing
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryauditlogfailing
       - alert: QuarryMetricsIncomplete
         expr: quarry_collection_failures > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} cannot collect some metrics, so other alerts may be silent.'
-          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrymetricsincomplete
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymetricsincomplete

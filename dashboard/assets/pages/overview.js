@@ -1,7 +1,7 @@
 // The first page: the state of the whole cluster.
 
 /** @import { Child } from "../dom.js" */
-/** @import { Disk, Host, Overview, Page, Work } from "../types.js" */
+/** @import { Disk, Host, Overview, Page, SpaceKind, Work } from "../types.js" */
 /** @import { Tone } from "../widgets.js" */
 import { liveCharts } from "../charts.js";
 import { el, elWith, patch } from "../dom.js";
@@ -20,8 +20,9 @@ export function overviewPage(root, signal) {
   const tiles = el("div.tiles");
   const charts = liveCharts(signal);
   const [disks, work, raft, events] = [el("div.slot"), el("div.slot"), el("div.slot"), el("div.slot")];
+  const space = el("div.slot");
   const columns = el("div.columns", raft, events);
-  root.append(tiles, charts.element, work, disks, columns);
+  root.append(tiles, charts.element, work, disks, space, columns);
   const updateEvents = watchEvents(signal, RECENT_EVENTS, (list) => {
     patch(events, card("Recent events", link("#/events", "All events"), list));
   });
@@ -30,6 +31,7 @@ export function overviewPage(root, signal) {
     patch(tiles, lastKnown(overview, ...figures));
     charts.advance(overview.at);
     patch(disks, lastKnown(overview, disksCard(overview)));
+    patch(space, lastKnown(overview, spaceCard(overview)));
     patch(work, lastKnown(overview, workCard(overview)));
     patch(raft, raftCard(overview, false));
     updateEvents(overview);
@@ -68,6 +70,32 @@ function capacityTile({ capacity }) {
     bar(percent, fillTone(percent), "Used capacity"),
     el("p.muted", `${percent}% full, space for ${bytes(capacity.writable)} of files.`),
   );
+}
+
+/** @type {[SpaceKind, string][]} */
+const SPACE_KINDS = [
+  ["live", "live"],
+  ["undelete", "undelete"],
+  ["snapshots", "snapshots"],
+  ["overwritten", "overwritten"],
+  ["garbage", "waiting for collection"],
+  ["other", "other"],
+  ["trash", "trash (counts as free)"],
+];
+
+/** @param {Overview} overview */
+function spaceCard({ status }) {
+  const space = status?.space;
+  if (!space) return card("Used space", null, el("p.muted", NONE));
+  const kinds = SPACE_KINDS.map(([kind, label]) => `${bytes(space[kind])} ${label}`);
+  const classes = Object.entries(space.classes);
+  const notes = [
+    ...classes.map(([name, { used, total }]) => `Class ${name}: ${bytes(used)} of ${bytes(total)} used.`),
+    ...space.pools.map(({ name, available }) => `Pool ${name} has space for ${bytes(available)} of files.`),
+    ...space.unmeasured_shards.map((shard) => `Shard ${shard} is not measured and counts as other.`),
+  ];
+  if (space.sampled) notes.push(`Estimated from a sample, ${duration(space.measured_ms_ago / 1000)} ago.`);
+  return card("Used space", null, el("p", `${kinds.join(", ")}.`), el("p.muted", notes.join(" ")));
 }
 
 /** @param {Overview} overview */

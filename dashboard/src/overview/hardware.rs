@@ -4,8 +4,9 @@ use super::{Report, items, text, total};
 use quarry_client::Space;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::map::{DiskState, Topology};
+use quarry_common::wire::capacity::Raw;
 use quarry_common::wire::health::used;
-use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
+use quarry_common::wire::meta::{DiskStatus, ServerStatus, Status};
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -51,6 +52,8 @@ pub struct Server {
     pub version: Option<String>,
     pub maintenance: bool,
     pub disks: Vec<Disk>,
+    #[serde(skip)]
+    raw: Raw,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -67,24 +70,19 @@ pub struct Disk {
 }
 
 impl Capacity {
-    pub fn of(status: &Status) -> Capacity {
-        let sum = |of: fn(&DiskStatus) -> u64| {
-            let disks = status.servers.iter().flat_map(|server| &server.disks);
-            let serving =
-                disks.filter(|disk| disk.serves != Liveness::Down && disk.state != DiskState::Out);
-            total(serving.map(of))
-        };
+    pub fn of(status: &Status, topology: &Topology) -> Capacity {
+        let raw = Raw::of_cluster(status);
         let pool = status.pools.first();
         Capacity {
-            total: sum(|disk| disk.report.total),
-            used: sum(used),
-            available: sum(|disk| disk.report.free),
-            writable: Space::of(status).free,
+            total: raw.total,
+            used: raw.used,
+            available: raw.free,
+            writable: Space::for_new_data(status, topology).free,
             replicas: pool.map_or(1, |(_, pool, _)| pool.redundancy.members()),
             file_bytes: status.bytes,
             files: status.files,
             directories: status.directories,
-            trash: sum(|disk| disk.report.trash),
+            trash: raw.trash,
         }
     }
 }
@@ -122,14 +120,10 @@ pub fn racks(report: &Report, topology: &Topology) -> Vec<Rack> {
 }
 
 fn host(name: &str, servers: Vec<Server>) -> Host {
-    let sum = |of: fn(&Disk) -> u64| {
-        let disks = servers.iter().flat_map(|server| &server.disks);
-        total(disks.filter(|disk| disk.state != "replaced").map(of))
-    };
     Host {
         host: name.to_owned(),
-        total: sum(|disk| disk.total),
-        used: sum(|disk| disk.used),
+        total: total(servers.iter().map(|server| server.raw.total)),
+        used: total(servers.iter().map(|server| server.raw.used)),
         servers,
     }
 }
@@ -143,6 +137,7 @@ fn server(status: &ServerStatus, summary: &Value, maintenance: bool) -> Server {
         heard_ms_ago: status.heard_ms_ago,
         version: text(&summary["version"]),
         maintenance,
+        raw: Raw::of(&status.disks),
         disks: disks
             .map(|(at, one)| disk(one, &summary["disks"][at]))
             .collect(),

@@ -109,7 +109,7 @@ impl Overview {
             has_leader: true,
             raft: Raft::of(report),
             status_at: Some(unix_millis(time)),
-            capacity: Some(Capacity::of(&report.status)),
+            capacity: Some(Capacity::of(&report.status, &polled.map.topology)),
             racks: hardware::racks(report, &polled.map.topology),
             work: work::list(polled, progress, now),
             status: Value::Object(

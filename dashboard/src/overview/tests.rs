@@ -159,7 +159,7 @@ fn the_most_serious_condition_decides_the_health() {
     polled.report.summary["scrub"] = json!({"lost": 1});
     check(&polled, Severity::Critical, "damaged");
     polled.report.status.servers.clear();
-    check(&polled, Severity::Warning, "no dataservers");
+    check(&polled, Severity::Critical, "no dataservers");
     let mut polled = healthy();
     polled.report.summary["healthy"] = json!(false);
     check(&polled, Severity::Notice, "new leader");
@@ -176,7 +176,7 @@ fn hosts_are_grouped_by_rack_and_a_disk_that_is_out_is_no_capacity() {
         .map(|rack| (rack.rack.as_str(), rack.hosts.len(), rack.used));
     assert_eq!(
         Vec::from_iter(racks),
-        [("rack-0", 1, 400), ("rack-1", 2, 800)]
+        [("rack-0", 1, 0), ("rack-1", 2, 800)]
     );
     let capacity = overview.capacity.unwrap();
     assert_eq!((capacity.total, capacity.used), (2_000, 800));

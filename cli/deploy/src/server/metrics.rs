@@ -2,7 +2,11 @@
 
 use anyhow::Result;
 use quarry_common::config::ConfigFile;
+use quarry_common::identity::{Authority, Identity};
+use quarry_dashboard::HealthMetrics;
+use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use quarry_monitor::http::parse_listen;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use toml::{Table, Value};
 
@@ -24,6 +28,28 @@ pub fn take_address(file: &mut ConfigFile, flag: Option<&str>) -> Result<Option<
     }
     let address = parse_listen(&text).map_err(|error| file.wrong(&format!("{KEY}: {error}")))?;
     Ok(Some(address))
+}
+
+/// Adds the cluster's health to the metrics of a metaserver.
+///
+/// # Errors
+/// The identity is not a server's, or a thread cannot start.
+pub fn export_health(
+    config: &MetaserverConfig,
+    identity: &Identity,
+    authority: &Authority,
+    seed: Option<&ClusterSeed>,
+) -> Result<HealthMetrics> {
+    let founders = seed.into_iter().flat_map(|seed| &seed.metaservers);
+    let mut metaservers: BTreeMap<_, _> = founders.chain(&config.metaservers).cloned().collect();
+    let own = config.advertise.clone();
+    let own = own.unwrap_or_else(|| config.listen.to_string());
+    metaservers.insert(identity.name().server_id()?, own);
+    let authority = Authority::from_pem(&authority.to_pem())?;
+    Ok(HealthMetrics::start(
+        authority,
+        Vec::from_iter(metaservers),
+    )?)
 }
 
 /// Adds the address to the configuration file of a server that joins.

@@ -2,9 +2,10 @@
 
 use super::probe::Server;
 use super::report::{Check, Finding};
-use crate::health;
+use crate::health::Verdict;
 use crate::no_leader::{NoLeader, require_quorum};
 use crate::status::ClusterReport;
+use crate::text::error_text;
 use crate::text::format::counted;
 use anyhow::Result;
 use quarry_client::{Client, ClientFile, Options};
@@ -81,20 +82,31 @@ impl View {
 
     /// The findings about the cluster's health, and about the client file at `path`.
     pub(super) fn findings(&self, path: &Path) -> Vec<Finding> {
-        let problems = health::problems(&self.status.health().conditions);
-        let health = match problems.first() {
+        let model = self.status.health();
+        let severity = model.verdict.severity();
+        let problems = Vec::from_iter(model.conditions.iter().filter(|one| one.is_problem()));
+        let mut health = match problems
+            .iter()
+            .rev()
+            .max_by_key(|one| one.verdict().severity())
+        {
             None => {
                 let leader = self.status.report.leader;
                 let text = format!("metaserver {leader} leads, and reports no problems");
                 Finding::ok(Check::Cluster, text)
             }
-            Some(first) => {
+            Some(worst) => {
                 let count = counted(problems.len() as u64, "problem", "problems");
-                let text = format!("the leader reports {count}, starting with: {first}");
+                let text = format!(
+                    "the leader reports {count} ({}), above all: {}",
+                    severity.name(),
+                    worst.message()
+                );
                 let remedy = "run 'quarry status', which lists each one with its remedy";
                 Finding::problem(Check::Cluster, text, remedy)
             }
         };
+        health.severity = Some(severity);
         let outdated = self.outdated.iter().map(|advice| {
             let text = "the client file is out of date";
             Finding::warning(Check::Cluster, text, advice.as_str()).about(path.display())
@@ -103,13 +115,16 @@ impl View {
     }
 }
 
-/// The findings if [`View::fetch`] failed for this reason.
-pub fn unavailable(reason: String) -> [Finding; 2] {
+/// The findings if [`View::fetch`] failed with `error`.
+pub fn unavailable(error: &anyhow::Error) -> [Finding; 2] {
     let remedy = "fix the problems under 'udp' and 'certificates'; if a majority of the metaservers is gone for good, \
                   follow the runbook 'The quorum is lost'";
     let unknown = "the dataservers were not probed, because only the leader lists them";
     [
-        Finding::problem(Check::Cluster, reason, remedy),
+        Finding {
+            severity: error.is::<NoLeader>().then(|| Verdict::NoLeader.severity()),
+            ..Finding::problem(Check::Cluster, error_text(error), remedy)
+        },
         Finding::skipped(
             Check::Udp,
             unknown,

@@ -17,7 +17,6 @@ pub use limits::of_this_machine;
 pub use report::{Check, Finding, Report, Status};
 
 use crate::future::LocalFuture;
-use crate::text::error_text;
 use anyhow::Result;
 use quarry_client::ClientFile;
 use std::path::Path;
@@ -46,7 +45,7 @@ async fn examine(
             (Some(view), servers)
         }
         Err(error) => {
-            findings.extend(leader::unavailable(error_text(&error)));
+            findings.extend(leader::unavailable(&error));
             (None, leader::metaservers_without(file, &error))
         }
     };

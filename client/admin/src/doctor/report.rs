@@ -5,6 +5,7 @@
     reason = "variants and fields are named as in the output"
 )]
 
+use crate::health::Severity;
 use crate::text::format::counted;
 use serde_json::{Value, json};
 
@@ -80,6 +81,8 @@ pub struct Finding {
     pub subject: Option<String>,
     pub message: String,
     pub remedy: Option<String>,
+    /// Set on the finding that states the verdict of the health model.
+    pub severity: Option<Severity>,
 }
 
 impl Finding {
@@ -90,6 +93,7 @@ impl Finding {
             subject: None,
             message,
             remedy,
+            severity: None,
         }
     }
 
@@ -204,6 +208,7 @@ impl Report {
             })
         };
         json!({
+            "cluster_severity": self.0.iter().find_map(|finding| finding.severity),
             "problems": self.count(Status::Problem),
             "warnings": self.count(Status::Warning),
             "skipped": self.count(Status::Skipped),

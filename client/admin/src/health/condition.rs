@@ -14,6 +14,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::balance::BalanceLimit;
 use quarry_common::wire::meta::retirement::Maintenance;
 use quarry_common::wire::meta::servers::ServerRole;
+use quarry_common::wire::meta::workers::SlowDisk;
 use std::fmt;
 use std::time::Duration;
 
@@ -69,6 +70,36 @@ pub enum Condition {
         count: u32,
         all: u32,
         fault: PgFault,
+    },
+    SlowDisk(SlowDisk),
+    RebuildHeldBack,
+    /// A pool has fewer replicas than its hosts allow.
+    FewReplicas {
+        name: String,
+        replicas: usize,
+        advised: usize,
+    },
+    /// Too few hosts of a pool have space for another chunk.
+    PoolFull {
+        name: String,
+    },
+    PoolNearlyFull {
+        name: String,
+        available: u64,
+        host: String,
+    },
+    HostLossWouldNotFit {
+        name: String,
+        host: String,
+        lacking: u64,
+    },
+    ShardDown {
+        shard: ShardId,
+        cause: String,
+    },
+    ShardMemberDown {
+        shard: ShardId,
+        server: ServerId,
     },
     ShardMoving {
         shard: ShardId,
@@ -148,35 +179,56 @@ pub enum Condition {
 impl Condition {
     /// The least that this condition means for the cluster as a whole.
     pub fn verdict(&self) -> Verdict {
+        self.class().1
+    }
+
+    /// Its label in the metrics. These values are a stable interface.
+    pub fn kind(&self) -> &'static str {
+        self.class().0
+    }
+
+    fn class(&self) -> (&'static str, Verdict) {
         match self {
-            Condition::Disk { fault, .. } => fault.verdict(),
-            Condition::Pgs { fault, .. } => fault.verdict(),
-            Condition::NoDataservers => Verdict::NoDataservers,
-            Condition::LostReplicas { .. } => Verdict::DataLost,
-            Condition::MetaserverDown { .. }
-            | Condition::LeaderWarning { .. }
-            | Condition::DataserverDown { .. }
-            | Condition::CheckpointFailed { .. }
-            | Condition::CheckpointOverdue { .. }
-            | Condition::CheckpointPredatesConversion { .. }
-            | Condition::RestoreUnconfirmed
-            | Condition::DrainBlocked { .. }
-            | Condition::BadReplicas { .. }
-            | Condition::ScrubOverdue { .. }
-            | Condition::WorkerFailing { .. } => Verdict::Problem,
-            Condition::AwaitingHeartbeats { .. } => Verdict::NewLeader,
-            Condition::DataserverOut { .. }
-            | Condition::ShardMoving { .. }
-            | Condition::Draining { .. }
-            | Condition::Maintenance { .. }
-            | Condition::BalancingPaused
-            | Condition::Uneven { .. }
-            | Condition::ConversionFailed { .. }
-            | Condition::Overloaded { .. }
-            | Condition::ReadEncryptionOff
-            | Condition::StateUnknown { .. }
-            | Condition::MixedVersions { .. }
-            | Condition::UpgradePending { .. } => Verdict::Notice,
+            Condition::Disk { fault, .. } => fault.class(),
+            Condition::Pgs { fault, .. } => fault.class(),
+            Condition::NoDataservers => ("no_dataservers", Verdict::NoDataservers),
+            Condition::LostReplicas { .. } => ("lost_replicas", Verdict::DataLost),
+            Condition::ShardDown { .. } => ("shard_down", Verdict::ShardDown),
+            Condition::PoolFull { .. } => ("pool_full", Verdict::Full),
+            Condition::PoolNearlyFull { .. } => ("pool_nearly_full", Verdict::Full),
+            Condition::RebuildHeldBack => ("rebuild_held_back", Verdict::AtRisk),
+            Condition::WorkerFailing { name, .. } if name == "audit log" => {
+                ("worker_failing", Verdict::Unaudited)
+            }
+            Condition::FewReplicas { replicas: 1, .. } => ("single_replica", Verdict::Problem),
+            Condition::MetaserverDown { .. } => ("metaserver_down", Verdict::Problem),
+            Condition::ShardMemberDown { .. } => ("shard_member_down", Verdict::Problem),
+            Condition::LeaderWarning { .. } => ("leader_warning", Verdict::Problem),
+            Condition::DataserverDown { .. } => ("dataserver_down", Verdict::Problem),
+            Condition::SlowDisk(_) => ("slow_disk", Verdict::Problem),
+            Condition::HostLossWouldNotFit { .. } => ("host_loss", Verdict::Problem),
+            Condition::CheckpointFailed { .. } => ("checkpoint_failed", Verdict::Problem),
+            Condition::CheckpointOverdue { .. } => ("checkpoint_overdue", Verdict::Problem),
+            Condition::CheckpointPredatesConversion { .. } => ("checkpoint_old", Verdict::Problem),
+            Condition::RestoreUnconfirmed => ("restore_unconfirmed", Verdict::Problem),
+            Condition::DrainBlocked { .. } => ("drain_blocked", Verdict::Problem),
+            Condition::BadReplicas { .. } => ("bad_replicas", Verdict::Problem),
+            Condition::ScrubOverdue { .. } => ("scrub_overdue", Verdict::Problem),
+            Condition::WorkerFailing { .. } => ("worker_failing", Verdict::Problem),
+            Condition::AwaitingHeartbeats { .. } => ("awaiting_heartbeats", Verdict::NewLeader),
+            Condition::FewReplicas { .. } => ("few_replicas", Verdict::Notice),
+            Condition::DataserverOut { .. } => ("dataserver_out", Verdict::Notice),
+            Condition::ShardMoving { .. } => ("shard_moving", Verdict::Notice),
+            Condition::Draining { .. } => ("draining", Verdict::Notice),
+            Condition::Maintenance { .. } => ("maintenance", Verdict::Notice),
+            Condition::BalancingPaused => ("balancing_paused", Verdict::Notice),
+            Condition::Uneven { .. } => ("uneven", Verdict::Notice),
+            Condition::ConversionFailed { .. } => ("conversion_failed", Verdict::Notice),
+            Condition::Overloaded { .. } => ("overloaded", Verdict::Notice),
+            Condition::ReadEncryptionOff => ("read_encryption_off", Verdict::Notice),
+            Condition::StateUnknown { .. } => ("state_unknown", Verdict::Notice),
+            Condition::MixedVersions { .. } => ("mixed_versions", Verdict::Notice),
+            Condition::UpgradePending { .. } => ("upgrade_pending", Verdict::Notice),
         }
     }
 
@@ -234,6 +286,37 @@ impl Condition {
                 grouped((*count).into()),
                 grouped((*all).into()),
                 fault.text(*redundancy)
+            ),
+            Condition::SlowDisk(SlowDisk { disk, sync_ms, peers_ms, is_avoided }) => format!(
+                "disk {disk} is slow: a sync takes {sync_ms} ms, and {peers_ms} ms on other disks{}: check the \
+                 drive, or remove it with 'quarry disk remove {disk}'",
+                if *is_avoided { "; new data avoids it" } else { "" }
+            ),
+            Condition::RebuildHeldBack => {
+                "so many disks are down that no rebuild starts: restart their servers, or remove them".to_owned()
+            }
+            Condition::FewReplicas { name, replicas, advised } => format!(
+                "pool '{name}' keeps only {} although there are more hosts: run 'quarry pool set {name} \
+                 --replicas {advised}'",
+                counted(*replicas as u64, "replica", "replicas")
+            ),
+            Condition::PoolFull { name } => format!(
+                "writes to pool '{name}' fail or wait, because too few hosts have space: add disks or remove files"
+            ),
+            Condition::PoolNearlyFull { name, available, host } => format!(
+                "pool '{name}' has space for only {} more, and host {host} fills first: add disks or free space",
+                human(*available)
+            ),
+            Condition::HostLossWouldNotFit { name, host, lacking } => format!(
+                "the loss of host {host} would not fit: the other hosts lack {} to rebuild its part of pool \
+                 '{name}'; add disks or free space",
+                human(*lacking)
+            ),
+            Condition::ShardDown { shard, cause } => format!(
+                "the files of shard {shard} are unavailable, and its totals are outdated: {cause}"
+            ),
+            Condition::ShardMemberDown { shard, server } => format!(
+                "metaserver {server} is running, but does not respond in shard {shard}: check its log"
             ),
             Condition::ShardMoving { shard, target } => {
                 format!("shard {shard} is moving to metaservers {}", joined(target))
@@ -376,15 +459,15 @@ pub enum DiskFault {
 }
 
 impl DiskFault {
-    fn verdict(&self) -> Verdict {
+    fn class(&self) -> (&'static str, Verdict) {
         match self {
-            DiskFault::LostChunks { .. } => Verdict::DataLost,
-            DiskFault::Failed { .. }
-            | DiskFault::Flapping { .. }
-            | DiskFault::Down
-            | DiskFault::Full { .. }
-            | DiskFault::NearlyFull { .. } => Verdict::Problem,
-            DiskFault::Out { .. } => Verdict::Notice,
+            DiskFault::LostChunks { .. } => ("lost_chunks", Verdict::DataLost),
+            DiskFault::Failed { .. } | DiskFault::Flapping { .. } | DiskFault::Down => {
+                ("disk_down", Verdict::Problem)
+            }
+            DiskFault::Full { .. } => ("disk_full", Verdict::Problem),
+            DiskFault::NearlyFull { .. } => ("disk_nearly_full", Verdict::Problem),
+            DiskFault::Out { .. } => ("disk_out", Verdict::Notice),
         }
     }
 
@@ -436,15 +519,18 @@ pub enum PgFault {
     LastReplica,
     Reduced,
     TooFewDisks,
+    Crowded,
 }
 
 impl PgFault {
-    fn verdict(self) -> Verdict {
+    fn class(self) -> (&'static str, Verdict) {
         match self {
-            PgFault::Unavailable => Verdict::Unreadable,
-            PgFault::Unwritable => Verdict::Unwritable,
-            PgFault::LastReplica | PgFault::Reduced => Verdict::UnderReplicated,
-            PgFault::TooFewDisks => Verdict::Problem,
+            PgFault::Unavailable => ("unavailable", Verdict::Unreadable),
+            PgFault::Unwritable => ("unwritable", Verdict::Unwritable),
+            PgFault::LastReplica => ("last_replica", Verdict::AtRisk),
+            PgFault::Reduced => ("under_replicated", Verdict::UnderReplicated),
+            PgFault::TooFewDisks => ("too_few_disks", Verdict::Problem),
+            PgFault::Crowded => ("crowded", Verdict::Problem),
         }
     }
 
@@ -472,8 +558,12 @@ impl PgFault {
             (PgFault::Reduced, Some(_)) => {
                 format!("have fewer than {all} fragments up: {restart}, or wait for the rebuild")
             }
+            (PgFault::Crowded, _) => {
+                "have replicas that share a host or failure domain although other hosts exist: 'quarry balance \
+                 status' shows whether they are moving".to_owned()
+            }
             (PgFault::TooFewDisks, None) => {
-                "are missing a replica: there are too few disks; start or add some".to_owned()
+                "are missing a replica: there are too few disks on separate hosts; start or add some".to_owned()
             }
             (PgFault::TooFewDisks, Some(scheme)) => {
                 format!("cannot be rebuilt, because {scheme} needs {all} hosts: start or add some")

@@ -1,7 +1,8 @@
 //! The health model. There is no IO here.
 //!
-//! To add a condition, add a variant to [`Condition`], give it a verdict and a message in the same file, and report it
-//! from `status/checks.rs` or from its subsystem. `quarry status`, `quarry doctor` and the dashboard then show it.
+//! To add a condition, add a variant to [`Condition`], give it a kind, a verdict and a message in the same file, and
+//! report it from `status/checks.rs` or from its subsystem. `quarry status`, `quarry doctor` and the dashboard then show
+//! it, and the alert `QuarryProblem` fires for it.
 
 pub(crate) mod condition;
 mod verdict;
@@ -31,9 +32,7 @@ impl Health {
 
     /// Whether there are no problems, and the leader knows the state of every dataserver.
     pub fn is_healthy(&self) -> bool {
-        self.conditions
-            .iter()
-            .all(|one| one.verdict() <= Verdict::Notice)
+        self.verdict <= Verdict::Notice
     }
 }
 

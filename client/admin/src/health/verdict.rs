@@ -1,10 +1,10 @@
 //! States the health of a cluster in one sentence.
 
-use quarry_common::wire::health::{Shortfall, disks, lacks_replicas};
+use quarry_common::wire::health::{Shortfall, disks, is_out, lacks_replicas};
 use quarry_common::wire::meta::Status;
 use serde::Serialize;
 
-/// How urgent a condition is.
+/// How urgent a condition is. The discriminants are the values of a metric.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
@@ -15,8 +15,20 @@ pub enum Severity {
     Notice,
     /// Everything works, but an operator should act.
     Warning,
-    /// Reads or writes fail.
+    /// An outage or a loss has happened or is near.
     Critical,
+}
+
+impl Severity {
+    /// Its name in text, JSON and the metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Severity::Ok => "ok",
+            Severity::Notice => "notice",
+            Severity::Warning => "warning",
+            Severity::Critical => "critical",
+        }
+    }
 }
 
 /// The state of a cluster as a whole. If several hold, the last one in this list is reported.
@@ -36,10 +48,18 @@ pub enum Verdict {
     UnderReplicated,
     /// Replicas are missing, and a rebuild is running.
     Rebuilding,
+    /// A metaserver cannot write its audit log.
+    Unaudited,
+    /// Some data is on its last replica, or too many disks are down to rebuild them.
+    AtRisk,
+    /// A pool has no space for writes, or almost none.
+    Full,
     /// Some placement groups accept no writes.
     Unwritable,
     /// Some data is only on disks that are down.
     Unreadable,
+    /// A shard other than shard 0 has no leader.
+    ShardDown,
     /// Some data has no good replica.
     DataLost,
     /// No dataserver has registered, which explains every problem with data.
@@ -51,8 +71,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Combines the verdicts that single conditions imply with the state of the data. The latter also covers what no
-    /// condition lists, such as lost chunks on a disk that is out.
+    /// Combines the verdicts that single conditions imply with the state of the data.
     pub fn of(status: &Status, implied: &[Verdict]) -> Verdict {
         let pools = || status.pools.iter();
         let problems = implied.iter().filter(|one| **one >= Verdict::Problem);
@@ -61,7 +80,7 @@ impl Verdict {
         let is_unwritable = pools().any(|(.., counts)| counts.unwritable > 0);
         let is_unreadable =
             pools().any(|(_, pool, counts)| Shortfall::of(pool, counts).unavailable > 0);
-        let is_lost = disks(status).any(|(_, disk)| disk.report.lost > 0);
+        let is_lost = disks(status).any(|(_, disk)| !is_out(disk) && disk.report.lost > 0);
         let found = [
             (problems.count() > 1).then_some(Verdict::SeveralProblems),
             is_lacking.then_some(Verdict::UnderReplicated),
@@ -84,11 +103,16 @@ impl Verdict {
             | Verdict::SeveralProblems
             | Verdict::UnderReplicated
             | Verdict::Rebuilding
-            | Verdict::NoDataservers
             | Verdict::Unknown => Severity::Warning,
-            Verdict::Unwritable | Verdict::Unreadable | Verdict::DataLost | Verdict::NoLeader => {
-                Severity::Critical
-            }
+            Verdict::AtRisk
+            | Verdict::Unaudited
+            | Verdict::Full
+            | Verdict::ShardDown
+            | Verdict::NoDataservers
+            | Verdict::Unwritable
+            | Verdict::Unreadable
+            | Verdict::DataLost
+            | Verdict::NoLeader => Severity::Critical,
         }
     }
 
@@ -105,6 +129,10 @@ impl Verdict {
                 "All data is readable, but some of it has fewer replicas than it should."
             }
             Verdict::Rebuilding => "All data is readable, and missing replicas are being rebuilt.",
+            Verdict::Unaudited => "The audit log cannot be written, so records may be lost.",
+            Verdict::AtRisk => "All data is readable, but further failures could lose some of it.",
+            Verdict::Full => "Writes fail, or soon will, because the disks are full.",
+            Verdict::ShardDown => "Some files cannot be opened, because their shard has no leader.",
             Verdict::Unwritable => "Some writes fail or wait, because too few disks are up.",
             Verdict::Unreadable => {
                 "Some data cannot be read, because all of its replicas, or too many of its fragments, are down."

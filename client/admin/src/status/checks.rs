@@ -3,13 +3,19 @@
 use super::state::{State, server_state};
 use super::{ClusterReport, versions};
 use crate::health::{Condition, Dataserver, DiskFault, PgFault};
+use quarry_common::map::rules::{Domain, Rules};
+use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::health::{
     Shortfall, available, disks, is_out, is_replaced, lacks_replicas, used_percent,
 };
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
+use std::collections::BTreeSet;
 
 /// Disk usage, in per cent, from which a disk is reported as a problem.
 const NEARLY_FULL: u64 = 90;
+
+/// The replicas that a pool should have if there are enough hosts.
+const REPLICAS_ADVISED: usize = 3;
 
 /// All conditions, in the order in which they are shown.
 pub fn all(cluster: &ClusterReport) -> Vec<Condition> {
@@ -42,7 +48,14 @@ fn check_metaservers(cluster: &ClusterReport, found: &mut Vec<Condition>) {
             });
         }
     }
-    let warnings = cluster.warnings.iter().cloned();
+    // The leader also words a shard's outage, for older clients. Only the cause after the colon can differ.
+    let outages = of_subsystems(cluster).filter(|one| matches!(one, Condition::ShardDown { .. }));
+    let outages: Vec<String> = outages.map(Condition::message).collect();
+    let is_new = |text: &&String| {
+        let subject = text.split(':').next();
+        outages.iter().all(|one| one.split(':').next() != subject)
+    };
+    let warnings = cluster.warnings.iter().filter(is_new).cloned();
     found.extend(warnings.map(|text| Condition::LeaderWarning { text }));
 }
 
@@ -135,7 +148,52 @@ fn check_pools(status: &Status, found: &mut Vec<Condition>) {
             report(PgFault::Reduced, shortfall.reduced);
         }
         report(PgFault::TooFewDisks, counts.degraded);
+        let hosts = count_hosts(status, pool, |disk| disk.state == DiskState::In);
+        if hosts >= pool.redundancy.members() {
+            report(PgFault::Crowded, counts.crowded);
+        }
+        if pool.redundancy.scheme().is_none() {
+            found.extend(few_replicas(pool, hosts));
+            found.extend(full(status, pool));
+        }
     }
+    if status.none_goes_out {
+        found.push(Condition::RebuildHeldBack);
+    }
+}
+
+/// The hosts on which a pool has a disk that is `wanted`.
+fn count_hosts(status: &Status, pool: &Pool, wanted: impl Fn(&DiskStatus) -> bool) -> usize {
+    let rules = Rules::of(pool);
+    let usable = disks(status).filter(|(_, disk)| rules.allows(disk.disk) && wanted(disk));
+    BTreeSet::from_iter(usable.map(|(server, _)| &server.host)).len()
+}
+
+fn few_replicas(pool: &Pool, hosts: usize) -> Option<Condition> {
+    let replicas = pool.redundancy.members();
+    let advised = match Rules::of(pool).domain {
+        Domain::Host => hosts.min(REPLICAS_ADVISED),
+        // A third host need not be in a third rack or zone.
+        Domain::Rack | Domain::Zone => hosts.min(2),
+    };
+    (replicas < advised).then(|| Condition::FewReplicas {
+        name: pool.name.clone(),
+        replicas,
+        advised,
+    })
+}
+
+/// Every member of a group must accept a write, so a pool is full once every group must have a member on a full host.
+fn full(status: &Status, pool: &Pool) -> Option<Condition> {
+    let hosts = count_hosts(status, pool, |disk| disk.serves != Liveness::Down);
+    let with_space = count_hosts(status, pool, |disk| match disk.serves {
+        Liveness::Up => available(disk) >= u64::from(pool.chunk_len_max),
+        Liveness::Unknown => true,
+        Liveness::Down => false,
+    });
+    (with_space < hosts.min(pool.redundancy.members())).then(|| Condition::PoolFull {
+        name: pool.name.clone(),
+    })
 }
 
 /// Finds the dataservers and disks that are out.

@@ -14,7 +14,7 @@ pub use readiness::missing;
 pub use summary::Role;
 
 use crate::future::LocalFuture;
-use crate::health::Health;
+use crate::health::{Health, Verdict};
 use crate::no_leader::NoLeader;
 use crate::subsystems::Section;
 use quarry_client::Client;
@@ -107,6 +107,8 @@ pub fn json(cluster: &ClusterReport) -> Result<Value> {
 pub fn no_leader_json(no_leader: &NoLeader) -> Value {
     json!({
         "healthy": false,
+        "severity": Verdict::NoLeader.severity(),
+        "verdict": Verdict::NoLeader.sentence(),
         "problems": [no_leader.to_string()],
         "leader": null,
         "metaservers": no_leader.json(),

@@ -2,6 +2,7 @@
 
 use super::state::State;
 use super::summary::{PoolSummary, Rebuild, Server, Summary};
+use crate::health::Severity;
 use crate::text::format::{counted, human};
 use crate::text::table::Table;
 use indicatif::HumanDuration;
@@ -83,6 +84,11 @@ fn health(summary: &Summary) -> String {
     match (summary.problems.len(), summary.notices.len()) {
         (0, 0) => "health: ok".to_owned(),
         (0, _) => format!("health: no problems, {notices}"),
+        (problems, _) if summary.severity == Severity::Critical => format!(
+            "health: {}, critical. {}",
+            counted(problems as u64, "problem", "problems"),
+            summary.verdict
+        ),
         (problems, _) => format!(
             "health: {}",
             counted(problems as u64, "problem", "problems")

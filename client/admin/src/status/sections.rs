@@ -3,7 +3,8 @@
 use crate::future::LocalFuture;
 use crate::health::Condition;
 use crate::subsystems::{
-    Section, balance, conversion, drains, read_encryption, recovery, scrub, shards, workers,
+    Section, balance, conversion, drains, read_encryption, recovery, scrub, shards, slow_disks,
+    space, workers,
 };
 use quarry_client::Client;
 use quarry_common::{Code, Result};
@@ -14,7 +15,9 @@ const SECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches all sections concurrently, in the order in which they are shown.
 pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
-    let (shards, recovery, drains, balance, erasure, scrub, workers, encryption) = tokio::join!(
+    let sections = tokio::join!(
+        fetch("the space", Box::pin(space::status_section(client))),
+        fetch("slow disks", Box::pin(slow_disks::status_section(client))),
         fetch("the shards", Box::pin(shards::status_section(client))),
         fetch("checkpoints", Box::pin(recovery::status_section(client))),
         fetch("the drains", Box::pin(drains::status_section(client))),
@@ -27,9 +30,7 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
             Box::pin(read_encryption::status_section(client))
         ),
     );
-    vec![
-        shards, recovery, drains, balance, erasure, scrub, workers, encryption,
-    ]
+    <[Section; 10]>::from(sections).into()
 }
 
 /// Fetches one section. It is empty if the cluster is too old to have it, and a note if the request fails.

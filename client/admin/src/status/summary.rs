@@ -2,7 +2,7 @@
 
 use super::state::{State, server_state, state};
 use super::{ClusterReport, versions};
-use crate::health::{notices, problems};
+use crate::health::{Severity, notices, problems};
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::map::Pool;
@@ -24,6 +24,9 @@ pub struct Summary {
     pub feature_level: FeatureLevel,
     /// True if there are no problems and this leader knows the state of every dataserver.
     pub healthy: bool,
+    pub severity: Severity,
+    /// The verdict as a sentence.
+    pub verdict: &'static str,
     /// Problems, each with its remedy.
     pub problems: Vec<String>,
     /// Conditions that are worth knowing but put no data at risk.
@@ -166,6 +169,8 @@ impl Summary {
             epoch: report.epoch,
             feature_level: versions.level,
             healthy: health.is_healthy(),
+            severity: health.verdict.severity(),
+            verdict: health.verdict.sentence(),
             problems: problems(&health.conditions),
             notices: notices(&health.conditions),
             leader: report.leader,
@@ -248,7 +253,13 @@ fn metaserver(one: &MetaserverStatus, versions: &Servers) -> Metaserver {
 
 fn server(server: &ServerStatus, versions: &Servers) -> Server {
     let known = server.disks.iter().any(has_reported);
-    let sum = |of: fn(&DiskStatus) -> u64| known.then(|| server.disks.iter().map(of).sum());
+    let current = || {
+        server
+            .disks
+            .iter()
+            .filter(|disk| !is_replaced(server, disk))
+    };
+    let sum = |of: fn(&DiskStatus) -> u64| known.then(|| current().map(of).sum());
     let disk = |disk: &DiskStatus| Disk {
         disk: disk.disk,
         path: disk.report.path.clone(),

@@ -657,10 +657,70 @@ fn each_more_serious_condition_takes_over_the_verdict() {
         c.report.pools[0].2.copies[2] = 1
     });
     expect(Verdict::Rebuilding, |c| c.report.pools[0].2.rebuilding = 1);
+    expect(Verdict::AtRisk, |c| c.report.none_goes_out = true);
+    expect(Verdict::Full, |c| {
+        c.report.servers[2].disks[0].report.free = 0
+    });
     expect(Verdict::Unwritable, |c| c.report.pools[0].2.unwritable = 1);
     expect(Verdict::Unreadable, |c| c.report.pools[0].2.copies[0] = 1);
     expect(Verdict::DataLost, |c| {
         c.report.servers[2].disks[0].report.lost = 1
     });
     expect(Verdict::NoDataservers, |c| c.report.servers.clear());
+}
+
+#[test]
+fn a_pool_should_have_a_replica_for_each_host_up_to_three() {
+    for (hosts, replicas, severity, advised) in [
+        (1, 1, "ok", None),
+        (2, 1, "warning", Some(2)),
+        (5, 1, "warning", Some(3)),
+        (2, 2, "ok", None),
+        (3, 2, "notice", Some(3)),
+        (5, 3, "ok", None),
+    ] {
+        let mut cluster = several(hosts);
+        cluster.report.pools[0].1.redundancy = Redundancy::Replicated {
+            replicas,
+            min_members: 1,
+        };
+        let shown = text(&cluster);
+        assert_eq!(json(&cluster)["severity"], severity, "{shown}");
+        let advises = |n: &u32| shown.contains(&format!("'quarry pool set main --replicas {n}'"));
+        assert_eq!((1..=5).find(advises), advised, "{shown}");
+    }
+}
+
+#[test]
+fn replicas_may_share_a_host_only_if_hosts_are_too_few() {
+    for (hosts, severity) in [(1, "ok"), (3, "warning")] {
+        let mut cluster = several(hosts);
+        cluster.report.pools[0].2.crowded = 5;
+        assert_eq!(json(&cluster)["severity"], severity);
+    }
+}
+
+#[test]
+fn a_full_host_is_critical_if_every_group_needs_it() {
+    for (hosts, severity) in [(3, "critical"), (4, "warning")] {
+        let mut cluster = several(hosts);
+        cluster.report.servers[0].disks[0].report.free = 0;
+        assert_eq!(json(&cluster)["severity"], severity);
+    }
+}
+
+#[test]
+fn a_shard_without_a_leader_is_one_critical_problem() {
+    let down = |cause: &str| Condition::ShardDown {
+        shard: quarry_common::ids::ShardId(1),
+        cause: cause.into(),
+    };
+    let mut cluster = healthy();
+    cluster.warnings.push(down("late").message());
+    cluster.sections.push(Section {
+        conditions: vec![down("no leader")],
+        ..Section::default()
+    });
+    let shown = text(&cluster);
+    assert!(shown.contains("health: 1 problem, critical."), "{shown}");
 }

@@ -7,6 +7,8 @@ pub(crate) mod read_encryption;
 pub mod recovery;
 pub mod scrub;
 pub mod shards;
+pub(crate) mod slow_disks;
+pub mod space;
 pub mod workers;
 
 use crate::health::{self, Condition};

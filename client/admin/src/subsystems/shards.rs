@@ -5,6 +5,7 @@ use crate::health::Condition;
 use crate::text::format::{grouped, human, joined};
 use crate::text::table::Table;
 use quarry_client::Client;
+use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::MetaserverStatus;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardStatus};
 use serde_json::{Value, json};
@@ -48,7 +49,7 @@ fn status_json(status: &ShardStatus) -> Value {
     })
 }
 
-/// The part of `quarry status` about the shards, which is empty with one. The leader's warnings name a silent shard.
+/// The part of `quarry status` about the shards, which is empty with one.
 ///
 /// # Errors
 /// A request fails.
@@ -75,8 +76,41 @@ pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Sec
     Ok(Section {
         json: vec![("shards", Report(&shards).json())],
         lines: vec![("shards", line)],
-        conditions: moving.map(notice).collect(),
+        conditions: outages(&shards)
+            .into_iter()
+            .chain(moving.map(notice))
+            .collect(),
     })
+}
+
+/// Finds the shards without a leader, and the members that are silent although their metaserver responds in shard 0.
+fn outages(shards: &[ShardStatus]) -> Vec<Condition> {
+    let first = shards.first().and_then(|first| first.report.as_ref().ok());
+    let responds = |server: ServerId| {
+        let mut all = first.iter().flat_map(|report| &report.members);
+        all.any(|one| one.id == server && one.standing.is_some())
+    };
+    let mut found = Vec::new();
+    for status in shards.iter().skip(1) {
+        let shard = status.shard;
+        match &status.report {
+            Err(error) => found.push(Condition::ShardDown {
+                shard,
+                cause: error.to_string(),
+            }),
+            Ok(report) => {
+                for one in &report.members {
+                    if one.votes && one.standing.is_none() && responds(one.id) {
+                        found.push(Condition::ShardMemberDown {
+                            shard,
+                            server: one.id,
+                        });
+                    }
+                }
+            }
+        }
+    }
+    found
 }
 
 /// The output of `quarry shard status`.
@@ -141,7 +175,7 @@ impl Report<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::ids::{ServerId, ShardId};
+    use quarry_common::ids::ShardId;
     use quarry_common::wire::meta::RaftProgress;
     use quarry_common::wire::meta::shards::{ShardReport, ShardTotals};
     use quarry_common::{Code, Error};
@@ -180,6 +214,17 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }
+        assert!(matches!(
+            outages(&shards)[..],
+            [Condition::ShardDown { .. }]
+        ));
+        let mut both = [0, 1].map(|shard| status(shard, shards[0].report.clone()));
+        assert_eq!(outages(&both), [], "the whole metaserver is down");
+        both[0].report.as_mut().unwrap().members[1].standing = Some(RaftProgress::default());
+        assert!(matches!(
+            outages(&both)[..],
+            [Condition::ShardMemberDown { .. }]
+        ));
         let [up, down] = shards.each_ref().map(status_json);
         assert!(up["leader"] == 1 && up["error"].is_null(), "{up}");
         assert!(

@@ -144,7 +144,7 @@ fn faults_are_named_with_their_remedies() -> Result<()> {
 
     site.cluster.kill("metaserver-1")?;
     let leaderless = [
-        ("cluster", "problem", "no leader"),
+        ("cluster", "problem", "unreachable"),
         (
             "udp",
             "problem",

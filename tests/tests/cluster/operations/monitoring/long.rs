@@ -174,3 +174,26 @@ fn the_alert_rules_pass_their_own_tests() -> Result<()> {
     ok(tool("promtool")?.args(["test", "rules"]).arg(tests))?;
     Ok(())
 }
+
+#[test]
+fn a_runbook_link_opens_although_no_metaserver_is_up() -> Result<()> {
+    let mut site = Monitored::start(1)?;
+    let prometheus = Prometheus::start(&site)?;
+    prometheus.wait_for("quarry_raft_is_leader == 1")?;
+    site.mount.end()?;
+    site.cluster.kill("metaserver-1")?;
+    let mut alerts = Value::Null;
+    wait_until("the alert links to a process that is up", || {
+        alerts = serde_json::from_str(&get(PROMETHEUS_PORT, "/api/v1/alerts")?.1)?;
+        let all = alerts["data"]["alerts"].as_array().into_iter().flatten();
+        let links = all.filter_map(|alert| alert["annotations"]["runbook_url"].as_str());
+        let mut ports = links.filter_map(|link| {
+            let rest = link.strip_prefix("http://127.0.0.1:")?;
+            rest.strip_suffix("/runbooks#quarrynoleader")?
+                .parse::<u16>()
+                .ok()
+        });
+        Ok(ports.any(|port| check_runbook_links(port).is_ok()))
+    })
+    .with_context(|| alerts.to_string())
+}

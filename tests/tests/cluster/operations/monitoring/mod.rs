@@ -25,7 +25,7 @@ const GATEWAY_ADDRESS: &str = "127.0.0.1:8020";
 const FILE_LEN: usize = 300_000;
 
 /// A program that `scripts/setup/prometheus.sh` has unpacked.
-fn tool(name: &str) -> Result<Command> {
+pub(super) fn tool(name: &str) -> Result<Command> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = cache.or_else(home).context("HOME is not set")?;
@@ -34,12 +34,12 @@ fn tool(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-fn packaged(path: &str) -> PathBuf {
+pub(super) fn packaged(path: &str) -> PathBuf {
     checkout().join("packaging").join(path)
 }
 
 /// Sends a request to a port of the loopback address, and returns the status and the body.
-fn get(port: u16, path: &str) -> Result<(u16, String)> {
+pub(super) fn get(port: u16, path: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     // Version 1.0 has no chunked responses.
@@ -49,6 +49,23 @@ fn get(port: u16, path: &str) -> Result<(u16, String)> {
     let (head, body) = response.split_once("\r\n\r\n").context("no response")?;
     let status = head.split(' ').nth(1).context("no status")?;
     Ok((status.parse()?, body.to_owned()))
+}
+
+/// Checks that every alert links to its own section of the page that `port` serves.
+fn check_runbook_links(port: u16) -> Result<()> {
+    let rules = fs::read_to_string(packaged("prometheus/alerts.yml"))?;
+    let start = r#"runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}"#;
+    let (_, page) = get(port, "/runbooks")?;
+    for rule in rules.split("- alert: ").skip(1) {
+        let name = rule.lines().next().context("no name")?;
+        let id = name.to_lowercase();
+        ensure!(rule.contains(&format!("{start}/runbooks#{id}\n")), "{rule}");
+        ensure!(
+            page.contains(&format!(r#"id="{id}">{name}<"#)),
+            "{name} in {page}"
+        );
+    }
+    Ok(())
 }
 
 /// The sum of the series of a metric that have all of `labels`, or `None` if there is none.
@@ -172,6 +189,7 @@ fn every_process_serves_valid_metrics_that_count_its_work() -> Result<()> {
         let (status, text) = get(*port, "/metrics")?;
         ensure!(status == 200 && !text.contains("private-name"), "{text}");
         feed(tool("promtool")?.args(["check", "metrics"]), &text)?;
+        check_runbook_links(*port)?;
     }
 
     site.mount.end()?;
