@@ -14,7 +14,8 @@ cargo fmt --all --check
 step "script lints"
 scripts/gate/lint-scripts.sh
 step lints
-build clippy --locked --workspace --all-targets -- -D warnings
+# The print macros panic if their output cannot be written. Use quarry_common::note! or writeln!.
+build clippy --locked --workspace --all-targets -- -D warnings -D clippy::print_stderr -D clippy::print_stdout
 step "the client alone"
 build clippy --locked -p quarry-cli --no-default-features --features client -- -D warnings
 step documentation

@@ -20,8 +20,10 @@ impl FeatureLevel {
     pub const V1: FeatureLevel = FeatureLevel(1);
     /// The level of release 0.2.0.
     pub const V2: FeatureLevel = FeatureLevel(2);
+    /// The level of release 0.3.0.
+    pub const V3: FeatureLevel = FeatureLevel(3);
     /// The highest level that this build supports.
-    pub const LATEST: FeatureLevel = FeatureLevel::V2;
+    pub const LATEST: FeatureLevel = FeatureLevel::V3;
 
     /// Checks that a cluster at this level offers `feature`, which `needed` introduced.
     ///
@@ -94,6 +96,9 @@ features! {
     ErasureCodingAndQuotas: V2, "erasure coding and quotas";
     UnencryptedReads: V2, "unencrypted reads on trusted networks";
     Shards: V2, "metadata shards";
+    PoolChanges: V3, "changing and removing pools";
+    DeviceClasses: V3, "device classes, and racks or zones as failure domains";
+    CancellingShards: V3, "cancelling a pending shard";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -40,6 +40,8 @@ use quarry_metaserver::state::undelete::RemovedRecord;
 use quarry_metaserver::state::{accounts, certificates, data_records, gateway, join, rotation};
 use quarry_metaserver::state::{commit, copies, prepared};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig, gather, intershard, transaction};
+use quarry_metaserver_state::cluster::map_state::pool_changes::PoolsRecord;
+use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -166,6 +168,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<prepared::PreparedRecord>("PreparedRecord"),
         record::<prepared::LockSetRecord>("LockSetRecord"),
         record::<prepared::SummaryRecord>("SummaryRecord"),
+        record::<Cancellations>("Cancellations"),
+        record::<PoolsRecord>("PoolsRecord"),
         state_keys(),
     ];
     table.extend(files()?);

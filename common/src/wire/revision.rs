@@ -12,19 +12,22 @@ pub enum Revision {
     /// Release 0.2.0: both ends announce their version, a `NotLeader` reply carries the leader's address as a field,
     /// and the metaservers accept the requests from [`AdminOp::Servers`](super::meta::AdminOp::Servers) on.
     V2,
+    /// Release 0.3.0: further variants of the messages.
+    V3,
 }
 
 impl Revision {
     /// The newest revision that this build speaks.
-    pub const LATEST: Revision = Revision::V2;
+    pub const LATEST: Revision = Revision::V3;
 
-    const NEWEST_FIRST: [Revision; 2] = [Revision::V2, Revision::V1];
+    const NEWEST_FIRST: [Revision; 3] = [Revision::V3, Revision::V2, Revision::V1];
 
     /// The ALPN protocol id of this revision.
     pub const fn alpn(self) -> &'static [u8] {
         match self {
             Revision::V1 => b"quarry/1",
             Revision::V2 => b"quarry/2",
+            Revision::V3 => b"quarry/3",
         }
     }
 
@@ -53,6 +56,7 @@ mod tests {
         assert_eq!(Revision::V1.alpn_offer(), [b"quarry/1"]);
         assert_eq!(Revision::V2.alpn_offer(), [b"quarry/2", b"quarry/1"]);
         assert_eq!(Revision::from_alpn(b"quarry/2"), Some(Revision::V2));
+        assert_eq!(Revision::from_alpn(b"quarry/3"), Some(Revision::V3));
         assert_eq!(Revision::from_alpn(b"h3"), None);
     }
 }

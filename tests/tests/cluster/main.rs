@@ -1,5 +1,7 @@
 //! Tests of whole clusters, in one binary so that it is linked once. `scripts/test.sh` runs each test in its own process.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
 mod cli;
 mod coordination;
 mod drills;

@@ -6,6 +6,7 @@ use super::join::{JoinOp, JoinReply};
 use super::keys::{KeyStatus, KeysOp};
 use super::servers::Servers;
 use super::upgrade::{UpgradeOp, UpgradeReply};
+use super::workers::WorkersOp;
 use crate::ids::{ClusterId, DiskId, Epoch, Gid, OpenNumber, PgId, PoolId, ServerId, Uid};
 use crate::limits::REPLICAS_MAX;
 use crate::map::{DiskState, Holder, MapUpdate, MemberState, Pool};
@@ -68,7 +69,7 @@ pub enum AdminOp {
     /// A request about the balancer. → `Balance`
     Balance(super::balance::BalanceOp),
     /// A request about background work. → `Workers`
-    Workers(super::workers::WorkersOp),
+    Workers(WorkersOp),
     /// A request about scrubbing. → `Scrub`
     Scrub(super::scrub::ScrubOp),
     /// Makes the leader step down in favour of this metaserver, unless it is that one. → `Done`
@@ -94,12 +95,23 @@ pub enum AdminOp {
     CreatePool(super::pools::NewPool),
     /// A request about redundancy policies and conversion. → `Convert`
     Convert(super::convert::ConvertOp),
+    /// A request about pools and device classes. → `Pools`
+    #[doc(hidden)]
+    Pools(super::pools::PoolsOp),
+    /// What the chunks of each pool are kept for. Open to all users. → `Usage`
+    #[doc(hidden)]
+    Usage,
+    /// Whether space is being freed on full disks. Open to all users. → `Reclaiming`
+    #[doc(hidden)]
+    Reclaiming,
 }
 
 impl AdminOp {
     /// The oldest protocol revision whose metaservers can decode this request.
     pub fn revision(&self) -> Revision {
         match self {
+            AdminOp::Shards(super::shards::ShardsOp::Cancel(_)) => Revision::V3,
+            AdminOp::Workers(WorkersOp::SyncTimes(_) | WorkersOp::SlowDisks) => Revision::V3,
             AdminOp::Servers
             | AdminOp::Upgrade(_)
             | AdminOp::Recovery(_)
@@ -121,6 +133,7 @@ impl AdminOp {
             | AdminOp::Shards(_)
             | AdminOp::InDoubt
             | AdminOp::Join(_) => Revision::V2,
+            AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
             _ => Revision::V1,
         }
     }
@@ -192,6 +205,15 @@ pub enum AdminReply {
     Pool(PoolId),
     /// To `Convert`.
     Convert(super::convert::ConvertReply),
+    /// To `Pools`.
+    #[doc(hidden)]
+    Pools(super::pools::Classes),
+    /// To `Usage`.
+    #[doc(hidden)]
+    Usage(super::usage::Usage),
+    /// To `Reclaiming`.
+    #[doc(hidden)]
+    Reclaiming(bool),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

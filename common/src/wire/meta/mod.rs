@@ -18,6 +18,8 @@ pub use namespace::{attr, files, key_listing, object, quota, transaction};
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
 pub use sessions::{delegation, gateway, lock, push};
 pub use sharding::{border, shards, txn};
+#[doc(hidden)]
+pub use storage::usage;
 pub use storage::{balance, convert, fsck, pools, retirement, scrub};
 
 pub use crate::deprecated::admin::*;

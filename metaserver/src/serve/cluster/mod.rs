@@ -5,6 +5,7 @@
 
 pub(super) mod admin;
 mod bootstrap;
+mod capacity;
 mod dataservers;
 pub(super) mod metrics;
 mod recovery;

@@ -15,6 +15,7 @@ impl ShardService {
             op,
             AdminOp::Account(_)
                 | AdminOp::Scrub(_)
+                | AdminOp::Pools(_)
                 | AdminOp::Certificate(_)
                 | AdminOp::Recovery(_)
                 | AdminOp::Join(_)

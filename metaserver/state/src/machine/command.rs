@@ -4,7 +4,7 @@
 //! the command.
 
 use crate::cluster::map_state::bootstrap::Bootstrap;
-use crate::cluster::map_state::{balance, pools, retirement, split};
+use crate::cluster::map_state::{balance, pool_changes, pools, retirement, split};
 use crate::cluster::{accounts, certificates, copies, join, recovery, rotation};
 use crate::contents::merge::Merged;
 use crate::contents::{conversion, policies};
@@ -236,6 +236,11 @@ pub enum Action {
     },
     /// Changes the redundancy policies, or stores the progress of conversion. → `Nothing`
     Policies(policies::Change),
+    /// Cancels a pending shard, or follows up on that. → `Nothing`
+    ShardCancellation(crate::engine::sharding::cancellation::Step),
+    /// Changes or removes a pool, or sets device classes. → `Nothing`
+    #[doc(hidden)]
+    Pools(pool_changes::Change),
 }
 
 impl Action {
@@ -253,7 +258,9 @@ impl Action {
             Action::Shards(_) | Action::Split(_) => FeatureLevel::V2,
             Action::Convert { .. } | Action::Policies(_) => FeatureLevel::V2,
             Action::Retire(_) | Action::CreatePool(_) => FeatureLevel::V2,
+            Action::ShardCancellation(_) => FeatureLevel::V3,
             Action::Balance(_) => FeatureLevel::V2,
+            Action::Pools(_) => FeatureLevel::V3,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Scrub(_) => FeatureLevel::V2,
             Action::Recovery(_) => FeatureLevel::V2,

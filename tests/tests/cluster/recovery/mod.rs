@@ -4,6 +4,7 @@ pub(super) mod checkpoints;
 pub(super) mod failover;
 pub(super) mod flipped_bits;
 pub(super) mod fsck;
+pub(super) mod membership;
 pub(super) mod metaserver_recovery;
 pub(super) mod power_cut;
 pub(super) mod scrub;

@@ -110,7 +110,8 @@ impl Op {
     pub fn revision(&self) -> Revision {
         match self.level() {
             FeatureLevel::V1 => Revision::V1,
-            _ => Revision::V2,
+            FeatureLevel::V2 => Revision::V2,
+            _ => Revision::V3,
         }
     }
 

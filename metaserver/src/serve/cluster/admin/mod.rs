@@ -55,6 +55,8 @@ impl ClusterService {
                 .read_encryption(peer, op)
                 .await
                 .map(AdminReply::ReadEncryption),
+            AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(self.is_reclaiming())),
+            AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))
@@ -101,6 +103,9 @@ impl ClusterService {
                 Ok(AdminReply::Done)
             }
             AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
+            AdminOp::Pools(op) => Box::pin(self.pools_op(peer, op))
+                .await
+                .map(AdminReply::Pools),
             AdminOp::CreatePool(new) => self.create_pool(peer, new).await.map(AdminReply::Pool),
             AdminOp::InDoubt
             | AdminOp::Fsck(_)

@@ -369,6 +369,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Balance(change) => map_state::balance::apply(txn, change),
         Action::Split(split) => map_state::split::apply(txn, split),
         Action::CreatePool(create) => map_state::pools::create(txn, create),
+        Action::Pools(change) => {
+            map_state::pool_changes::apply(txn, change).map(|()| Reply::Nothing)
+        }
         Action::SetDisks(disks) => map_state::set_disks(txn, &disks),
         Action::NoteDown(disks) => map_state::downs::note(txn, &disks),
         Action::Merge { session, merged } => merge::merge(txn, session, &merged),
@@ -385,6 +388,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
         Action::Copies(change) => copies::apply(txn, change).map(|()| Reply::Nothing),
         Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
+        Action::ShardCancellation(step) => {
+            crate::engine::sharding::cancellation::apply(txn, step).map(|()| Reply::Nothing)
+        }
         Action::Shards(change) => shard_table::apply(txn, change).map(|()| Reply::Nothing),
         Action::Scrub(change) => scrub::apply(txn, change).map(|()| Reply::Nothing),
         Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
