@@ -271,18 +271,16 @@ impl ShardService {
             .map_err(|error| Error::malformed(error.text))
     }
 
-    /// A receipt whose own words are wrong is nobody's: dataservers are not made to look for what a client invents.
+    /// Checks that dataservers issued a receipt, so that none is made to search for a chunk that a client invented.
+    ///
+    /// One signature proves that. `min_members` may have been raised since the write, and applies to the confirmation.
     fn check_own_signatures(&self, map: &ClusterMap, receipt: &Receipt) -> Result<()> {
         let disks: BTreeSet<DiskId> = receipt.macs.iter().map(|word| word.disk).collect();
         let disks: Vec<DiskId> = disks.into_iter().collect();
-        let min = map.pool(receipt.pool)?.redundancy.min_members();
-        if disks.len() < min {
+        if disks.is_empty() {
             let text = format!(
-                "the receipt for chunk {} of pool {} is signed by {} disks, but {min} are \
-                 required: write the data again to a new chunk",
-                receipt.chunk,
-                receipt.pool,
-                disks.len()
+                "the receipt for chunk {} of pool {} has no signature: write the data again to a new chunk",
+                receipt.chunk, receipt.pool
             );
             return Err(Error::new(Code::BadReceipt, text));
         }
