@@ -1,6 +1,7 @@
 //! Which epochs of a placement group a disk has in full, and when an incomplete member may backfill.
 
 use super::placement::target;
+use super::rules::Rules;
 use super::{ClusterMap, EpochRange, MemberState, Row};
 use crate::erasure::FragmentIndex;
 use crate::ids::{DiskId, Epoch, PgId, PoolId};
@@ -13,7 +14,8 @@ pub const NOW: Epoch = Epoch(u64::MAX);
 /// It should if it is in the group's target among the disks that are *in*, since it is then meant to stay. A
 /// substitute for a disk that is merely down accepts new writes but does not backfill, because that disk usually
 /// returns within minutes and has missed little. If at most one complete member is left, the substitute backfills
-/// at once, because one more failure would lose data.
+/// at once, because one more failure would lose data. The exception is a substitute that shares that member's failure
+/// domain against the pool's rules: a second copy of everything would take the space that clients need.
 ///
 /// In an erasure pool every incomplete member backfills, because a disk gets a substitute only when a rebuild is due.
 pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> bool {
@@ -25,9 +27,15 @@ pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> b
         let members = row.members.iter().flatten();
         members.filter(move |member| member.state == state)
     };
+    let adds_redundancy = || {
+        let rules = Rules::of(in_pool);
+        let server = |disk: DiskId| Some(map.disk(disk).ok()?.1);
+        let complete = state(MemberState::Complete).filter_map(|member| server(member.disk));
+        rules.may_crowd || server(disk).is_none_or(|own| rules.spreads(complete, own))
+    };
     state(MemberState::Filling).any(|member| member.disk == disk)
         && (in_pool.redundancy.scheme().is_some()
-            || state(MemberState::Complete).count() <= 1
+            || (state(MemberState::Complete).count() <= 1 && adds_redundancy())
             || target(&map.topology, pool, in_pool, pg).contains(&Some(disk)))
 }
 

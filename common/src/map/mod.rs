@@ -7,6 +7,8 @@ pub mod backfill;
 pub mod fixed_log;
 pub mod placement;
 pub mod row;
+#[doc(hidden)]
+pub mod rules;
 pub mod topology;
 #[cfg(test)]
 mod update_tests;
@@ -106,6 +108,8 @@ impl ClusterMap {
     /// `Malformed` for a row of a pool or a group that the topology does not have.
     pub fn apply(&mut self, update: MapUpdate) -> Result<()> {
         if let Some(topology) = update.topology {
+            self.rows
+                .retain(|pool, _| topology.pools.contains_key(pool));
             self.topology = topology;
             self.inherit_rows();
         }

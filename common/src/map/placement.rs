@@ -2,7 +2,8 @@
 //! 1998; weights as in Schindelhauer and Schomaker 2005) across failure domains.
 
 use super::fixed_log::neg_log2;
-use super::topology::{DiskState, Pool, Topology};
+use super::rules::{Domain, Rules};
+use super::topology::{DiskState, Pool, Server, Topology};
 use crate::ids::{DiskId, PgId, PoolId};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -13,8 +14,7 @@ struct Candidate<'a> {
     disk: DiskId,
     state: DiskState,
     weight: u32,
-    host: &'a str,
-    rack: &'a str,
+    server: &'a Server,
 }
 
 impl Candidate<'_> {
@@ -25,8 +25,7 @@ impl Candidate<'_> {
             disk: id,
             state: disk.state,
             weight: disk.weight.max(1),
-            host: &server.host,
-            rack: &server.rack,
+            server,
         })
     }
 }
@@ -72,10 +71,6 @@ impl<'a> Chosen<'a> {
     }
 }
 
-fn on_new_host(members: &[Candidate], candidate: &Candidate) -> bool {
-    members.iter().all(|member| member.host != candidate.host)
-}
-
 fn is_new_disk(members: &[Candidate], candidate: &Candidate) -> bool {
     members.iter().all(|member| member.disk != candidate.disk)
 }
@@ -96,6 +91,9 @@ fn draw(pool: PoolId, pg: PgId, disk: DiskId) -> u64 {
 /// out, draining disks of further hosts follow, and then further disks of the same hosts (*crowded*). If disks run out,
 /// positions stay `None`. The groups of an erasure pool are never crowded, and their target has no order.
 ///
+/// From feature level 3 on, a pool's rules can restrict it to a class of disks, limit the members in a rack or zone, and
+/// forbid crowding.
+///
 /// This hashes every disk, unless the exception fills all positions.
 pub fn target(topology: &Topology, id: PoolId, pool: &Pool, pg: PgId) -> Vec<Option<DiskId>> {
     target_among(topology, id, pool, pg, &|_| true)
@@ -109,10 +107,13 @@ pub fn target_among(
     pg: PgId,
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    fill_positions(topology, (id, pool), pg, &[], &[], usable)
+    choose(topology, (id, pool), pg, &[], &[], usable, 0)
 }
 
 /// Like [`target_among`] for the positions that the disks in `kept` leave free. It considers `preferred` first.
+///
+/// Even if the pool's targets may not be crowded, it adds disks of the same hosts up to `min_members`, so that writes
+/// continue.
 pub fn fill_positions(
     topology: &Topology,
     (id, pool): (PoolId, &Pool),
@@ -121,19 +122,39 @@ pub fn fill_positions(
     preferred: &[DiskId],
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    let replicas = pool.redundancy.members();
+    let needed = pool.redundancy.min_members();
+    choose(topology, (id, pool), pg, kept, preferred, usable, needed)
+}
+
+/// Chooses the members of a group. Replicas are crowded as far as the rules allow, or until there are `needed` of them.
+fn choose(
+    topology: &Topology,
+    (id, pool): (PoolId, &Pool),
+    pg: PgId,
+    kept: &[DiskId],
+    preferred: &[DiskId],
+    usable: &dyn Fn(DiskId) -> bool,
+    needed: usize,
+) -> Vec<Option<DiskId>> {
+    let (replicas, rules) = (pool.redundancy.members(), Rules::of(pool));
     let known = |disk: &DiskId| Candidate::of(topology, *disk);
-    let eligible = |disk: &DiskId| known(disk).filter(|_| usable(*disk));
+    let eligible = |disk: &DiskId| known(disk).filter(|_| rules.allows(*disk) && usable(*disk));
     let has_other_rack = |rack: &str| {
-        let elsewhere = |other: Candidate| other.state == DiskState::In && other.rack != rack;
+        let elsewhere =
+            |other: Candidate| other.state == DiskState::In && other.server.rack != rack;
         // Servers are fewer, and decide the common case of a single rack.
         topology.servers.values().any(|server| server.rack != rack)
             && topology.disks.keys().filter_map(eligible).any(elsewhere)
     };
+    let is_apart = |members: &[Candidate], candidate: &Candidate| {
+        rules.spreads(members.iter().map(|member| member.server), candidate.server)
+    };
     let spreads = |members: &[Candidate], candidate: &Candidate| {
+        let rack = candidate.server.rack.as_str();
         let is_last = !members.is_empty() && members.len() + 1 == replicas;
-        let one_rack = is_last && members.iter().all(|member| member.rack == candidate.rack);
-        on_new_host(members, candidate) && !(one_rack && has_other_rack(candidate.rack))
+        let one_rack = is_last && members.iter().all(|member| member.server.rack == rack);
+        is_apart(members, candidate)
+            && !(one_rack && rules.domain == Domain::Host && has_other_rack(rack))
     };
     let mut chosen = Chosen {
         members: kept.iter().filter_map(known).collect(),
@@ -155,8 +176,11 @@ pub fn fill_positions(
         order.extend(claims.iter().map(|claim| claim.candidate));
         chosen.take(&order[ranked_from..], DiskState::In, spreads);
         // Without this a group could shrink, count as clean, and lose the replica on the draining disk.
-        chosen.take(&order, DiskState::Draining, on_new_host);
+        chosen.take(&order, DiskState::Draining, is_apart);
         if pool.redundancy.scheme().is_none() {
+            if !rules.may_crowd {
+                chosen.replicas = needed;
+            }
             chosen.take(&order, DiskState::In, is_new_disk);
             chosen.take(&order, DiskState::Draining, is_new_disk);
         }

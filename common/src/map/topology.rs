@@ -124,7 +124,7 @@ pub struct Pool {
     pub name: String,
     /// How it protects its chunks.
     pub redundancy: Redundancy,
-    /// What must not hold two members of one group.
+    /// Always the host. The placement rules can add racks or zones.
     pub failure_domain: FailureDomain,
     /// Groups, a power of two.
     pub pg_count: u32,
@@ -132,6 +132,6 @@ pub struct Pool {
     pub chunk_len_max: u32,
     /// Set when the first chunk ids were given out: from then on a member that joins is *filling*.
     pub in_use: bool,
-    /// Groups whose target is not what hashing says, kept by the balancer.
+    /// The balancer's targets by group. Numbers from `0xffff_0000` on are not groups, and encode placement rules.
     pub exceptions: BTreeMap<u32, Vec<DiskId>>,
 }

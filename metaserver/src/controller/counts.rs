@@ -3,6 +3,7 @@
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::backfill::{covers, may_backfill, predecessor};
+use quarry_common::map::rules::Rules;
 use quarry_common::map::{ClusterMap, DiskState, EpochRange, MemberState, Pool, Redundancy, Row};
 use quarry_common::wire::meta::admin::PgCounts;
 use quarry_metaserver_state::cluster::map_state::place::is_clean;
@@ -43,8 +44,8 @@ pub(super) struct PlacementFlags {
 impl PlacementFlags {
     pub(super) fn of(map: &ClusterMap, id: PoolId, pool: &Pool, pg: PgId) -> PlacementFlags {
         let row = row_of(map, id, pg);
-        let host = |disk| Some(map.disk(disk).ok()?.1.host.as_str());
-        let hosts: BTreeSet<&str> = row.chain().filter_map(host).collect();
+        let rules = Rules::of(pool);
+        let servers = || row.chain().filter_map(|disk| Some(map.disk(disk).ok()?.1));
         // In an erasure pool, a disk that is out keeps its position while no other can take it.
         let is_vacant = |disk: DiskId| {
             let found = map.topology.disks.get(&disk);
@@ -54,7 +55,9 @@ impl PlacementFlags {
         PlacementFlags {
             degraded: row.present() < pool.redundancy.members() || row.chain().any(is_vacant),
             clean: is_clean(&map.topology, id, pool, pg, row),
-            crowded: hosts.len() < row.chain().count(),
+            crowded: servers()
+                .enumerate()
+                .any(|(at, server)| !rules.spreads(servers().take(at), server)),
             rebuilding: row.chain().any(|disk| may_backfill(map, id, pg, disk)),
         }
     }

@@ -5,6 +5,7 @@ mod counts;
 mod health;
 mod liveness;
 mod plan;
+pub(crate) mod pools;
 mod reclaim;
 pub(crate) mod retirement;
 #[cfg(test)]

@@ -168,7 +168,9 @@ impl Group<'_> {
         if wanted != self.members() {
             return Some(Change::Now(wanted));
         }
-        let must_move = kept.iter().any(|disk| !self.is_target(*disk));
+        // A target can lack hosts, and a move must not cost the group a member.
+        let must_move = kept.iter().any(|disk| !self.is_target(*disk))
+            && present(self.target) >= self.row.present();
         must_move.then(|| Change::Move(positions(self.row, self.target, self.target)))
     }
 
@@ -206,27 +208,32 @@ impl Group<'_> {
 
     /// Whether the members are the target, and all serve.
     fn is_placed(&self) -> bool {
-        self.row.present() == present(self.target)
+        self.row.members.len() == self.target.len()
+            && self.row.present() == present(self.target)
             && self
                 .row
                 .chain()
                 .all(|disk| self.is_target(disk) && self.serves(disk))
     }
 
-    /// The members that only a move may replace, because they have all the data and serve.
+    /// The members that only a move may replace, because they have all the data and serve. After the replicas were
+    /// lowered, the surplus ones are left out.
     fn kept(&self) -> Vec<DiskId> {
         let members = self.row.members.iter().flatten();
         let complete = members.filter(|member| member.state == MemberState::Complete);
         let stays = |disk: &DiskId| {
             self.pool.1.in_use && self.serves(*disk) && !self.has_state(*disk, DiskState::Out)
         };
-        complete.map(|member| member.disk).filter(stays).collect()
+        let mut kept: Vec<DiskId> = complete.map(|member| member.disk).filter(stays).collect();
+        kept.sort_by_key(|disk| !self.is_target(*disk));
+        kept.truncate(self.target.len());
+        kept
     }
 
     /// The members that the group should have now: `kept`, then disks of the target, then substitutes.
     fn wanted(&self, kept: &[DiskId]) -> Vec<Option<DiskId>> {
         let redundancy = self.pool.1.redundancy;
-        if kept.len() == redundancy.members() {
+        if kept.len() == redundancy.members() && kept.len() == self.row.members.len() {
             return self.members();
         }
         let mut preferred: Vec<DiskId> = self.target.iter().flatten().copied().collect();
@@ -243,6 +250,11 @@ impl Group<'_> {
         let too_few = self.row.present() > 0 && present(&members) < redundancy.min_members();
         if too_few || present(&members) == 0 {
             let mut now = self.members();
+            // The state machine would refuse any change that keeps such a row.
+            let is_out = |disk| self.has_state(disk, DiskState::Out);
+            if now.len() != members.len() || self.row.chain().any(is_out) {
+                return now;
+            }
             // A disk that has returned may have the only replicas that can be read.
             let back = members
                 .iter()

@@ -1,4 +1,4 @@
-//! Decides whether disks can be taken out of service, and what their loss would do. Pure.
+//! Decides whether disks can be taken out of service or a pool changed, and what the loss of disks would do. Pure.
 
 mod progress;
 mod space;
@@ -9,7 +9,8 @@ pub(crate) use progress::{Remaining, due_removal, share_of};
 
 use super::counts::copies;
 use quarry_common::ids::{DiskId, PgId, PoolId};
-use quarry_common::map::{ClusterMap, DiskState, Pool, Row, Topology};
+use quarry_common::map::rules::{Domain, Rules};
+use quarry_common::map::{ClusterMap, Disk, DiskState, Pool, Row, Topology};
 use quarry_common::wire::meta::retirement::Impact;
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus};
 use quarry_common::{Code, Error, Result};
@@ -121,6 +122,20 @@ impl<'a> Outlook<'a> {
         self.place(leaving, sizes, is_rebuild).check()
     }
 
+    /// Checks that the data of a pool, which has new settings in this map, can be copied to where they put it.
+    ///
+    /// # Errors
+    /// `Busy` if disks that this needs are down; `ClusterFull`; those of [`Outlook::check_heard`].
+    pub(crate) fn check_pool(&self, id: PoolId, sizes: Sizes<'_>) -> Result<()> {
+        self.check_heard()?;
+        self.check_readable(self.groups().filter(|group| group.id.0 == id))?;
+        let none = BTreeSet::new();
+        check_hosts_of(&self.map.topology, self.map.pool(id)?, &none, &|disk| {
+            self.is_up(disk)
+        })?;
+        self.place(&none, sizes, false).check()
+    }
+
     /// Checks that disks which may still have chunks can be given up: the others have everything, on enough hosts.
     ///
     /// # Errors
@@ -182,9 +197,13 @@ impl<'a> Outlook<'a> {
         let topology = &self.map.topology;
         let disks = topology.disks.iter();
         let usable = disks.filter(|(id, disk)| disk.state != DiskState::Out && up(**id));
-        let (usable, pools) = (usable.count(), topology.pools.values());
+        let pools = topology.pools.values();
         let mut replicated = pools.filter(|pool| pool.redundancy.scheme().is_none());
-        replicated.all(|pool| usable >= pool.redundancy.min_members())
+        replicated.all(|pool| {
+            let rules = Rules::of(pool);
+            usable.clone().filter(|(id, _)| rules.allows(**id)).count()
+                >= pool.redundancy.min_members()
+        })
     }
 
     /// Computes the effect of losing `failing` now.
@@ -212,7 +231,8 @@ impl<'a> Outlook<'a> {
     }
 }
 
-/// Checks that the disks that are in and `up` can hold every group without `leaving`, on as many hosts as before.
+/// Checks that the disks that are in and `up` can hold every group without `leaving`, in as many failure domains as
+/// before.
 ///
 /// # Errors
 /// `Busy`.
@@ -221,45 +241,62 @@ pub(crate) fn check_hosts(
     leaving: &BTreeSet<DiskId>,
     up: &dyn Fn(DiskId) -> bool,
 ) -> Result<()> {
-    let (mut before, mut after, mut down) = (Vec::new(), Vec::new(), None);
-    for (id, disk) in &topology.disks {
-        let server = topology.servers.get(&disk.server);
-        let Some(server) = server.filter(|_| disk.state == DiskState::In || leaving.contains(id))
-        else {
-            continue;
-        };
-        before.push(server.host.as_str());
-        match (leaving.contains(id), up(*id)) {
-            (true, _) => {}
-            (false, true) => after.push(server.host.as_str()),
-            (false, false) => down = down.or(Some(*id)),
-        }
+    let mut pools = topology.pools.values();
+    pools.try_for_each(|pool| check_hosts_of(topology, pool, leaving, up))
+}
+
+fn check_hosts_of(
+    topology: &Topology,
+    pool: &Pool,
+    leaving: &BTreeSet<DiskId>,
+    up: &dyn Fn(DiskId) -> bool,
+) -> Result<()> {
+    let (rules, members) = (Rules::of(pool), pool.redundancy.members());
+    let own = || topology.disks.iter().filter(|(id, _)| rules.allows(**id));
+    // The departure of another class's disks does not concern this pool.
+    if !leaving.is_empty() && !leaving.iter().any(|disk| rules.allows(*disk)) {
+        return Ok(());
     }
-    let hosts = |disks: &[&str]| disks.iter().collect::<BTreeSet<_>>().len();
-    let counts = [
-        ("host", hosts(&before), hosts(&after)),
-        ("disk", before.len(), after.len()),
-    ];
-    for pool in topology.pools.values() {
-        let members = pool.redundancy.members();
-        for (what, before, after) in counts {
-            // Replicas can share a host or leave a position empty, but fragments cannot.
-            let (needed, parts) = match pool.redundancy.scheme() {
-                Some(_) => (members, "fragments"),
-                None => (members.min(before), "replicas"),
+    let before = |id: DiskId, disk: &Disk| disk.state == DiskState::In || leaving.contains(&id);
+    let stays = |id: DiskId, disk: &Disk| disk.state == DiskState::In && !leaving.contains(&id);
+    let after = |id: DiskId, disk: &Disk| stays(id, disk) && up(id);
+    let disks = |counts: &dyn Fn(DiskId, &Disk) -> bool| {
+        own().filter(|(id, disk)| counts(**id, disk)).count()
+    };
+    let (unit, mut condition) = match rules.per_domain {
+        1 => (rules.domain, String::new()),
+        most => (
+            Domain::Host,
+            format!(", counting at most {most} in each {}", rules.domain),
+        ),
+    };
+    if rules.disks.is_some() {
+        condition.insert_str(0, " in its device class");
+    }
+    for (what, before, after) in [
+        (
+            unit.to_string(),
+            rules.positions(topology, before),
+            rules.positions(topology, after),
+        ),
+        ("disk".to_owned(), disks(&before), disks(&after)),
+    ] {
+        // Replicas can share a host or leave a position empty, but fragments cannot.
+        let (needed, parts) = match pool.redundancy.scheme() {
+            Some(_) => (members, "fragments"),
+            None => (members.min(before), "replicas"),
+        };
+        if after < needed {
+            let remedy = match own().find(|(id, disk)| stays(**id, disk) && !up(**id)) {
+                Some((disk, _)) => format!("start disk {disk}, which is down, or add a {what}"),
+                None => format!("add a {what} first"),
             };
-            if after < needed {
-                let remedy = match down {
-                    Some(disk) => format!("start disk {disk}, which is down, or add a {what}"),
-                    None => format!("add a {what} first"),
-                };
-                let text = format!(
-                    "only {after} {what}{} would remain for the {members} {parts} of pool '{}': {remedy}",
-                    if after == 1 { "" } else { "s" },
-                    pool.name
-                );
-                return Err(Error::new(Code::Busy, text));
-            }
+            let text = format!(
+                "only {after} {what}{} would remain for the {members} {parts} of pool '{}'{condition}: {remedy}",
+                if after == 1 { "" } else { "s" },
+                pool.name
+            );
+            return Err(Error::new(Code::Busy, text));
         }
     }
     Ok(())

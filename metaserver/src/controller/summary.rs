@@ -5,6 +5,7 @@
 
 use super::counts::{PlacementFlags, groups_per_disk, tally};
 use quarry_common::ids::{DiskId, PgId, PoolId};
+use quarry_common::map::rules::without_targets;
 use quarry_common::map::{ClusterMap, Pool};
 use quarry_common::wire::meta::admin::PgCounts;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -61,18 +62,14 @@ impl MapSummary {
         &self.groups
     }
 
-    /// The pools with their counts while the disks in `up` are readable. Their exceptions, which can be large, are left out.
+    /// The pools with their counts while the disks in `up` are readable. Their targets, which can be large, are left out.
     pub fn pools(&mut self, up: HashSet<DiskId>) -> Vec<(PoolId, Pool, PgCounts)> {
         if self.counted_for.as_ref() != Some(&up) {
             self.pools.clear();
             for (id, flags) in &self.flags {
                 let pool = &self.map.topology.pools[id];
                 let counts = tally(&self.map, *id, pool, flags, |disk| up.contains(&disk));
-                let pool_without_targets = Pool {
-                    exceptions: BTreeMap::new(),
-                    ..pool.clone()
-                };
-                self.pools.push((*id, pool_without_targets, counts));
+                self.pools.push((*id, without_targets(pool), counts));
                 #[cfg(test)]
                 {
                     self.work.1 += pool.pg_count;

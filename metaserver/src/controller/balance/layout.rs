@@ -7,6 +7,7 @@ use super::space::Space;
 use crate::controller::counts::{has_old_chunks, row_of};
 use quarry_common::ids::{DiskId, PgId, PoolId};
 use quarry_common::map::placement::target;
+use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,11 +45,12 @@ impl Stored {
     }
 }
 
-/// A disk that is in.
+/// A disk of the pool that is in.
 struct Bin {
     disk: DiskId,
     weight: u64,
     host: usize,
+    /// Its rack, or its zone if that is the failure domain.
     rack: usize,
     is_full: bool,
     /// Its groups, in the order in which it gives them away.
@@ -70,6 +72,7 @@ pub(super) struct Layout<'a> {
     map: &'a ClusterMap,
     id: PoolId,
     pool: &'a Pool,
+    rules: Rules<'a>,
     bins: Vec<Bin>,
     index: BTreeMap<DiskId, usize>,
     hosts: usize,
@@ -94,15 +97,18 @@ impl<'a> Layout<'a> {
             return None;
         }
         let groups = 0..layout.members.len();
-        let settled: Vec<_> = groups.map(|pg| layout.settled(pg, space)).collect();
-        for (pg, settled) in settled.iter().enumerate() {
+        let mut settled: Vec<_> = groups.map(|pg| layout.settled(pg, space)).collect();
+        for (pg, settled) in settled.iter_mut().enumerate() {
+            if layout.row(pg).members.len() > layout.replicas() {
+                // The replicas were lowered. Keeping the emptiest disks saves moves afterwards.
+                settled.sort_by_key(|at| layout.bins[*at].load_with_one_more());
+            }
             layout.extend(pg, settled, Layout::spreads);
         }
         // After all that stays has been counted, so that the emptiest disks are known.
         for (pg, settled) in settled.iter().enumerate() {
             layout.fill(pg, Layout::spreads);
-            // Fragments never share a host.
-            if pool.redundancy.scheme().is_none() {
+            if layout.rules.may_crowd {
                 layout.extend(pg, settled, Layout::is_new);
                 layout.fill(pg, Layout::is_new);
             }
@@ -116,15 +122,22 @@ impl<'a> Layout<'a> {
             let next = numbers.len();
             *numbers.entry(name).or_insert(next)
         };
+        let rules = Rules::of(pool);
+        let above_host = match rules.domain {
+            Domain::Host | Domain::Rack => Domain::Rack,
+            Domain::Zone => Domain::Zone,
+        };
         let mut bins = Vec::new();
         for (disk, known) in &map.topology.disks {
             let server = map.topology.servers.get(&known.server);
-            if let Some(server) = server.filter(|_| known.state == DiskState::In) {
+            if let Some(server) =
+                server.filter(|_| known.state == DiskState::In && rules.allows(*disk))
+            {
                 bins.push(Bin {
                     disk: *disk,
                     weight: u64::from(known.weight.max(1)),
                     host: number(&mut hosts, &server.host),
-                    rack: number(&mut racks, &server.rack),
+                    rack: number(&mut racks, above_host.label(server)),
                     is_full: space.full.contains(disk),
                     groups: BTreeSet::new(),
                 });
@@ -147,6 +160,7 @@ impl<'a> Layout<'a> {
             map,
             id,
             pool,
+            rules,
             bins,
             index,
             hosts: hosts.len(),
@@ -195,13 +209,21 @@ impl<'a> Layout<'a> {
         targets.filter(stays).chain(others).collect()
     }
 
+    /// The most members of a group in one rack. Without a rule for racks or zones, a group spans two racks if it can.
+    fn per_rack(&self) -> usize {
+        match self.rules.domain {
+            Domain::Host if self.racks > 1 => (self.replicas() - 1).max(1),
+            Domain::Host => self.replicas(),
+            Domain::Rack | Domain::Zone => self.rules.per_domain,
+        }
+    }
+
     /// Whether a disk can join a group under the host and rack rules.
     fn spreads(&self, pg: usize, at: usize) -> bool {
         let (members, bin) = (&self.members[pg], &self.bins[at]);
         let mut others = members.iter().map(|member| &self.bins[*member]);
-        let is_last = !members.is_empty() && members.len() + 1 == self.replicas();
-        let one_rack = is_last && others.clone().all(|other| other.rack == bin.rack);
-        others.all(|other| other.host != bin.host) && !(one_rack && self.racks > 1)
+        let in_rack = others.clone().filter(|other| other.rack == bin.rack);
+        in_rack.count() < self.per_rack() && others.all(|other| other.host != bin.host)
     }
 
     fn is_new(&self, pg: usize, at: usize) -> bool {
@@ -264,16 +286,17 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Whether a group keeps its hosts and a second rack if `to` replaces `from`.
+    /// Whether a group stays spread over hosts and racks if `to` replaces `from`.
     fn can_transfer(&self, pg: usize, from: usize, to: usize) -> bool {
         let others = self.members[pg].iter().filter(|member| **member != from);
         let others = || others.clone().map(|member| &self.bins[*member]);
         let adds_host = |bin: &Bin| others().all(|other| other.host != bin.host);
-        let has_two_racks = |bin: &Bin| others().any(|other| other.rack != bin.rack);
+        let fits_rack =
+            |bin: &Bin| others().filter(|other| other.rack == bin.rack).count() < self.per_rack();
         let (old, new) = (&self.bins[from], &self.bins[to]);
         self.is_new(pg, to)
             && (adds_host(new) || !adds_host(old))
-            && (has_two_racks(new) || !has_two_racks(old))
+            && (fits_rack(new) || !fits_rack(old))
     }
 
     /// Plans the moves that bring the disks close to the mean.
@@ -363,7 +386,9 @@ impl<'a> Layout<'a> {
             let members = self.members[pg].iter().map(|at| self.bins[*at].disk);
             let members: Vec<DiskId> = members.collect();
             let is_absent = |disk: &DiskId| {
-                self.map.topology.disks.contains_key(disk) && !self.index.contains_key(disk)
+                self.map.topology.disks.contains_key(disk)
+                    && self.rules.allows(*disk)
+                    && !self.index.contains_key(disk)
             };
             // The disks that stay keep their order, so an absent disk that returns displaces its substitute.
             let (mut disks, mut absent) = (self.exception(pg).to_vec(), 0);

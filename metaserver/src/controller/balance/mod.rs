@@ -15,6 +15,7 @@ pub(crate) use survey::survey;
 
 use layout::Layout;
 use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::map::rules::{Rules, without_targets};
 use quarry_common::map::{ClusterMap, DiskState, Pool, Topology};
 use quarry_metaserver_state::cluster::map_state::balance::Change;
 use quarry_metaserver_state::cluster::map_state::split::{Split, pg_count_max};
@@ -26,8 +27,10 @@ const GROUPS_PER_DISK: u64 = 100;
 
 /// The groups that a pool should have: the count with which a cluster of this size is created.
 pub fn wanted_pg_count(topology: &Topology, pool: &Pool) -> u32 {
-    let disks = topology.disks.values();
-    let disks = disks.filter(|disk| disk.state == DiskState::In).count();
+    let (disks, rules) = (topology.disks.iter(), Rules::of(pool));
+    let disks = disks
+        .filter(|(id, disk)| disk.state == DiskState::In && rules.allows(**id))
+        .count();
     let wanted = disks as u64 * GROUPS_PER_DISK / pool.redundancy.members().max(1) as u64;
     1 << wanted.clamp(1, u64::from(pg_count_max(pool))).ilog2()
 }
@@ -65,9 +68,10 @@ pub fn next_command(map: &ClusterMap, id: PoolId, space: &Space, paused: bool) -
 /// The conditions under which targets were chosen. The balancer runs again only when they change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conditions {
-    /// The state, weight, host and rack of each disk.
-    disks: Vec<(DiskId, DiskState, u32, String, String)>,
-    pg_counts: Vec<u32>,
+    /// The state, weight, host, rack and zone of each disk.
+    disks: Vec<(DiskId, DiskState, u32, [String; 3])>,
+    /// The size, redundancy and rules of each pool.
+    pools: Vec<(PoolId, Pool)>,
     full: BTreeSet<DiskId>,
     overfull: BTreeSet<DiskId>,
     paused: bool,
@@ -78,13 +82,18 @@ impl Conditions {
     pub fn of(map: &ClusterMap, space: &Space, paused: bool) -> Conditions {
         let describe = |id: &DiskId| {
             let (disk, server) = map.disk(*id).ok()?;
-            let (host, rack) = (server.host.clone(), server.rack.clone());
-            Some((*id, disk.state, disk.weight, host, rack))
+            let labels = [&server.host, &server.rack, &server.zone].map(String::clone);
+            Some((*id, disk.state, disk.weight, labels))
         };
-        let pools = map.topology.pools.values();
+        // The first write to a pool is no reason to choose its targets again.
+        let settings = |pool: &Pool| Pool {
+            in_use: true,
+            ..without_targets(pool)
+        };
+        let pools = map.topology.pools.iter();
         Conditions {
             disks: map.topology.disks.keys().filter_map(describe).collect(),
-            pg_counts: pools.map(|pool| pool.pg_count).collect(),
+            pools: pools.map(|(id, pool)| (*id, settings(pool))).collect(),
             full: space.full.clone(),
             overfull: space.overfull.clone(),
             paused,

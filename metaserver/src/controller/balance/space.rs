@@ -2,7 +2,8 @@
 
 use quarry_common::ids::DiskId;
 use quarry_common::limits::kept_from_clients;
-use quarry_common::map::ClusterMap;
+use quarry_common::map::rules::Rules;
+use quarry_common::map::{ClusterMap, Pool};
 use quarry_common::wire::meta::DiskReport;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,15 +36,23 @@ pub struct Space {
 impl Space {
     /// The space after these reports. A disk with a `total` of zero has not reported yet.
     pub fn after(&self, map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> Space {
-        let group_len = group_len(map, reports).max(1);
-        let groups = |bytes: u64| (bytes / group_len).min(u64::from(MOVES_MAX)) as u32;
-        let moves_max = groups(MOVING_BYTES_MAX).max(MOVES_MIN);
+        let pools = map.topology.pools.values();
+        let lens: Vec<_> = pools
+            .map(|pool| (Rules::of(pool), group_len(map, pool, reports)))
+            .collect();
+        let groups = |bytes: u64, len: Option<u64>| {
+            (bytes / len.unwrap_or(0).max(1)).min(u64::from(MOVES_MAX)) as u32
+        };
+        let largest = lens.iter().map(|(_, len)| *len).max();
+        let moves_max = groups(MOVING_BYTES_MAX, largest).max(MOVES_MIN);
         let mut space = Space {
             moves_max: Some(moves_max),
             ..Space::default()
         };
         for (disk, DiskReport { total, free, .. }) in reports {
-            let spare = |percent: u64| groups(free.saturating_sub(total / 100 * percent));
+            let own = lens.iter().filter(|(rules, _)| rules.allows(*disk));
+            let len = own.map(|(_, len)| *len).max();
+            let spare = |percent: u64| groups(free.saturating_sub(total / 100 * percent), len);
             let reserve = match self.full.contains(disk) {
                 true => 100 - FULL_PERCENT + REOPEN_PERCENT,
                 false => 100 - FULL_PERCENT,
@@ -81,15 +90,17 @@ impl Space {
 }
 
 /// An upper estimate of the bytes that one member holds of a group. The used space of a file system may include other
-/// data, and all of it may belong to the pool with the fewest members.
-fn group_len(map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> u64 {
+/// data, and all of it may belong to this pool.
+fn group_len(map: &ClusterMap, pool: &Pool, reports: &[(DiskId, &DiskReport)]) -> u64 {
     let pools = map.topology.pools.values();
-    let chunk_len = pools.clone().map(|pool| pool.chunk_len_max).max();
+    let chunk_len = pools.map(|pool| pool.chunk_len_max).max();
     let chunk_len = u64::from(chunk_len.unwrap_or(0));
-    let replicas = pools.map(|pool| u64::from(pool.pg_count) * pool.redundancy.members() as u64);
-    let used = reports.iter().map(|(_, report)| {
+    let replicas = u64::from(pool.pg_count) * pool.redundancy.members() as u64;
+    let rules = Rules::of(pool);
+    let own = reports.iter().filter(|(disk, _)| rules.allows(*disk));
+    let used = own.map(|(_, report)| {
         let used = report.total.saturating_sub(report.free);
         used.min(report.chunks.saturating_mul(chunk_len))
     });
-    used.fold(0, u64::saturating_add) / replicas.min().unwrap_or(1).max(1)
+    used.fold(0, u64::saturating_add) / replicas.max(1)
 }

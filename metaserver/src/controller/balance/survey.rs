@@ -5,7 +5,8 @@ use super::space::Space;
 use crate::controller::counts::{has_old_chunks, row_of};
 use quarry_common::ids::{DiskId, PgId, PoolId};
 use quarry_common::map::placement::target;
-use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Server};
+use quarry_common::map::rules::{Domain, Rules};
+use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool};
 use quarry_common::wire::meta::balance::{BalanceLimit, DiskBalance, PoolBalance};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,6 +19,7 @@ pub(crate) fn survey(map: &ClusterMap, space: &Space) -> Vec<PoolBalance> {
 }
 
 fn survey_pool(map: &ClusterMap, (id, pool): (PoolId, &Pool), space: &Space) -> PoolBalance {
+    let rules = Rules::of(pool);
     let blank = |id: &DiskId| {
         let (disk, server) = map.disk(*id).ok()?;
         let blank = DiskBalance {
@@ -30,7 +32,7 @@ fn survey_pool(map: &ClusterMap, (id, pool): (PoolId, &Pool), space: &Space) -> 
             fill: 0,
             target_fill: 0,
         };
-        (disk.state != DiskState::Out).then_some((*id, blank))
+        (disk.state != DiskState::Out && rules.allows(*id)).then_some((*id, blank))
     };
     let mut disks: BTreeMap<_, _> = map.topology.disks.keys().filter_map(blank).collect();
     let (mut moving, mut waiting) = (0, 0);
@@ -99,17 +101,21 @@ fn limit(
     let capacity: u64 = disks().map(|disk| u64::from(disk.weight)).sum();
     let replicas = pool.redundancy.members() as u64;
     // The largest failure domain, if its share exceeds the `most` replicas of a group that it may hold.
-    let too_large = |domain_of: fn(&Server) -> &String, most: u64| {
-        let mut sizes: BTreeMap<&String, u64> = BTreeMap::new();
+    let too_large = |domain: Domain, most: u64| {
+        let mut sizes: BTreeMap<&str, u64> = BTreeMap::new();
         for disk in disks() {
             let (_, server) = map.disk(disk.disk).ok()?;
-            *sizes.entry(domain_of(server)).or_default() += u64::from(disk.weight);
+            *sizes.entry(domain.label(server)).or_default() += u64::from(disk.weight);
         }
         let (name, size) = sizes.into_iter().max_by_key(|(_, size)| *size)?;
-        (most > 0 && size * replicas > capacity * most).then(|| (name.clone(), size))
+        (most > 0 && size * replicas > capacity * most).then(|| (name.to_owned(), size))
     };
-    let rack = too_large(|server| &server.rack, replicas - 1);
-    let host = || too_large(|server| &server.host, 1);
+    let rules = Rules::of(pool);
+    let rack = match rules.domain {
+        Domain::Host => too_large(Domain::Rack, replicas - 1),
+        Domain::Rack | Domain::Zone => too_large(rules.domain, rules.per_domain as u64),
+    };
+    let host = || too_large(Domain::Host, 1);
     Some(match rack.filter(|(_, size)| *size < capacity) {
         Some((rack, _)) => BalanceLimit::Rack(rack),
         None => host().map_or(BalanceLimit::TooFewGroups, |(host, _)| {

@@ -4,7 +4,7 @@
 //! Hence the rules differ from those for replicas:
 //!
 //! - A member that is down keeps its position until it is out or draining, or the group's margin is one fragment.
-//! - A position never becomes empty, and two members never share a host. Without a replacement the member stays.
+//! - A position never becomes empty, and a new member obeys the failure domains. Without a replacement the member stays.
 //! - A move replaces one member, and only while all are complete and up.
 //! - One position changes per epoch, so the holder that left at that epoch is known to have that position's fragments.
 
@@ -12,6 +12,7 @@ use super::{Change, DiskLiveness, Group};
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::DiskId;
 use quarry_common::map::placement::fill_positions;
+use quarry_common::map::rules::Rules;
 use quarry_common::map::{DiskState, Member, MemberState};
 
 impl Group<'_> {
@@ -73,13 +74,14 @@ impl Group<'_> {
         members.filter_map(move |(other, member)| member.filter(|_| other != at).map(|m| m.disk))
     }
 
-    /// Whether no member in another position is on the host of `disk`.
+    /// Whether the failure domains allow `disk` beside the members in the other positions.
     fn fits(&self, at: usize, disk: DiskId) -> bool {
-        let host = |disk: DiskId| {
+        let server = |disk: DiskId| {
             let disk = self.topology.disks.get(&disk)?;
-            Some(&self.topology.servers.get(&disk.server)?.host)
+            self.topology.servers.get(&disk.server)
         };
-        self.others(at).all(|other| host(other) != host(disk))
+        let others = self.others(at).filter_map(server);
+        server(disk).is_some_and(|own| Rules::of(self.pool.1).spreads(others, own))
     }
 
     /// The position that a disk left and can take back. It still has most fragments of that position.

@@ -1,4 +1,4 @@
-//! Estimates whether the replicas of departing disks fit on the others.
+//! Estimates whether the replicas of departing disks, or those that new settings of a pool ask for, fit.
 //!
 //! Like the balancer, it gives each replica to the emptiest disk on a host that has none of the group. Free space on
 //! a host that already has every group therefore does not count.
@@ -7,7 +7,8 @@ use super::{Outlook, Sizes};
 use crate::controller::balance::FULL_PERCENT;
 use quarry_common::ids::DiskId;
 use quarry_common::limits::CLIENT_FREE_PERCENT;
-use quarry_common::map::{DiskState, MemberState};
+use quarry_common::map::rules::Rules;
+use quarry_common::map::{DiskState, MemberState, Server};
 use quarry_common::size::format_size;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,19 +47,24 @@ impl Trial {
 
 /// A disk that can receive replicas.
 struct Receiver<'a> {
-    host: &'a str,
+    server: &'a Server,
     used: u64,
     /// The most that it may hold.
     limit: u64,
 }
 
 impl<'a> Outlook<'a> {
-    fn host(&self, disk: DiskId) -> Option<&'a str> {
-        Some(self.map.disk(disk).ok()?.1.host.as_str())
+    fn server(&self, disk: DiskId) -> Option<&'a Server> {
+        Some(self.map.disk(disk).ok()?.1)
     }
 
-    /// Places the replicas of `leaving` and of the disks that are draining already. A rebuild may fill disks further
-    /// than a planned move.
+    /// Whether a disk of `server` can join `members` without crowding.
+    fn spreads(&self, rules: &Rules<'_>, members: &[DiskId], server: &Server) -> bool {
+        rules.spreads(members.iter().filter_map(|disk| self.server(*disk)), server)
+    }
+
+    /// Places the replicas of `leaving` and of the disks that are draining already, and those that are missing or break
+    /// their pool's rules. A rebuild may fill disks further than a planned move.
     pub(super) fn place(
         &self,
         leaving: &BTreeSet<DiskId>,
@@ -75,10 +81,17 @@ impl<'a> Outlook<'a> {
         };
         let mut receivers: BTreeMap<DiskId, Receiver> = BTreeMap::new();
         for (id, disk) in self.disks.iter().filter(|(id, _)| stays(id)) {
-            if let Some(host) = self.host(*id).filter(|_| self.is_up(*id)) {
+            if let Some(server) = self.server(*id).filter(|_| self.is_up(*id)) {
                 let used = disk.report.total.saturating_sub(disk.report.free);
                 let limit = disk.report.total / 100 * limit;
-                receivers.insert(*id, Receiver { host, used, limit });
+                receivers.insert(
+                    *id,
+                    Receiver {
+                        server,
+                        used,
+                        limit,
+                    },
+                );
             }
         }
         let free = receivers.values();
@@ -89,26 +102,40 @@ impl<'a> Outlook<'a> {
             limit,
         };
         for group in self.groups() {
-            if group.disks().all(|disk| stays(&disk)) {
+            let (rules, positions) = (Rules::of(group.pool), group.pool.redundancy.members());
+            let mut members = Vec::new();
+            for disk in group
+                .row
+                .chain()
+                .filter(|disk| stays(disk) && rules.allows(*disk))
+            {
+                let spreads = |server: &Server| self.spreads(&rules, &members, server);
+                if rules.may_crowd || self.server(disk).is_some_and(spreads) {
+                    members.push(disk);
+                }
+            }
+            let is_affected = !group.disks().all(|disk| stays(&disk));
+            let size = sizes(group.id.0, group.id.1);
+            if !is_affected && (members.len() >= positions || size == 0) {
                 continue;
             }
-            let size = sizes(group.id.0, group.id.1);
-            let mut members = Vec::new();
             for member in group.row.members.iter().flatten() {
-                if !stays(&member.disk) {
-                    continue;
-                }
-                members.push(member.disk);
-                let is_filling = member.state == MemberState::Filling;
+                let is_filling =
+                    member.state == MemberState::Filling && members.contains(&member.disk);
                 if let Some(receiver) = receivers.get_mut(&member.disk).filter(|_| is_filling) {
                     receiver.used += size;
                     trial.needed += size;
                 }
             }
-            for _ in members.len()..group.pool.redundancy.members() {
-                trial.needed += size;
-                match self.assign(&mut receivers, &members, size) {
+            for _ in members.len()..positions {
+                let candidates = self.candidates(&receivers, &rules, &members);
+                if is_affected || !candidates.is_empty() {
+                    trial.needed += size;
+                }
+                match assign(&mut receivers, &candidates, size) {
                     Some(disk) => members.push(disk),
+                    // The position stays empty. That is a lack of hosts, which has its own check.
+                    None if candidates.is_empty() => {}
                     None => *trial.unplaced.get_or_insert(0) += size,
                 }
             }
@@ -116,24 +143,41 @@ impl<'a> Outlook<'a> {
         trial
     }
 
-    /// Gives a replica of `size` bytes to the emptiest disk that may join `members`, if one has the space.
-    fn assign(
+    /// The disks that may join `members`.
+    fn candidates(
         &self,
-        receivers: &mut BTreeMap<DiskId, Receiver<'_>>,
+        receivers: &BTreeMap<DiskId, Receiver<'_>>,
+        rules: &Rules<'_>,
         members: &[DiskId],
-        size: u64,
-    ) -> Option<DiskId> {
-        let taken: Vec<&str> = members.iter().filter_map(|disk| self.host(*disk)).collect();
-        let is_crowded = receivers.values().all(|disk| taken.contains(&disk.host));
-        let allowed = receivers.iter_mut().filter(|(id, disk)| {
-            !members.contains(id)
-                && (is_crowded || !taken.contains(&disk.host))
-                && disk.used + size <= disk.limit
-        });
-        let fill =
-            |disk: &Receiver| (u128::from(disk.used + size) << 32) / u128::from(disk.limit.max(1));
-        let (id, disk) = allowed.min_by_key(|(_, disk)| fill(disk))?;
-        disk.used += size;
-        Some(*id)
+    ) -> Vec<DiskId> {
+        let taken: Vec<&Server> = members
+            .iter()
+            .filter_map(|disk| self.server(*disk))
+            .collect();
+        let (mut apart, mut crowded) = (Vec::new(), Vec::new());
+        for (id, disk) in receivers.iter().filter(|(id, _)| rules.allows(**id)) {
+            if rules.spreads(taken.iter().copied(), disk.server) {
+                apart.push(*id);
+            } else if rules.may_crowd && !members.contains(id) {
+                crowded.push(*id);
+            }
+        }
+        if apart.is_empty() { crowded } else { apart }
     }
+}
+
+/// Gives a replica of `size` bytes to the emptiest of the candidates, which are in ascending order, if one has the space.
+fn assign(
+    receivers: &mut BTreeMap<DiskId, Receiver<'_>>,
+    candidates: &[DiskId],
+    size: u64,
+) -> Option<DiskId> {
+    let allowed = receivers.iter_mut().filter(|(id, disk)| {
+        disk.used + size <= disk.limit && candidates.binary_search(id).is_ok()
+    });
+    let fill =
+        |disk: &Receiver| (u128::from(disk.used + size) << 32) / u128::from(disk.limit.max(1));
+    let (id, disk) = allowed.min_by_key(|(_, disk)| fill(disk))?;
+    disk.used += size;
+    Some(*id)
 }

@@ -164,6 +164,24 @@ fn space_counts_only_where_the_replicas_may_go() {
 }
 
 #[test]
+fn a_further_replica_needs_a_host_that_is_up_and_has_the_space() {
+    let mut four = Cluster::new(4);
+    let pool = four.map.topology.pools.get_mut(&POOL).unwrap();
+    pool.redundancy = quarry_common::map::Redundancy::Replicated {
+        replicas: 4,
+        min_members: 2,
+    };
+    let check = |cluster: &Cluster, group_size: u64| {
+        let checked = cluster.outlook().check_pool(POOL, &|_, _| group_size);
+        checked.map_err(|error| error.code)
+    };
+    assert_eq!(check(&four, 10), Ok(()));
+    assert_eq!(check(&four, 200), Err(Code::ClusterFull));
+    four.disk(1).serves = Liveness::Down;
+    assert_eq!(check(&four, 10), Err(Code::Busy));
+}
+
+#[test]
 fn a_disk_that_is_down_with_the_last_replica_cannot_be_drained() {
     let mut many = Cluster::new(8);
     let members: Vec<u32> = many.map.rows[&POOL][0].chain().map(|disk| disk.0).collect();

@@ -1,14 +1,17 @@
-//! Creating pools, and how clients of the first release see an erasure pool.
+//! Creating and changing pools, and how clients of the first release see an erasure pool.
 //!
 //! Those clients cannot decode [`Redundancy::Erasure`], so they are shown a replicated pool that survives the same
 //! number of failures. Its rows are unchanged: every member answers an ordinary read with the chunk's original bytes.
 
 use crate::erasure::Scheme;
 use crate::error::{Code, Error, Result};
+use crate::ids::{DiskId, PoolId};
+use crate::map::rules::Domain;
 use crate::map::{Pool, Redundancy};
 use crate::wire::meta::MetaReply;
 use crate::wire::meta::admin::AdminReply;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The longest name of a pool, in bytes.
 pub const POOL_NAME_LEN_MAX: usize = 32;
@@ -20,6 +23,75 @@ pub struct NewPool {
     pub name: String,
     /// Its code.
     pub scheme: Scheme,
+}
+
+/// A request about pools and device classes. The reply is empty, except to `Classes`.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolsOp {
+    /// Lists the classes. Open to all users.
+    Classes,
+    /// From a dataserver: the class of each of its disks.
+    ReportClasses(Vec<(DiskId, Option<String>)>),
+    /// Creates an erasure pool unless it exists, and gives it these settings.
+    Create(NewPool, PoolSettings),
+    /// Changes the settings of a pool.
+    Set(PoolId, PoolSettings),
+    /// Removes an empty erasure pool, as soon as its garbage is deleted.
+    Remove(PoolId),
+}
+
+/// New settings for a pool. `None` leaves a setting as it is.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSettings {
+    /// The number of replicas.
+    pub replicas: Option<u8>,
+    /// The members that a group needs to accept writes. By default it follows a change of `replicas`.
+    pub min_members: Option<u8>,
+    /// The device class, or `Some(None)` for all disks.
+    pub class: Option<Option<String>>,
+    /// The failure domain.
+    pub domain: Option<Domain>,
+}
+
+/// The disks and pools that have a device class.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Classes {
+    /// The class of each disk, as its dataserver reported it.
+    pub disks: BTreeMap<DiskId, String>,
+    /// The class to which each pool is restricted.
+    pub pools: BTreeMap<PoolId, String>,
+}
+
+impl Classes {
+    /// The disks of a class, in ascending order.
+    pub fn disks_of(&self, class: &str) -> Vec<DiskId> {
+        let disks = self.disks.iter().filter(|(_, other)| *other == class);
+        disks.map(|(disk, _)| *disk).collect()
+    }
+}
+
+/// The word that commands use for a pool without a class.
+#[doc(hidden)]
+pub const ANY_CLASS: &str = "any";
+
+/// Checks the name of a device class, which has the form of a pool's name.
+///
+/// # Errors
+/// `Invalid`.
+#[doc(hidden)]
+pub fn check_class(class: &str) -> Result<()> {
+    if class != ANY_CLASS && check_pool_name(class).is_ok() {
+        return Ok(());
+    }
+    let shown: String = class.escape_debug().take(2 * POOL_NAME_LEN_MAX).collect();
+    let text = format!(
+        "invalid device class '{shown}': expected a name such as ssd, other than '{ANY_CLASS}', that starts with a \
+         letter and has at most {POOL_NAME_LEN_MAX} letters, digits and characters of -_+."
+    );
+    Err(Error::new(Code::Invalid, text))
 }
 
 /// Checks the name of a new pool. It starts with a letter, because commands accept a pool's name or its number.
@@ -75,9 +147,8 @@ fn show_as_replicated(pool: &mut Pool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Epoch, PoolId};
+    use crate::ids::Epoch;
     use crate::map::{FailureDomain, MapUpdate, Topology};
-    use std::collections::BTreeMap;
 
     #[test]
     fn a_pool_name_cannot_be_taken_for_a_number_or_break_a_table() {

@@ -10,6 +10,7 @@ use crate::testing::root;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::PoolId;
 use quarry_common::wire::meta::Op;
+use quarry_common::wire::meta::pools::PoolSettings;
 use quarry_metaserver_state::cluster::map_state::place::is_clean;
 use quarry_metaserver_state::cluster::map_state::pools::Create;
 
@@ -296,6 +297,31 @@ fn growth_and_drains_copy_one_fragment_of_a_group_at_a_time() {
     }
     assert!(coded.copied > 0);
     assert_eq!(coded.rebuilt, 0);
+}
+
+#[test]
+fn fragments_move_apart_until_the_loss_of_any_rack_leaves_them_readable() {
+    for (racks, per_rack) in [(2, 2), (4, 1)] {
+        let mut coded = Coded::new(7, "2+2", (8, racks), &[4]);
+        assert!(coded.cluster.most_in_one(COLD, Domain::Rack) > per_rack);
+        let settings = PoolSettings {
+            domain: Some(Domain::Rack),
+            ..PoolSettings::default()
+        };
+        coded.cluster.set(COLD, settings).unwrap();
+        coded.settle(|_| {});
+        coded.check_clean();
+        assert_eq!(coded.cluster.most_in_one(COLD, Domain::Rack), per_rack);
+        assert_eq!(coded.rebuilt, 0);
+
+        for disk in (1..=8).filter(|host| host % racks == 0).map(DiskId) {
+            coded.cluster.down.insert(disk);
+            coded.cluster.set_state(disk, DiskState::Out);
+        }
+        coded.settle(|_| {});
+        assert_eq!(coded.cluster.most_in_one(COLD, Domain::Rack), per_rack);
+        assert!((0..coded.rows().len()).all(|pg| coded.available(pg).len() == 4 - per_rack));
+    }
 }
 
 fn walk(seed: u64) {

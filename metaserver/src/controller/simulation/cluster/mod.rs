@@ -4,10 +4,12 @@
 //! rules as dataservers. Every command is checked against the host and rack rules, and every round against the data.
 
 mod erasure;
+mod pools;
 mod scenarios;
 mod walks;
 
 use crate::controller::balance::{Conditions, Space, next_command, survey};
+use crate::controller::pools::due_command;
 use crate::controller::{DiskLiveness, Placement, Planner};
 use crate::testing::data::{POOL, new_disk};
 use crate::testing::{World, beginning};
@@ -15,6 +17,7 @@ use quarry_common::codec;
 use quarry_common::ids::{DiskId, PgId, ServerId};
 use quarry_common::map::backfill::may_backfill;
 use quarry_common::map::placement::target;
+use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
@@ -44,6 +47,8 @@ struct Cluster {
     next_server: u32,
     /// The disks that have the data of each group.
     data: Vec<BTreeSet<DiskId>>,
+    /// The fewest replicas that the pool has had since it last settled. No group may have fewer.
+    replicas_min: usize,
     /// The data that was copied, as a fraction of all replicas.
     copied: f64,
     /// How often the balancer changed targets.
@@ -64,7 +69,7 @@ impl Cluster {
                             ..begin.pool.1.clone()
                         },
                     );
-                    Action::BootstrapAt(Bootstrap { pool, ..begin }, FeatureLevel::V2)
+                    Action::BootstrapAt(Bootstrap { pool, ..begin }, FeatureLevel::V3)
                 }
                 other => other,
             };
@@ -82,6 +87,7 @@ impl Cluster {
             down: BTreeSet::new(),
             next_server: 1,
             data: Vec::new(),
+            replicas_min: REPLICAS,
             copied: 0.0,
             plans: 0,
         };
@@ -99,6 +105,10 @@ impl Cluster {
 
     fn pool(&self) -> &Pool {
         &self.map.topology.pools[&POOL]
+    }
+
+    fn replicas(&self) -> usize {
+        self.pool().redundancy.members()
     }
 
     fn rows(&self) -> &[Row] {
@@ -130,7 +140,7 @@ impl Cluster {
             address: format!("127.0.0.1:{server}"),
             host: format!("host-{host}"),
             rack: format!("rack-{rack}"),
-            zone: String::new(),
+            zone: format!("zone-{}", rack / 2),
             disks: sizes.iter().enumerate().map(disk).collect(),
         };
         let secret = [7; 32];
@@ -199,6 +209,9 @@ impl Cluster {
 
     /// One pass of the leader's placement loop.
     fn control(&mut self) {
+        while let Some(action) = due_command(&self.map) {
+            self.act(action);
+        }
         let paused = is_paused(&*self.world.kv).unwrap();
         if self.planned != Some(Conditions::of(&self.map, &self.space, paused)) {
             while let Some(action) = next_command(&self.map, POOL, &self.space, paused) {
@@ -236,12 +249,22 @@ impl Cluster {
             let servers = || disks.iter().map(|disk| self.map.disk(*disk).unwrap().1);
             let hosts: BTreeSet<_> = servers().map(|server| &server.host).collect();
             let racks: BTreeSet<_> = servers().map(|server| &server.rack).collect();
-            (hosts.len().min(REPLICAS), racks.len().min(2))
+            (
+                hosts.len().min(self.replicas()),
+                racks.len().min(2).min(self.replicas()),
+            )
         };
         let members: Vec<DiskId> = members.iter().flatten().copied().collect();
         let has = domains(&members);
-        if has != (REPLICAS, 2) {
-            let possible = domains(&self.disks(DiskState::In));
+        let rules = Rules::of(self.pool());
+        assert!(
+            members.iter().all(|disk| rules.allows(*disk)),
+            "group {pg}: {members:?}"
+        );
+        if has != (self.replicas(), 2) && rules.domain == Domain::Host {
+            let mut disks = self.disks(DiskState::In);
+            disks.retain(|disk| rules.allows(*disk));
+            let possible = domains(&disks);
             assert!(
                 has.0 >= possible.0 && has.1 >= possible.1,
                 "group {pg}: {members:?}"
@@ -287,7 +310,10 @@ impl Cluster {
                         || self.down.contains(disk)
                 });
             }
-            assert!(data.len() >= REPLICAS, "group {pg} has only {data:?}");
+            assert!(
+                data.len() >= self.replicas_min,
+                "group {pg} has only {data:?}"
+            );
         }
         if !reports.is_empty() {
             self.act(Action::Complete(reports));
@@ -301,6 +327,7 @@ impl Cluster {
         for _ in 0..1_000 {
             self.control();
             if !self.work(1.0) {
+                self.replicas_min = self.replicas();
                 return self.copied - before;
             }
         }
@@ -319,7 +346,8 @@ impl Cluster {
         }
         let disks = self.disks(DiskState::In);
         let weight = |disk: &DiskId| f64::from(self.map.topology.disks[disk].weight);
-        let mean = (self.data.len() * REPLICAS) as f64 / disks.iter().map(weight).sum::<f64>();
+        let mean =
+            (self.data.len() * self.replicas()) as f64 / disks.iter().map(weight).sum::<f64>();
         let fills = disks
             .iter()
             .map(|disk| f64::from(groups[disk.0 as usize]) / weight(disk) / mean);

@@ -5,6 +5,7 @@ use crate::serve::requests::caller::Peer;
 use crate::serve::workers::conversion::{has_erasure_pool, pool_of};
 use crate::serve::workers::merging::replicated_pool;
 use crate::shards::link::join_all;
+use quarry_common::erasure::Scheme;
 use quarry_common::ids::{InodeId, ShardId, Uid, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::convert::{
@@ -72,6 +73,19 @@ impl ClusterService {
             found = self.query_shard(dir.shard(), Query::Directory(dir)).await?;
         }
         found.ok_or_else(|| Error::new(Code::Stale, "the directory has been removed"))
+    }
+
+    /// Whether a directory in the tree has its data converted to this scheme.
+    pub(in crate::serve::cluster) async fn has_policy_for(&self, wanted: Scheme) -> Result<bool> {
+        for (dir, rule) in policies::policies(&*self.kv)?.rules {
+            if matches!(rule.policy, RedundancyPolicy::Erasure { scheme, .. } if scheme == wanted) {
+                match self.find_directory(dir).await {
+                    Err(error) if error.code == Code::Stale => {}
+                    found => return found.map(|_| true),
+                }
+            }
+        }
+        Ok(false)
     }
 
     async fn policy_of(&self, dir: InodeId) -> Result<Option<DirectoryPolicy>> {

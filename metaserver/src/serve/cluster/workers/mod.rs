@@ -3,6 +3,7 @@
 pub(super) mod balancing;
 pub(in crate::serve) mod members;
 pub(in crate::serve) mod placement;
+mod pool_removal;
 pub(in crate::serve) mod reports;
 mod retirement;
 mod rotation;
@@ -10,6 +11,7 @@ mod rotation;
 use super::ClusterService;
 use super::recovery::fencing::fence_former;
 use crate::serve::{place, reconcile_members};
+use pool_removal::remove_pools;
 use quarry_common::task::Stop;
 use retirement::complete_removals;
 use rotation::rotate_keys;
@@ -20,6 +22,7 @@ impl ClusterService {
     pub(in crate::serve) fn spawn_workers(&self, part: &Stop) {
         part.spawn_cancellable("placement", place(Arc::clone(&self.shard)));
         part.spawn_cancellable("drain", complete_removals(self.clone()));
+        part.spawn_cancellable("pool removal", remove_pools(self.clone()));
         part.spawn_cancellable("keys", rotate_keys(self.clone()));
         part.spawn_cancellable("members", reconcile_members(Arc::clone(&self.shard)));
         part.spawn_cancellable("fencing", fence_former(self.clone()));

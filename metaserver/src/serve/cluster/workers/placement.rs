@@ -1,11 +1,12 @@
 //! The placement controller: tracks which disks are up, and updates the placement groups.
 
-use crate::controller::{DiskLiveness, Placement, Planner};
+use crate::controller::{DiskLiveness, Placement, Planner, pools};
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, ServerId};
 use quarry_common::map::DiskState;
+use quarry_common::version::Feature;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Result, codec};
@@ -132,13 +133,24 @@ async fn control(
     }
     loop {
         let map = service.map();
+        if let Some(action) = pools::due_command(&map)
+            && service.offers(Feature::PoolChanges)?
+        {
+            match service.change_map(action).await {
+                Err(error) if error.code != Code::OldMap => return Err(error),
+                // The balancer runs first, and the change has woken the next round.
+                _ => return Ok(()),
+            }
+        }
         if *planned == Some(map.epoch) {
             return Ok(());
         }
         let lives: HashMap<DiskId, DiskLiveness> = {
             let health = service.health();
             let disks = map.topology.disks.keys();
-            disks.map(|disk| (*disk, health.liveness(*disk))).collect()
+            disks
+                .map(|disk| (*disk, health.liveness_for_placement(*disk)))
+                .collect()
         };
         let liveness = |disk: DiskId| lives.get(&disk).copied().unwrap_or(DiskLiveness::Unheard);
         let Some(placement) = blocking(|| planner.plan(&map, &liveness)) else {

@@ -112,7 +112,7 @@ impl ClusterService {
         self.follow_maintenance()
     }
 
-    fn outlook<'a>(&self, map: &'a ClusterMap) -> Outlook<'a> {
+    pub(in crate::serve::cluster) fn outlook<'a>(&self, map: &'a ClusterMap) -> Outlook<'a> {
         let servers = self
             .health()
             .servers_with(map, &HashMap::new(), Instant::now());

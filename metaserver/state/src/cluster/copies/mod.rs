@@ -138,6 +138,7 @@ fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
         return Ok(());
     }
     let (from, to) = (page.from, page.to);
+    let old = map_state::topology(txn)?;
     for index in 0..page.index {
         let staged: Option<Page> = txn.get(Family::System, &staged_key(index))?;
         let staged = staged.filter(|staged| (staged.from, staged.to) == (from, to));
@@ -148,6 +149,17 @@ fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
     txn.topology = None;
     level::raise(txn, FeatureLevel(to.level))?;
     txn.load_level()?;
+    if txn.level() >= FeatureLevel::V3 {
+        // An update has only the rows that still exist.
+        let new = map_state::topology(txn)?;
+        for (id, pool) in old
+            .pools
+            .iter()
+            .filter(|(id, _)| !new.pools.contains_key(*id))
+        {
+            map_state::pool_changes::delete_records(txn, *id, pool)?;
+        }
+    }
     let before = map_state::current_epoch(txn)?;
     txn.set_number(SystemKey::Epoch, to.epoch.0);
     txn.put(Family::System, STAMP.to_vec(), &to);

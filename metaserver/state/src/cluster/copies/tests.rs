@@ -81,6 +81,27 @@ fn serving() -> (World, World) {
     (first, other)
 }
 
+#[test]
+fn a_removed_pool_leaves_no_rows_in_a_copy() {
+    use crate::cluster::map_state::pool_changes::{Change, Step};
+    let (mut first, mut other) = serving();
+    first.act(registration(4, vec![new_disk("/disk")])).unwrap();
+    let pool = first.add_erasure_pool();
+    first.act(Action::RaiseFeatureLevel(3)).unwrap();
+    first.act(Action::Pools(Change::Close(pool))).unwrap();
+    copy(&first, &mut other);
+    let (topology, step) = (first.map().topology.changed_at, Step::Remove);
+    first
+        .act(Action::Pools(Change::Advance {
+            topology,
+            pool,
+            step,
+        }))
+        .unwrap();
+    copy(&first, &mut other);
+    assert_eq!(other.map().rows.len(), 1);
+}
+
 fn split(first: &mut World) {
     let from = first.map().topology.pools[&POOL].pg_count;
     first

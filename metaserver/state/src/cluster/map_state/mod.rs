@@ -9,6 +9,8 @@ pub mod downs;
 mod homes;
 pub mod keys;
 pub mod place;
+#[doc(hidden)]
+pub mod pool_changes;
 pub mod pools;
 pub mod register;
 pub mod retirement;
@@ -190,6 +192,7 @@ pub fn register(
     let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
     let ids: Vec<DiskId> = register::register(&mut after, &mut fresh, server, registration)?;
+    pool_changes::follow_labels(&before, &mut after);
     txn.set_number(SystemKey::NextDisk, u64::from(fresh));
     keys::ensure_receipt_key(txn, server, secret)?;
     if after != *before {

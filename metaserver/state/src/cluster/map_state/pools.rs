@@ -1,14 +1,15 @@
 //! Adds an erasure pool to the cluster map.
 
 use super::bootstrap::check_pool;
-use super::{check_begun, next_epoch, put_topology, topology};
+use super::{check_begun, next_epoch, pool_changes, put_topology, topology};
 use crate::engine::txn::Txn;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
 use crate::format::reply::Reply;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::PoolId;
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::map::rules::Rules;
 use quarry_common::map::{DiskState, FailureDomain, Pool, Redundancy, Topology};
 use quarry_common::wire::meta::pools::check_pool_name;
 use quarry_common::{Code, Error, Result};
@@ -17,6 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The most erasure pools of a cluster. The targets of all pools must fit into one message.
 pub const ERASURE_POOLS_MAX: usize = 3;
+
+/// The highest id of a pool. A disk stores the id and a fragment's index in 16 bits.
+const POOL_ID_MAX: u16 = 1_023;
 
 /// A command to create an erasure pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +48,8 @@ impl Create {
     }
 }
 
-/// Applies `CreatePool`. The pool gets the highest id, since clients write to the pool with the lowest.
+/// Applies `CreatePool`. The pool gets the highest id, since clients write to the pool with the lowest. Creating
+/// a pool that is being removed cancels the removal.
 ///
 /// # Errors
 /// `Invalid` for a bad name; `Exists` if another pool has the name or the scheme; `TooBig` for too many pools;
@@ -54,12 +59,33 @@ pub fn create(txn: &mut Txn<'_>, create: Create) -> OpResult<Reply> {
     let before = topology(txn)?;
     let pool = create.pool();
     let is_same = |other: &Pool| other.name == pool.name && other.redundancy == pool.redundancy;
-    if before.pools.values().any(is_same) {
+    if let Some((id, same)) = before.pools.iter().find(|(_, other)| is_same(other)) {
+        if Rules::of(same).is_closed {
+            let reopen = pool_changes::Change::Advance {
+                topology: before.changed_at,
+                pool: *id,
+                step: pool_changes::Step::Reopen,
+            };
+            pool_changes::apply(txn, reopen)?;
+        }
         return Ok(Reply::Nothing);
     }
     check_pool_name(&pool.name)?;
     check_new(&before, &create)?;
-    let id = PoolId(before.pools.keys().next_back().map_or(1, |last| last.0 + 1));
+    let record = pool_changes::record(txn.state()).map_err(OpError::Broken)?;
+    let last = before
+        .pools
+        .keys()
+        .copied()
+        .fold(record.last_removed, PoolId::max);
+    if last.0 >= POOL_ID_MAX {
+        let text = format!(
+            "cannot create pool '{}': all {POOL_ID_MAX} pool ids have been used",
+            pool.name
+        );
+        return Err(Error::new(Code::TooBig, text).into());
+    }
+    let id = PoolId(last.0 + 1);
     check_pool(id, &pool)?;
     let mut after = Topology::clone(&*before);
     after.pools.insert(id, pool);
@@ -102,12 +128,11 @@ fn check_new(topology: &Topology, Create { name, scheme, .. }: &Create) -> Resul
 
 /// That a group of a pool has fewer members than it needs for a write.
 pub fn too_few(topology: &Topology, pool: &Pool) -> Error {
-    let taking_part = topology
-        .disks
-        .values()
-        .filter(|disk| disk.state == DiskState::In);
+    let rules = Rules::of(pool);
+    let disks = topology.disks.iter();
+    let taking_part = disks.filter(|(id, disk)| disk.state == DiskState::In && rules.allows(**id));
     let hosts: BTreeSet<&str> = taking_part
-        .filter_map(|disk| topology.servers.get(&disk.server))
+        .filter_map(|(_, disk)| topology.servers.get(&disk.server))
         .map(|server| server.host.as_str())
         .collect();
     let refusal = Refusal::PoolNotWritable {

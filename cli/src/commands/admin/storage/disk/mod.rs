@@ -14,6 +14,7 @@ use quarry_common::Code;
 use quarry_common::ids::DiskId;
 use quarry_common::map::DiskState;
 use quarry_common::wire::health::{disks, is_replaced, used, used_percent};
+use quarry_common::wire::meta::pools::Classes;
 use quarry_common::wire::meta::retirement::{Device, Retirements};
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde_json::{Value, json};
@@ -89,12 +90,12 @@ impl Disk {
                         Err(error) if error.code == Code::NotSupported => Retirements::default(),
                         drains => drains?,
                     };
-                    Ok((status, drains))
+                    Ok((status, drains, client.device_classes().await?))
                 };
-                let (status, drains) = Box::pin(context.ask(ask)).await?;
+                let (status, drains, classes) = Box::pin(context.ask(ask)).await?;
                 match context.json {
-                    true => context.print_json(&json(&status, &drains)),
-                    false => context.print(&text(&status, &drains)),
+                    true => context.print_json(&json(&status, &drains, &classes)),
+                    false => context.print(&text(&status, &drains, &classes)),
                 }
             }
             Action::Drain { id, wait } => retire::drain(context, Device::Disk(id), wait).await,
@@ -125,8 +126,8 @@ fn state(server: &ServerStatus, disk: &DiskStatus) -> String {
     }
 }
 
-fn text(status: &Status, drains: &Retirements) -> String {
-    let head = [
+fn text(status: &Status, drains: &Retirements, classes: &Classes) -> String {
+    let mut head = vec![
         "disk",
         "state",
         "server",
@@ -138,10 +139,12 @@ fn text(status: &Status, drains: &Retirements) -> String {
         "PGs",
         "directory",
     ];
+    let has_classes = !classes.disks.is_empty();
+    head.extend(has_classes.then_some("class"));
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
     for (server, disk) in disks(status) {
         let (bytes, share) = (used(disk), used_percent(disk));
-        table.row(vec![
+        let mut row = vec![
             disk.disk.to_string(),
             state(server, disk),
             server.server.to_string(),
@@ -152,7 +155,17 @@ fn text(status: &Status, drains: &Retirements) -> String {
             grouped(disk.report.chunks),
             disk.groups.to_string(),
             escaped(disk.report.path.as_bytes()),
-        ]);
+        ];
+        if has_classes {
+            row.push(
+                classes
+                    .disks
+                    .get(&disk.disk)
+                    .map_or("-", String::as_str)
+                    .to_owned(),
+            );
+        }
+        table.row(row);
     }
     let mut text = table.text();
     for (_, disk) in disks(status) {
@@ -167,7 +180,7 @@ fn text(status: &Status, drains: &Retirements) -> String {
     text
 }
 
-fn json(status: &Status, drains: &Retirements) -> Value {
+fn json(status: &Status, drains: &Retirements, classes: &Classes) -> Value {
     let disk = |(server, disk): (&ServerStatus, &DiskStatus)| {
         let drain = DrainProgress::of(drains, Device::Disk(disk.disk));
         json!({
@@ -184,6 +197,7 @@ fn json(status: &Status, drains: &Retirements) -> Value {
             "free": disk.report.free,
             "chunks": disk.report.chunks,
             "groups": disk.groups,
+            "class": classes.disks.get(&disk.disk),
             "path": disk.report.path,
             "drain": (drain.disks() > 0).then(|| drain.json()),
         })

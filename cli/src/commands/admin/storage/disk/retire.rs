@@ -167,14 +167,14 @@ fn report_state(context: &Context, device: Device, state: &str, text: &str) -> R
 }
 
 /// Progress on standard error: one line that is redrawn on a terminal, and otherwise a line from time to time.
-struct ProgressLine {
+pub struct ProgressLine {
     bar: Option<indicatif::ProgressBar>,
     logged_at: Option<Instant>,
     obstacle: Option<String>,
 }
 
 impl ProgressLine {
-    fn new() -> ProgressLine {
+    pub fn new() -> ProgressLine {
         let bar = std::io::stderr().is_terminal().then(|| {
             let style = indicatif::ProgressStyle::with_template("{wide_msg}");
             indicatif::ProgressBar::no_length().with_style(style.expect("the template is valid"))
@@ -186,7 +186,7 @@ impl ProgressLine {
         }
     }
 
-    fn show(&mut self, text: &str) {
+    pub fn show(&mut self, text: &str) {
         if let Some(bar) = &self.bar {
             bar.set_message(text.to_owned());
         } else if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
