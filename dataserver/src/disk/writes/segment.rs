@@ -32,8 +32,8 @@ pub const QUEUE_LEN: usize = 256;
 /// How many zeros are written ahead at a time.
 const AHEAD_LEN: u64 = 4 << 20;
 
-/// A mostly dead segment is closed early once it has this many dead bytes.
-const DEAD_LEN_MAX: u64 = 8 << 20;
+/// The least length of a segment that is closed because its chunks are being deleted.
+const SHORT_LEN_MIN: u64 = 12 << 20;
 
 /// A queued write of a small chunk.
 pub struct SmallWrite {
@@ -58,6 +58,8 @@ struct Active {
     at: u64,
     /// Up to where zeros were written.
     zeroed_until: u64,
+    /// The bytes of all its records, live or deleted.
+    written: u64,
 }
 
 /// The state of the segment writer's thread.
@@ -86,7 +88,7 @@ impl SegmentWriter {
     /// Writes what comes until the queue is closed.
     pub fn run(mut self, mut queue: mpsc::Receiver<Vec<SmallWrite>>) {
         while let Some(first) = self.left.take().or_else(|| queue.blocking_recv()) {
-            self.close_if_mostly_dead();
+            self.close_if_dying();
             let gathered = self.gather(first, &mut queue);
             let batch = self.admit(gathered);
             if batch.is_empty() {
@@ -112,13 +114,17 @@ impl SegmentWriter {
         }
     }
 
-    /// Leaves a mostly dead segment to compaction, which skips the active one.
-    fn close_if_mostly_dead(&mut self) {
+    /// Closes the segment once a sixteenth of it has been deleted. Compaction skips the active segment, and frees
+    /// short-lived chunks sooner and with less copying if they are in short ones.
+    fn close_if_dying(&mut self) {
         let closed = self.active.take_if(|active| {
             let live = self.shared.index.live_in(active.segment);
-            active.at.saturating_sub(BATCHES_AT + live) >= live.max(DEAD_LEN_MAX)
+            active.at >= SHORT_LEN_MIN && live < active.written - active.written / 16
         });
-        if closed.is_some() {
+        if let Some(active) = closed {
+            if let Err(error) = active.file.set_len(active.at, &self.shared.health) {
+                tracing::warn!("{error}; the segment keeps its zero padding");
+            }
             self.shared.set_active_segment(None);
         }
     }
@@ -231,6 +237,7 @@ impl SegmentWriter {
             return Err(error);
         }
         active.at = end;
+        active.written += records_len(batch) as u64;
         let index = &self.shared.index;
         let replaced = batch.iter().filter(|write| write.replaces);
         let replaced: Vec<ChunkName> = replaced.map(|write| write.claim.name()).collect();
@@ -317,6 +324,7 @@ fn create(shared: &Shared, segment: SegmentId, buffer: &mut Buffer) -> Result<Ac
         nonce: header.nonce,
         at: BATCHES_AT,
         zeroed_until: BATCHES_AT,
+        written: 0,
     })
 }
 
