@@ -59,7 +59,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
         capabilities,
         parts,
     } = wanted;
-    let own = node.disks.get(disk)?;
+    let own = node.disks.find(disk)?;
     let map = node.membership.map_of(pool, chunk, epoch).await?;
     let (_, row) = map.locate(pool, chunk)?;
     check_epoch(row, epoch, chunk)?;
@@ -70,7 +70,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being confirmed");
     let _permit = node.confirms.try_acquire().map_err(busy)?;
     let create = move |disk: &Disk| disk.create_copy(pool, chunk, len);
-    let mut writer = node.turns.take(own, create).await?;
+    let mut writer = node.turns.take(&own, create).await?;
     let capabilities: Arc<[Capability]> = capabilities.into();
     let mut parts = VecDeque::from(parts);
     let (mut at, mut crc) = (0, Crc::default());
@@ -81,7 +81,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
         }
         let data = batch.split_to(batch.len().min(FRAME_LEN_MAX));
         // Merging is background work, and shares the rate of repair.
-        node.pace.take(data.len()).await;
+        node.pace.take_for(disk, data.len()).await;
         let (data_len, pieces) = (data.len() as u32, vec![data]);
         let crcs = frame::compute_crcs(at, &pieces);
         for (part_len, part) in frame::parts(at, data_len).zip(&crcs) {
@@ -288,7 +288,7 @@ async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> 
     let capability = capability.cloned().unwrap_or_else(none);
     let mut sources = row.sources();
     let is_coded = is_coded(&map, wanted.pool);
-    sources.sort_by_key(|disk| node.disks.get(*disk).is_ok() == is_coded);
+    sources.sort_by_key(|disk| node.disks.find(*disk).is_ok() == is_coded);
     let mut failed = None;
     for source in sources {
         match read_from(node, &map, source, wanted, &capability).await {
@@ -324,10 +324,10 @@ async fn read_from(
         ..
     } = *wanted;
     let is_coded = is_coded(map, pool);
-    let (start, crcs, data) = match node.disks.get(source) {
+    let (start, crcs, data) = match node.disks.find(source) {
         Ok(own) if !is_coded => {
             let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
-            let found = node.turns.take(own, read).await?;
+            let found = node.turns.take(&own, read).await?;
             (found.offset, found.crcs, found.data)
         }
         _ => {
@@ -370,7 +370,7 @@ async fn report(
     capability: &Capability,
 ) {
     let (pool, chunk) = (wanted.pool, wanted.chunk);
-    if node.disks.get(source).is_ok() {
+    if node.disks.find(source).is_ok() {
         node.suspects.put(source, pool, chunk);
         return;
     }

@@ -151,7 +151,10 @@ impl DataLink {
                 if error.code == Code::BadCapability {
                     return Err(error);
                 }
-                self.note_failure(disk, &error);
+                // If no replica has the chunk, the extents are probably outdated and the disks are fine.
+                if error.code != Code::ChunkMissing {
+                    self.note_failure(disk, &error);
+                }
                 let bad = is_bad(&error);
                 let known = faults.entry(disk).or_insert((0, error.clone()));
                 *known = (known.0 + u32::from(bad), error);
@@ -210,7 +213,10 @@ impl DataLink {
             let Ok(peer) = peer_of(&map, *disk) else {
                 continue;
             };
-            tracing::warn!(%disk, %error, chunk = %range.chunk, "a replica is bad");
+            // A missing chunk may just have been merged and deleted. The disk finds out.
+            if error.code != Code::ChunkMissing {
+                tracing::warn!(%disk, %error, chunk = %range.chunk, "a replica is bad");
+            }
             let request = DataRequest::Verify {
                 disk: *disk,
                 pool: range.pool,

@@ -6,6 +6,7 @@ use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::SendTurns;
+use crate::data::space_wait::SpaceWait;
 use crate::data::trailer_cache::TrailerCache;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
@@ -53,6 +54,7 @@ pub struct DataLink {
     pub(crate) health: Health,
     pub(crate) batches: Batches,
     pub(crate) send_turns: SendTurns,
+    pub(crate) space_wait: SpaceWait,
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
     pub(crate) disk_cache: Option<Arc<DiskCache>>,
@@ -114,6 +116,7 @@ impl DataLink {
             shards,
             health: Health::default(),
             send_turns: SendTurns::default(),
+            space_wait: SpaceWait::default(),
             stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
             disk_cache: options.disk_cache,
@@ -208,14 +211,19 @@ impl DataLink {
         score
     }
 
+    /// The pool of new chunks.
+    pub(super) fn written_pool(&self, map: &ClusterMap) -> Option<PoolId> {
+        self.pool
+            .or_else(|| map.topology.pools.keys().next().copied())
+    }
+
     /// Takes a chunk ID of `shard` whose placement group looks healthy, and returns where to write it.
     ///
     /// # Errors
     /// `TooFewDisks` if the groups of all candidate IDs have too few members.
     pub async fn target(&self, shard: ShardId, small: bool, deadline: Instant) -> Result<Target> {
         let map = self.map.get();
-        let first = || map.topology.pools.keys().next().copied();
-        let pool = self.pool.or_else(first).ok_or_else(|| {
+        let pool = self.written_pool(&map).ok_or_else(|| {
             let text = "the cluster has no pool yet: start its dataservers";
             Error::new(Code::TooFewDisks, text)
         })?;

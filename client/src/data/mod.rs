@@ -12,6 +12,7 @@ mod link;
 pub mod refusals;
 mod same_host;
 mod send_turns;
+mod space_wait;
 mod trailer_cache;
 mod writer;
 

@@ -118,6 +118,11 @@ impl SameHost {
         here
     }
 
+    /// Closes all files, because a deleted chunk keeps its space while it is open.
+    pub(super) fn close_files(&self) {
+        self.kept().files.clear();
+    }
+
     /// Closes expired files.
     fn sweep(&self, now: Instant) {
         let mut kept = self.kept();

@@ -12,7 +12,7 @@ use crate::disk::{ChunkName, ChunkState, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
-use quarry_common::limits::GC_CHUNKS_MAX;
+use quarry_common::limits::{CHUNK_LEN_MAX, GC_CHUNKS_MAX, kept_from_clients};
 use quarry_common::map::pg_of;
 use quarry_common::task;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
@@ -21,9 +21,16 @@ use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How often a disk checks for garbage collection work.
+/// How often a disk asks for due chunks. Writers may be waiting for their deletion, so after each one it asks more
+/// often for a while.
+const DUE_EVERY: Duration = Duration::from_secs(2);
+const BUSY_EVERY: Duration = Duration::from_millis(200);
+const BUSY_FOR: Duration = Duration::from_secs(10);
+
+/// How often a disk continues its scan, and tidies up without having deleted anything.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// A disk's first pass begins within this time after startup, so that the cluster's disks do not
@@ -53,25 +60,46 @@ pub async fn run(
     let tidying = node
         .workers
         .register_for_disk("trash and compaction", id, pace);
-    let collecting = node
-        .workers
-        .register_for_disk("garbage collection", id, pace);
+    let collecting =
+        node.workers
+            .register_for_disk("garbage collection", id, Pace::Every(DUE_EVERY.min(every)));
+    let deleted = Notify::new();
     tokio::join!(
-        tidy(&tidying, disk.clone(), cancel.clone()),
-        collect(&collecting, node, disk, metaservers, every, cancel),
+        tidy(&tidying, &deleted, disk.clone(), cancel.clone()),
+        collect(
+            &collecting,
+            &deleted,
+            node,
+            disk,
+            metaservers,
+            every,
+            cancel
+        ),
     );
 }
 
-async fn tidy(worker: &Worker, disk: Disk, cancel: CancellationToken) {
-    while cancel.run_until_cancelled(worker.tick()).await.is_some() {
+async fn tidy(worker: &Worker, deleted: &Notify, disk: Disk, cancel: CancellationToken) {
+    loop {
+        tokio::select! {
+            biased;
+            () = cancel.cancelled() => return,
+            () = deleted.notified() => {}
+            () = worker.tick() => {}
+        }
         if !disk.is_failed() {
-            worker.step(blocking(&disk, |disk| disk.tidy())).await;
+            let cancel = cancel.clone();
+            let work = move |disk: Disk| {
+                disk.tidy()?;
+                disk.compact_all(|| cancel.is_cancelled())
+            };
+            worker.step(blocking(&disk, work)).await;
         }
     }
 }
 
 async fn collect(
     worker: &Worker,
+    deleted: &Notify,
     node: Arc<Node>,
     disk: Disk,
     metaservers: Metaservers,
@@ -86,12 +114,30 @@ async fn collect(
         metaservers,
         schedule: Schedule::new(every, first_at),
         not_deleted: None,
+        deleted_at: None,
         cancel: cancel.clone(),
     };
-    while cancel.run_until_cancelled(worker.tick()).await.is_some() {
-        // A disk that failed reads on, and takes no changes.
+    let (mut pause, mut scanned_at) = (DUE_EVERY, Instant::now());
+    while cancel
+        .run_until_cancelled(tokio::time::sleep(pause.min(every)))
+        .await
+        .is_some()
+    {
+        let scans = scanned_at.elapsed() >= EVERY.min(every);
+        if scans {
+            scanned_at = Instant::now();
+        }
+        // A failed disk is read-only.
         if !collector.disk.is_failed() {
-            worker.step(collector.round()).await;
+            worker.step(collector.round(scans)).await;
+        }
+        pause = DUE_EVERY;
+        if collector
+            .deleted_at
+            .is_some_and(|at| at.elapsed() < BUSY_FOR)
+        {
+            pause = BUSY_EVERY;
+            deleted.notify_one();
         }
     }
 }
@@ -115,16 +161,18 @@ struct Collector {
     schedule: Schedule,
     /// Why a chunk could not be deleted, the first one of this round: the others went.
     not_deleted: Option<Error>,
+    /// When a due chunk was last deleted.
+    deleted_at: Option<Instant>,
     cancel: CancellationToken,
 }
 
 impl Collector {
-    /// All there is to do now. Each part is done though another failed.
-    async fn round(&mut self) -> Result<()> {
+    /// Deletes the due chunks, and continues the scan if `scans`. A failure of one does not stop the other.
+    async fn round(&mut self, scans: bool) -> Result<()> {
         let map = self.node.membership.map();
         self.metaservers.learn(&map.topology.metaservers);
         let deleted = self.delete_due().await;
-        let asked = self.ask().await;
+        let asked = if scans { self.ask().await } else { Ok(()) };
         if asked.is_err() {
             self.schedule.handle_failed(Instant::now());
         }
@@ -140,6 +188,9 @@ impl Collector {
             let (chunks, next) = self.call(MetaBody::Due { disk, from }).await?;
             if !chunks.is_empty() {
                 let chunks = self.delete(chunks).await?;
+                if !chunks.is_empty() {
+                    self.deleted_at = Some(Instant::now());
+                }
                 // After the moves to the trash: what is said to be gone may be forgotten.
                 self.call(MetaBody::Gone { disk, chunks }).await?;
             }
@@ -152,6 +203,10 @@ impl Collector {
 
     /// Goes on with the pass over what the disk has, if it is time.
     async fn ask(&mut self) -> Result<()> {
+        let space = blocking(&self.disk, |disk| disk.space()).await?;
+        if space.free < kept_from_clients(space.total) + u64::from(CHUNK_LEN_MAX) {
+            self.schedule.handle_full(Instant::now());
+        }
         for _ in 0..PAGES_AT_ONCE {
             match self.schedule.step(Instant::now()) {
                 Step::Wait => return Ok(()),

@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 /// The longest delay before an aborted pass restarts.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
+/// The longest delay between the passes of a full disk.
+const WHEN_FULL_AFTER: Duration = Duration::from_secs(10);
+
 /// A placement group with the `pg_count` of its pool at the start of the pass. After a split the number alone would
 /// stand for only half of its chunks.
 pub type Group = (PoolId, (PgId, u32));
@@ -98,6 +101,11 @@ impl Schedule {
     pub fn handle_failed(&mut self, now: Instant) {
         self.pass = None;
         self.next_at = now + self.every.min(AGAIN_AFTER);
+    }
+
+    /// Brings the next pass forward, because only a pass finds the chunks of failed uploads.
+    pub fn handle_full(&mut self, now: Instant) {
+        self.next_at = self.next_at.min(now + WHEN_FULL_AFTER);
     }
 
     fn end_if_done(&mut self, now: Instant) {

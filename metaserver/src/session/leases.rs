@@ -215,8 +215,21 @@ impl Leases {
         if now.saturating_duration_since(self.since) <= self.length {
             return None;
         }
+        Some(self.open_inodes())
+    }
+
+    /// The inodes that sessions have reported as open.
+    pub(crate) fn open_inodes(&self) -> HashSet<InodeId> {
         let open = self.sessions.values().flat_map(|lease| &lease.open);
-        Some(open.copied().collect())
+        open.copied().collect()
+    }
+
+    /// Whether every session has reported the files that it opened half a lease ago or earlier.
+    pub(crate) fn are_current(&self, now: Instant) -> bool {
+        let age = |at| now.saturating_duration_since(at);
+        let mut leases = self.sessions.values();
+        age(self.since) > self.length / 2
+            && leases.all(|lease| age(lease.renewed_at) < self.length / 3)
     }
 }
 

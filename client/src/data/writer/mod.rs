@@ -10,7 +10,7 @@ mod small;
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use crate::data::health::IoKind;
 use crate::data::refusals::Refusals;
-use crate::data::{DataLink, Target};
+use crate::data::{DataLink, Target, space_wait};
 use crate::meta::session::ranges::OpenChunk;
 use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, WriteStream};
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{DiskId, ShardId};
-use quarry_common::limits::{FRAME_LEN_MAX, FREED_AFTER, STREAM_SILENCE_MAX};
+use quarry_common::limits::{FRAME_LEN_MAX, STREAM_SILENCE_MAX};
 use quarry_common::retry::Backoff;
 use quarry_common::task;
 use quarry_common::token::{Receipt, receipt};
@@ -44,6 +44,9 @@ const PROTOCOL_ERRORS_MAX: u32 = 8;
 
 /// The cluster counts as full after this many consecutive chunks hit a full disk.
 const FULL_MAX: u32 = 24;
+
+/// The longest wait for space without any progress, also for clients that have no deadline.
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// A part of a range stored in one chunk, with the receipt that proves it durable.
 #[derive(Debug)]
@@ -403,6 +406,7 @@ struct RetryPolicy {
     refusals: Refusals,
     protocol_errors: u32,
     full_count: u32,
+    full_since: Option<Instant>,
     count: u32,
 }
 
@@ -414,6 +418,7 @@ impl RetryPolicy {
             refusals: Refusals::new(),
             protocol_errors: 0,
             full_count: 0,
+            full_since: None,
             count: 0,
             link,
             shard,
@@ -425,6 +430,23 @@ impl RetryPolicy {
         let fresh = || Instant::now() + self.link.deadline;
         self.since_and_deadline
             .map_or_else(fresh, |(_, deadline)| deadline)
+    }
+
+    /// Pauses if the cluster is reclaiming space, and otherwise fails with `ClusterFull`.
+    async fn wait_for_space(&mut self, error: Error, deadline: Instant) -> Result<()> {
+        let (link, now) = (&self.link, Instant::now());
+        let deadline = deadline.min(*self.full_since.get_or_insert(now) + SPACE_WAIT_MAX);
+        link.same_host.close_files();
+        if now < deadline && link.space_wait.is_worthwhile(&link.meta).await {
+            tokio::time::sleep(space_wait::RETRY_EVERY).await;
+            return Ok(());
+        }
+        let text = format!(
+            "every placement group that was tried has a full disk ({}): add disks, or remove files that are \
+             not in any snapshot ({error})",
+            link.full_disks(),
+        );
+        Err(Error::new(Code::ClusterFull, text))
     }
 
     /// Handles a failure, and returns when the next chunk may be tried.
@@ -450,16 +472,10 @@ impl RetryPolicy {
                     self.link.health.handle_full(disk, now);
                 }
                 self.full_count += 1;
-                let map = self.link.map.get();
-                let full = map.rows.keys().all(|pool| self.link.all_full(*pool));
-                if full || self.full_count >= FULL_MAX {
-                    let text = format!(
-                        "every placement group that was tried has a full disk ({}): add disks, or remove files \
-                         that are not in any snapshot; their space is freed within about {} minutes ({error})",
-                        self.link.full_disks(),
-                        FREED_AFTER.as_secs() / 60
-                    );
-                    return Err(Error::new(Code::ClusterFull, text));
+                let pool = self.link.written_pool(&self.link.map.get());
+                if pool.is_some_and(|pool| self.link.all_full(pool)) || self.full_count >= FULL_MAX
+                {
+                    return Box::pin(self.wait_for_space(error, deadline)).await;
                 }
             }
             Kind::Fenced if error.code == Code::ChunkUsed => {}

@@ -17,6 +17,7 @@ use quarry_common::limits::{
 };
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
@@ -24,6 +25,11 @@ use tokio::task::JoinHandle;
 
 /// Chunk IDs per grant: enough for 256 GiB of large chunks, or a few seconds of small files.
 const GRANT_COUNT: u32 = 4_096;
+
+/// After commits of this many bytes, the next renewal follows within `MARKS_DELAY`. Until its marks arrive, the leader
+/// cannot delete those chunks, even if they have been overwritten.
+const UNMARKED_MAX: u64 = 1 << 20;
+const MARKS_DELAY: Duration = Duration::from_millis(300);
 
 /// Timeout for closing the session. After that, it ends when its lease expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,6 +56,9 @@ struct State {
     ranges: Arc<Mutex<Ranges>>,
     leader_time: Mutex<LeaderTime>,
     granted: Notify,
+    /// Bytes committed since `marks_due` was last notified.
+    unmarked: AtomicU64,
+    marks_due: Notify,
     open_inodes: Mutex<OpenInodes>,
     /// Gets the shard whenever a session is lost.
     lost: mpsc::Sender<ShardId>,
@@ -122,6 +131,23 @@ impl State {
             self.answered.notify_waiters();
             // The receiver never waits, and is gone only if the connection is.
             self.lost.try_send(self.meta.shard()).ok();
+        }
+    }
+
+    /// Brings the next renewal forward once enough data has been committed to existing files.
+    fn handle_applied(&self, op: &Op) {
+        let ops = match op {
+            Op::List { ops, .. } => &ops[..],
+            op => std::slice::from_ref(op),
+        };
+        let commits = ops
+            .iter()
+            .filter(|op| matches!(op, Op::CommitExtents { .. }));
+        let receipts = commits.flat_map(|op| op.receipts());
+        let len: u64 = receipts.map(|receipt| u64::from(receipt.len)).sum();
+        if len > 0 && self.unmarked.fetch_add(len, Ordering::Relaxed) + len >= UNMARKED_MAX {
+            self.unmarked.store(0, Ordering::Relaxed);
+            self.marks_due.notify_one();
         }
     }
 
@@ -199,6 +225,8 @@ impl Sessions {
             ranges: Arc::default(),
             leader_time: Mutex::default(),
             granted: Notify::new(),
+            unmarked: AtomicU64::new(0),
+            marks_due: Notify::new(),
             open_inodes: Mutex::default(),
             lost,
             renew_every: Mutex::new(SESSION_RENEW_EVERY),
@@ -367,7 +395,10 @@ impl Sessions {
                 .call_with(credentials, &body, deadline)
                 .await
             {
-                Ok(MetaReply::Done(reply)) => return Ok((session, reply)),
+                Ok(MetaReply::Done(reply)) => {
+                    self.state.handle_applied(&op);
+                    return Ok((session, reply));
+                }
                 Ok(_) => return Err(unexpected("the result of a mutation")),
                 Err(error) if error.code == Code::SessionLost => {
                     self.state.handle_lost(session);
@@ -495,7 +526,11 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
         let renewing = async {
             loop {
                 let interval = *state.renew_every();
-                tokio::time::sleep(interval).await;
+                let early = async {
+                    state.marks_due.notified().await;
+                    tokio::time::sleep(MARKS_DELAY).await;
+                };
+                let _elapsed = tokio::time::timeout(interval, early).await;
                 let session = state.core().session();
                 if let Some(session) = session {
                     state.renew(session).await;

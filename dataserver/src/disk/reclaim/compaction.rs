@@ -69,8 +69,10 @@ impl Disk {
             return Ok(None);
         }
         let mut stuck = self.0.stuck();
+        // In this order, so that a segment that is opened in between is not taken for a closed one.
+        let segments = shared.index.segments();
         let active = shared.active_segment();
-        let Some((segment, live)) = choose(shared.index.segments(), active, &stuck.0) else {
+        let Some((segment, live)) = choose(segments, active, &stuck.0) else {
             return Ok(None);
         };
         // A wholly dead segment needs no room.
@@ -115,6 +117,15 @@ impl Disk {
             shared.identity.disk
         );
         Ok(Some(segment))
+    }
+
+    /// Compacts all segments that are mostly dead, unless `is_cancelled`. Blocks.
+    pub(crate) fn compact_all(&self, is_cancelled: impl Fn() -> bool) -> Result<()> {
+        // An empty group wakes the segment writer, which closes its segment after many deletions. With a full queue
+        // it is awake already.
+        self.small_writes()?.try_send(Vec::new()).ok();
+        while !is_cancelled() && self.compact()?.is_some() {}
+        Ok(())
     }
 
     /// Copies every live record of a segment, and turns the index to the copies.

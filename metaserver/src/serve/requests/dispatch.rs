@@ -112,6 +112,7 @@ impl ShardService {
         }
         match request.body {
             MetaBody::Read(read) => {
+                self.note_reader(peer.connection.revision());
                 let credentials = (request.act_as, request.opened.as_slice());
                 let reply = self.answer_read(peer, credentials, &read, watched).await;
                 reply.map(MetaReply::Read)

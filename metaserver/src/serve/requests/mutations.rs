@@ -23,6 +23,7 @@ impl ShardService {
         mutation: Mutation,
         watched: &mut Option<Watched>,
     ) -> Result<Reply> {
+        let overwritten = self.admit_overwrites(&mutation.op).await?;
         let (request, watch) = ((mutation.session, mutation.number), peer.watch());
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
@@ -30,6 +31,9 @@ impl ShardService {
             Ok(()) => self.mutate_anywhere(peer, mutation).await,
             Err(refused) => Err(refused),
         };
+        if reply.is_ok() {
+            self.handle_overwritten(overwritten);
+        }
         let told = self.invalidations.table().told(request);
         if let Some(mut told) = told {
             let _timer = trace::phase(Phase::Invalidate);

@@ -3,8 +3,10 @@
 //! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
 //! index of that in memory, a [`DeleteQueue`].
 
+use super::reclaim::ReclaimState;
 use crate::serve::{ShardService, lookup};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::{Error, Result};
 use quarry_metaserver_state::contents::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
@@ -20,8 +22,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// The interval between scans for unreferenced chunks. Nothing waits for removed data to be collected.
+/// The interval between scans for unreferenced chunks, normally and while disks are short of space.
 const EVERY: Duration = Duration::from_secs(5);
+const UNDER_PRESSURE_EVERY: Duration = Duration::from_secs(1);
 
 /// The limit on the entries of the queue, about 250 MB. Beyond it, the disks' requests scan the state instead.
 const QUEUE_LEN_MAX: usize = 8_000_000;
@@ -37,6 +40,8 @@ pub(in crate::serve) struct PendingDeletes {
     queue: Mutex<Option<(u64, DeleteQueue)>>,
     /// Set when a command may have marked chunks that the queue lacks.
     is_incomplete: AtomicBool,
+    /// What decides which deletes are due early.
+    pub(super) reclaim: std::sync::Mutex<ReclaimState>,
 }
 
 /// Sets a flag unless it is disarmed, also when its future is cancelled.
@@ -56,11 +61,12 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Frees the queue's memory when the leadership ends.
+/// Discards the in-memory state when the leadership ends.
 struct FreeOnDrop<'a>(&'a PendingDeletes);
 
 impl Drop for FreeOnDrop<'_> {
     fn drop(&mut self) {
+        *lock(&self.0.reclaim) = ReclaimState::default();
         if let Ok(mut queue) = self.0.queue.try_lock() {
             *queue = None;
         }
@@ -74,7 +80,10 @@ pub async fn collect_garbage(service: Arc<ShardService>) {
     let pace = quarry_common::worker::Pace::Every(EVERY);
     let worker = service.workers.register("garbage collection", pace);
     loop {
-        worker.tick().await;
+        match service.pressure() {
+            None => worker.tick().await,
+            Some(_) => tokio::time::sleep(UNDER_PRESSURE_EVERY).await,
+        }
         if !service.consensus.is_leader() {
             swept_at = Epoch::ZERO;
             continue;
@@ -132,7 +141,7 @@ fn candidates(service: &ShardService, from: Option<(PoolId, ChunkId)>) -> Result
 }
 
 impl ShardService {
-    async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
+    pub(super) async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
         if chunks.is_empty() {
             return Ok(());
         }
@@ -197,10 +206,20 @@ impl ShardService {
         if self.is_held()? {
             return Ok(ChunkPage::default());
         }
+        let mut page = self.past_grace_period(disk, from).await?;
+        blocking(|| self.add_expedited(disk, &mut page.chunks))?;
+        Ok(page)
+    }
+
+    async fn past_grace_period(
+        &self,
+        disk: DiskId,
+        from: Option<(PoolId, ChunkId)>,
+    ) -> Result<ChunkPage> {
         // Before the barrier, which then covers what earlier leaders marked.
         let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
-        let until = self.clock.version_before(self.settings.doom_grace);
+        let until = self.clock.version_before(self.grace_period());
         let mut loaded = self.pending_deletes.queue.lock().await;
         let (view, map) = (self.kv.view(), self.map());
         loaded.take_if(|(loaded_in, queue)| Some(*loaded_in) != term || !queue.matches(&map));

@@ -1,7 +1,8 @@
 //! The leader's periodic work: expiring sessions and purging orphans.
 
-use crate::controller::PendingReclaim;
+use super::reclaim::Purging;
 use crate::serve::{ShardService, lookup};
+use crate::shards::map_copy::Pressure;
 use quarry_common::ids::InodeId;
 use quarry_common::worker::Pace;
 use quarry_common::{Error, Result};
@@ -33,7 +34,7 @@ const PURGE_WITHIN: Duration = Duration::from_secs(5);
 /// over.
 pub async fn run_maintenance(service: Arc<ShardService>) {
     let mut first_orphan = keys::orphans();
-    let mut reclaim = PendingReclaim::default();
+    let mut reclaim = Purging::default();
     let worker = service
         .workers
         .register("leases and purging", Pace::Every(EVERY));
@@ -54,7 +55,7 @@ pub async fn run_maintenance(service: Arc<ShardService>) {
 async fn pass(
     service: &Arc<ShardService>,
     first_orphan: &mut Vec<u8>,
-    reclaim: &mut PendingReclaim,
+    reclaim: &mut Purging,
 ) -> Result<()> {
     let begun = Instant::now();
     // Some at a time: others are renewed while these are ended.
@@ -69,21 +70,17 @@ async fn pass(
     // Removed trees and truncated files are emptied too, so there may be work without orphans.
     let begun = Instant::now();
     while begun.elapsed() < PURGE_WITHIN {
-        // In turns, because there may be much of either.
-        let needs_room = service.reclaim_space(reclaim).await?;
         let orphans = purgeable(service, first_orphan)?;
         let now = service.clock.entry_time();
-        let mut is_done = orphans.is_empty() && !lookup::leftovers_wait(&*service.kv, now)?;
-        if !is_done {
-            let (purged, more, freed) = service.purge(orphans, 0).await?;
-            reclaim.handle_freed(freed, Instant::now());
-            is_done = purged.is_empty() && !more;
+        if orphans.is_empty() && !lookup::leftovers_wait(&*service.kv, now)? {
+            break;
         }
-        if is_done && !needs_room {
+        let (purged, more, _) = service.purge(orphans, 0).await?;
+        if purged.is_empty() && !more {
             break;
         }
     }
-    Ok(())
+    service.reclaim_space(reclaim).await
 }
 
 impl ShardService {
@@ -140,11 +137,19 @@ async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
     Ok(some)
 }
 
-/// Orphans that nobody holds, a lease after they lost their last name.
+/// Orphans that nobody has open, a lease after they lost their last name, or half a lease if disks are nearly full.
 fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
-    let Some(held) = service.leases().held(Instant::now()) else {
+    let (now, lease) = (Instant::now(), service.settings.session_lease);
+    let is_critical = service.pressure() == Some(Pressure::Critical);
+    let leases = service.leases();
+    let (held, age) = match is_critical && leases.are_current(now) {
+        true => (Some(leases.open_inodes()), lease / 2),
+        false => (leases.held(now), lease),
+    };
+    drop(leases);
+    let Some(held) = held else {
         return Ok(Vec::new());
     };
-    let until = service.clock.version_before(service.settings.session_lease);
+    let until = service.clock.version_before(age);
     lookup::orphans(&*service.kv, first, until, &held, ORPHANS_PER_COMMAND)
 }

@@ -8,5 +8,5 @@ pub(super) mod gc;
 pub(super) mod maintenance;
 pub(super) mod merging;
 mod own_session;
+mod reclaim;
 pub(super) mod schedules;
-mod shortage;

@@ -9,6 +9,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
 use crate::sessions::session;
 use quarry_common::ids::{ChunkId, DiskId, KeyNumber, PoolId, ServerId, SessionId};
+use quarry_common::map::rules::Rules;
 use quarry_common::map::{Topology, pg_of};
 use quarry_common::token::fragment::FragmentReceipt;
 use quarry_common::token::receipt::Durable;
@@ -111,6 +112,9 @@ pub fn check_fragments(
     };
     let topology = map_state::topology(txn)?;
     let found = topology.pools.get(&pool);
+    if found.is_some_and(|found| Rules::of(found).is_closed) {
+        return refuse(Code::Busy, "the pool is being removed".into());
+    }
     let found = found.and_then(|it| Some((it.redundancy.scheme()?, it.pg_count)));
     let Some((scheme, pg_count)) = found else {
         return refuse(Code::BadReceipt, "there is no such erasure pool".into());

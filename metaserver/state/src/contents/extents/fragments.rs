@@ -82,6 +82,26 @@ pub struct Found {
     pub data_version: Version,
 }
 
+/// How soon a file's dead space must be freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// When there is enough of it, and preferably once the writers have paused.
+    Background,
+    /// Now, because writers would otherwise have to wait.
+    Immediate,
+}
+
+/// The merges of the next window that needs any.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// They cover different bytes, so they can run concurrently. Empty at the end of the file.
+    pub jobs: Vec<Job>,
+    /// Whether a skipped window needs merging once it is quiet.
+    pub later: bool,
+    /// The offset at which the search continues.
+    pub next: u64,
+}
+
 /// An extent and where it is in the file.
 type Placed = (u64, ExtentRecord);
 
@@ -93,36 +113,54 @@ pub fn find(
     from: u64,
     now: Version,
 ) -> Result<Found> {
+    let Plan { jobs, later, .. } = plan(state, inode, file, from, now, Urgency::Background)?;
+    Ok(Found {
+        job: jobs.into_iter().next(),
+        later,
+        data_version: file.data_version,
+    })
+}
+
+/// Like [`find`], but returns all jobs of the window.
+pub fn plan(
+    state: &dyn KvRead,
+    inode: InodeId,
+    file: &InodeRecord,
+    from: u64,
+    now: Version,
+    urgency: Urgency,
+) -> Result<Plan> {
     let last: Option<NumberRecord> =
         load(state, Family::System, &keys::system(SystemKey::LastVersion))?;
     let until = Version(last.unwrap_or_default().0);
-    let mut found = Found {
-        job: None,
-        later: false,
-        data_version: file.data_version,
+    let mut plan = Plan {
+        next: window_start(from),
+        ..Plan::default()
     };
-    let mut from = window_start(from);
-    while found.job.is_none() {
-        let window = next_window(state, inode, file, from)?;
+    while plan.jobs.is_empty() {
+        let window = next_window(state, inode, file, plan.next)?;
         let Some((first, _)) = window.first() else {
-            break;
+            return Ok(plan);
         };
-        from = window_start(*first).saturating_add(WINDOW_LEN);
-        match due(&window, &ChunkUses::of(state, &window)?, now) {
-            Due::Now(runs) => found.job = job(&window, runs, until),
-            Due::Later => found.later = true,
-            Due::Never => {}
-        }
-    }
-    if let Some(job) = &mut found.job {
-        let resolver = Resolver::new(state)?;
-        for part in &mut job.parts {
-            if let MergePart::Chunk { pool, chunk, .. } = part {
-                (*pool, *chunk) = resolver.stored((*pool, *chunk))?;
+        plan.next = window_start(*first).saturating_add(WINDOW_LEN);
+        let uses = ChunkUses::of(state, &window)?;
+        let runs = match (due(&window, &uses, now), urgency) {
+            (Due::Now(runs), _) => runs,
+            (_, Urgency::Immediate) => with_dead_space(&window, &uses, vec![false; window.len()]),
+            (due, Urgency::Background) => {
+                plan.later |= due == Due::Later;
+                continue;
             }
+        };
+        plan.jobs = jobs(&window, runs, until);
+    }
+    let resolver = Resolver::new(state)?;
+    for part in plan.jobs.iter_mut().flat_map(|job| &mut job.parts) {
+        if let MergePart::Chunk { pool, chunk, .. } = part {
+            (*pool, *chunk) = resolver.stored((*pool, *chunk))?;
         }
     }
-    Ok(found)
+    Ok(plan)
 }
 
 /// Returns the visible extents of the first window at or after `from` that has any.
@@ -175,14 +213,22 @@ fn due(window: &[Placed], uses: &ChunkUses, now: Version) -> Due {
     if !is_quiet && !is_urgent {
         return Due::Later;
     }
+    if !is_fragmented {
+        chosen.fill(false);
+    }
+    Due::Now(with_dead_space(window, uses, chosen))
+}
+
+/// Returns the runs of the chosen extents, and of those that keep mostly dead chunks on disk.
+fn with_dead_space(window: &[Placed], uses: &ChunkUses, mut chosen: Vec<bool>) -> Vec<Run> {
     let pins_dead_space =
         |at: usize| matches!(uses.get(&window[at].1), Some(ChunkUse::MostlyDead(_)));
     for (at, is_chosen) in chosen.iter_mut().enumerate() {
-        *is_chosen = (*is_chosen && is_fragmented) || pins_dead_space(at);
+        *is_chosen |= pins_dead_space(at);
     }
     let mut runs = runs(window, &chosen);
     runs.retain(|run| run.len() > 1 || pins_dead_space(run.start));
-    Due::Now(runs)
+    runs
 }
 
 /// Returns whether the extent at position `at` ends where the next one starts.
@@ -237,6 +283,22 @@ fn runs(window: &[Placed], chosen: &[bool]) -> Vec<Run> {
         }
     }
     runs
+}
+
+/// Divides a window's runs into jobs.
+fn jobs(window: &[Placed], mut runs: Vec<Run>, until: Version) -> Vec<Job> {
+    let mut jobs = Vec::new();
+    while let Some(job) = job(window, runs.clone(), until) {
+        let mut taken = job.parts.len();
+        for run in &mut runs {
+            let count = taken.min(run.end - run.start);
+            run.start += count;
+            taken -= count;
+        }
+        runs.retain(|run| run.start < run.end);
+        jobs.push(job);
+    }
+    jobs
 }
 
 /// Builds a job from as many of a window's runs as one merge can take.
@@ -448,6 +510,16 @@ mod tests {
         assert_eq!(due_at(&few, u64::MAX), Due::Never);
         let many = window([(0, 100); BUSY_MAX]);
         assert!(matches!(due_at(&many, 0), Due::Now(_)));
+    }
+
+    #[test]
+    fn the_jobs_of_a_window_cover_it_once() {
+        let all = window([(0, 100); 2 * MERGED_MAX + 5]);
+        let jobs = jobs(&all, merged(&all), Version(7));
+        let spans = jobs.iter().flat_map(|job| &job.runs);
+        let spans: Vec<_> = spans.map(|span| (span.start, span.len())).collect();
+        let full = 100 * MERGED_MAX as u64;
+        assert_eq!(spans, [(0, full), (full, full), (2 * full, 500)]);
     }
 
     #[test]

@@ -10,11 +10,16 @@ mod edit;
 mod fragments;
 #[cfg(test)]
 mod model;
+mod overwritten;
 mod trim;
 
 pub use edit::{Edit, OVERWRITTEN_MAX};
 pub use fragments::QUIET;
 pub use fragments::{Found, Job, LISTED_EVERY, find};
+#[doc(hidden)]
+pub use fragments::{Plan, Urgency, plan};
+#[doc(hidden)]
+pub use overwritten::Overwritten;
 pub use trim::{PURGED_AT_ONCE, TRIMS_MAX};
 
 use crate::format::records::{ExtentRecord, ExtentSource, InodeRecord};

@@ -1,0 +1,64 @@
+//! Frees space ahead of the usual delays: when disks fill up, and when a file is overwritten again and again.
+//!
+//! None of this state is replicated. A new leader learns the pressure from the next heartbeats, and leaves earlier
+//! overwrites to the grace period.
+
+mod backlog;
+mod ledger;
+mod overwrites;
+mod shortage;
+mod watermarks;
+
+pub(super) use shortage::Purging;
+
+use crate::serve::ShardService;
+use crate::shards::map_copy::Pressure;
+use ledger::Ledger;
+use quarry_common::ids::{ChunkId, DiskId, PoolId};
+use quarry_common::sync::lock;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::MutexGuard;
+use std::time::{Duration, Instant};
+
+/// A pressure ends unless shard 0 repeats it within this time.
+const PRESSURE_LASTS: Duration = Duration::from_secs(15);
+
+/// The longest grace periods below the two watermarks. A reader that is slower fetches the extents again.
+const GRACE_WHEN_LOW: Duration = Duration::from_secs(15);
+const GRACE_WHEN_CRITICAL: Duration = Duration::from_secs(2);
+
+type Chunks = BTreeSet<(PoolId, ChunkId)>;
+
+/// A leader's state of early reclaiming.
+#[derive(Debug, Default)]
+pub(super) struct ReclaimState {
+    pub ledger: Ledger,
+    /// The pending deletes that each disk gets without a grace period.
+    expedited: HashMap<DiskId, Chunks>,
+    pressure: Option<(Pressure, Instant)>,
+    /// When a client that relies on the grace period last read from this shard.
+    older_reader_at: Option<Instant>,
+    /// In shard 0: when space was last on its way back to disks that are nearly full.
+    reclaiming_at: Option<Instant>,
+}
+
+impl ShardService {
+    pub(super) fn reclaim_state(&self) -> MutexGuard<'_, ReclaimState> {
+        lock(&self.pending_deletes.reclaim)
+    }
+
+    /// How short of space the fullest disk is, if at all.
+    pub(super) fn pressure(&self) -> Option<Pressure> {
+        let (pressure, since) = self.reclaim_state().pressure?;
+        (since.elapsed() < PRESSURE_LASTS).then_some(pressure)
+    }
+
+    /// The current delay between marking a chunk for deletion and deleting it.
+    pub(super) fn grace_period(&self) -> Duration {
+        self.settings.doom_grace.min(match self.pressure() {
+            None => Duration::MAX,
+            Some(Pressure::Low) => GRACE_WHEN_LOW,
+            Some(Pressure::Critical) => GRACE_WHEN_CRITICAL,
+        })
+    }
+}

@@ -1,0 +1,202 @@
+//! Announces the pressure on the disks, and purges deleted files early if garbage does not cover the shortage.
+//!
+//! Shard 0's leader decides this for all shards, since it alone hears from the disks.
+
+use super::{backlog, watermarks};
+use crate::controller::{DiskLiveness, PendingReclaim};
+use crate::serve::ShardService;
+use crate::shards::link::{join_all, timeout};
+use crate::shards::map_copy::{self, Pressure, Request};
+use quarry_common::ids::ShardId;
+use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_store::blocking;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+/// Purged files show in a shard's backlog within this time. A tree has to be taken apart first.
+const MEASURED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Deleted chunks show in the disks' reports within this time.
+const REPORTED_WITHIN: Duration = Duration::from_secs(4);
+
+/// Time for the passes of garbage collection, in addition to a lease and the grace period.
+const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
+
+/// The limits on waiting for a shard's backlog, and on the purges of one pass.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PURGE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Writers do not wait for fewer bytes than this.
+const AWAITED_MIN: u64 = 1 << 20;
+
+/// Recent purges and backlogs, which keep one shortage from being covered twice.
+#[derive(Debug, Default)]
+pub(in crate::serve::workers) struct Purging {
+    purged: PendingReclaim,
+    backlogs: Vec<(Instant, u64)>,
+}
+
+impl ShardService {
+    /// Reacts to the disks' free space. Does nothing outside shard 0.
+    pub(in crate::serve::workers) async fn reclaim_space(
+        &self,
+        purging: &mut Purging,
+    ) -> Result<()> {
+        let Some((pressure, shortage)) = self.shortage() else {
+            return Ok(());
+        };
+        let (backlog, is_complete) = self
+            .announce_pressure(pressure, shortage.max(AWAITED_MIN))
+            .await?;
+        let begun = Instant::now();
+        purging
+            .backlogs
+            .retain(|(at, _)| begun - *at < REPORTED_WITHIN);
+        purging.backlogs.push((begun, backlog));
+        let backlog = purging
+            .backlogs
+            .iter()
+            .map(|(_, bytes)| *bytes)
+            .fold(0, u64::max);
+        if backlog >= AWAITED_MIN {
+            self.reclaim_state().reclaiming_at = Some(begun);
+        }
+        // Without every shard's backlog, only time tells when purged bytes have left.
+        let within = match is_complete {
+            true => MEASURED_WITHIN,
+            false => self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace,
+        };
+        while begun.elapsed() < PURGE_WITHIN {
+            let room =
+                purging
+                    .purged
+                    .missing(shortage.saturating_sub(backlog), within, Instant::now());
+            if room == 0 || !self.purge_oldest(room, &mut purging.purged).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a writer that finds the disks full should wait for space.
+    pub(in crate::serve) fn is_reclaiming(&self) -> bool {
+        let at = self.reclaim_state().reclaiming_at;
+        at.is_some_and(|at| at.elapsed() < MEASURED_WITHIN)
+    }
+
+    /// Notifies the shards. Returns the sum of their backlogs, and whether all have answered.
+    async fn announce_pressure(&self, pressure: Pressure, wanted: u64) -> Result<(u64, bool)> {
+        let mut backlog = self.handle_pressure(pressure, wanted)?;
+        let count = shard_table::count(&*self.kv)?;
+        if self.level()? < FeatureLevel::V3 {
+            return Ok((backlog, count == 1));
+        }
+        let mut calls = Vec::new();
+        for shard in (1..count).map(ShardId) {
+            let call = map_copy::call::<u64>(self, shard, Request::Pressure { pressure, wanted });
+            calls.push(timeout(self, ANSWER_WITHIN, call));
+        }
+        let mut is_complete = true;
+        for answer in join_all(calls).await {
+            match answer {
+                Some(Ok(bytes)) => backlog = backlog.saturating_add(bytes),
+                _ => is_complete = false,
+            }
+        }
+        Ok((backlog, is_complete))
+    }
+
+    /// Shortens this shard's delays. Returns how many of `wanted` bytes it is about to free.
+    pub(in crate::serve) fn handle_pressure(&self, pressure: Pressure, wanted: u64) -> Result<u64> {
+        self.reclaim_state().pressure = Some((pressure, Instant::now()));
+        if pressure == Pressure::Low || self.is_held()? {
+            return Ok(0);
+        }
+        let open = self.leases().open_inodes();
+        let garbage = blocking(|| backlog::measure(&*self.kv.view(), &open, wanted))?;
+        Ok(garbage.max(self.reclaim_state().ledger.due_len()))
+    }
+
+    /// Purges up to `room` bytes in the shard whose deleted files expire first. Returns whether it is worth repeating.
+    async fn purge_oldest(&self, room: u64, reclaim: &mut PendingReclaim) -> Result<bool> {
+        let Some(shard) = self.first_to_expire().await? else {
+            return Ok(false);
+        };
+        let freed = match map_copy::call::<u64>(self, shard, Request::MakeRoom(room)).await {
+            Ok(freed) => freed,
+            Err(error) => {
+                // It may have purged them. Purging too little is the lesser harm.
+                if error.code == Code::Unreachable {
+                    reclaim.handle_freed(room, Instant::now());
+                }
+                return Err(error);
+            }
+        };
+        if freed > 0 {
+            self.reclaim_state().reclaiming_at = Some(Instant::now());
+            tracing::warn!(
+                bytes = freed,
+                "disks are nearly full: purging the oldest deleted files before their undelete period ends"
+            );
+        }
+        reclaim.handle_freed(freed, Instant::now());
+        Ok(true)
+    }
+
+    /// The pressure, and the bytes of files that must go. If pools differ, the one with the most replicas counts, so
+    /// that too little is purged rather than too much.
+    fn shortage(&self) -> Option<(Pressure, u64)> {
+        if !self.is_first() {
+            return None;
+        }
+        let map = self.map();
+        let health = self.health();
+        let servers = health.servers_with(&map, &HashMap::new(), Instant::now());
+        let disks = servers.iter().flat_map(|server| &server.disks);
+        // The last report of a disk that is down never improves.
+        let up = disks.filter(|disk| health.liveness(disk.disk) == DiskLiveness::Up);
+        let (pressure, bytes) =
+            watermarks::assess(up.map(|disk| (disk.report.total, disk.report.free)))?;
+        let pools = map.topology.pools.values();
+        let copies = pools.map(|pool| match pool.redundancy.scheme() {
+            Some(scheme) => scheme.fragments().div_ceil(scheme.data()),
+            None => pool.redundancy.members(),
+        });
+        let copies = copies.max();
+        Some((pressure, bytes / copies.unwrap_or(1).max(1) as u64))
+    }
+
+    /// The shard whose next undelete period ends first, of those that answer.
+    async fn first_to_expire(&self) -> Result<Option<ShardId>> {
+        let count = shard_table::count(&*self.kv)?;
+        let mut calls = Vec::new();
+        for shard in (0..count).map(ShardId) {
+            calls.push(map_copy::call::<Option<Nanos>>(
+                self,
+                shard,
+                Request::FirstExpiry,
+            ));
+        }
+        let expiries = join_all(calls).await.into_iter().zip(0..count);
+        let expiries = expiries.filter_map(|(until, shard)| Some((until.ok()??, ShardId(shard))));
+        Ok(expiries.min().map(|(_, shard)| shard))
+    }
+
+    /// Purges up to `bytes` of this shard's deleted files with one command, and returns how many bytes went.
+    pub(in crate::serve) async fn make_room(&self, bytes: u64) -> Result<u64> {
+        self.check_not_held("purging")?;
+        if self.clock.is_in_doubt() {
+            // Every purge also ends the undelete periods that are over at its time.
+            let text = format!(
+                "shard {} cannot purge while its clock is in doubt",
+                self.shard()
+            );
+            return Err(Error::new(Code::Busy, text));
+        }
+        let (_, _, freed) = self.purge(Vec::new(), bytes).await?;
+        Ok(freed)
+    }
+}
