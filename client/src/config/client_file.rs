@@ -406,7 +406,7 @@ mod tests {
         for outdated in [&[1][..], &[1, 2], &[1, 2, 3]] {
             let words = named(outdated).outdated(&present).unwrap();
             let (_, after) = words.split_once("entries with ").unwrap();
-            let (line, _) = after.split_once(", or it will stop").unwrap();
+            let (line, _) = after.split_once(", or it will not ").unwrap();
             // As somebody does what it says.
             let text = named(outdated).to_toml();
             let (head, _) = text.split_once("[[metaservers]]").unwrap();
