@@ -19,7 +19,6 @@ pub mod fetch;
 pub(crate) mod fragments;
 pub mod list;
 pub mod moves;
-mod space;
 pub mod stats;
 pub mod throttle;
 pub mod verify_queue;

@@ -204,7 +204,9 @@ pub(super) async fn copy(
     let id = disk.identity().disk;
     let source = sources.iter().copied().find(|source| *source != id);
     let turn = wait_for_turn(node, id, source, wanted.len).await;
-    match super::space::reserve(node, disk, (wanted.pool, wanted.chunk), wanted.len).await {
+    let len = wanted.len;
+    let reserve = move |disk: &Disk| disk.reserve_for_background(len);
+    match node.turns.take(disk, reserve).await {
         Ok(_reservation) => fetch::fetch(node, disk, wanted, sources, turn.priority()).await,
         Err(error) => Outcome::Later(error),
     }

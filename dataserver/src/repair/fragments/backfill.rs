@@ -11,7 +11,6 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::repair::fetch::{Outcome, is_held};
 use crate::repair::moves::{self, BackfillWorker};
-use crate::repair::space;
 use crate::repair::worker::report;
 use quarry_common::Result;
 use quarry_common::map::backfill::predecessor;
@@ -133,8 +132,9 @@ async fn fill_one(node: &Arc<Node>, disk: &Disk, wanted: &ExpectedFragment) -> O
     let row = map.locate(wanted.pool, wanted.record.chunk).ok();
     let source = row.and_then(|(_, row)| predecessor(row, wanted.index.position()));
     let turn = moves::wait_for_turn(node, disk.identity().disk, source, wanted.stored().len).await;
-    let name = (wanted.pool, wanted.record.chunk);
-    let _reservation = match space::reserve(node, disk, name, wanted.stored().len).await {
+    let len = wanted.stored().len;
+    let reserve = move |disk: &Disk| disk.reserve_for_background(len);
+    let _reservation = match node.turns.take(disk, reserve).await {
         Ok(reservation) => reservation,
         Err(error) => return Outcome::Later(error),
     };

@@ -52,7 +52,7 @@ mod long {
     }
 
     #[test]
-    fn backfill_leaves_space_for_clients_unless_one_replica_is_left() -> Result<()> {
+    fn backfill_leaves_space_for_clients_and_resumes_when_there_is_more() -> Result<()> {
         run(include_str!("space.sh"))
     }
 

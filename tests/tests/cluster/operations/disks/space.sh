@@ -13,5 +13,5 @@ fallocate -l 160M $disk/ballast
 serve 3
 eventually status_says 'too full for background work'
 (($(chunks $disk) == before))
-stop 2
+rm $disk/ballast
 eventually has_chunks $disk $((before + 6))
