@@ -4,8 +4,10 @@
 //! `QUARRY_DRILL_SEED` chooses the seed, and `QUARRY_DRILLS=long` enables all fault shapes and durations.
 //! `scripts/drills.sh` sets both.
 
+mod drives;
 mod fault;
 
+pub use drives::Disks;
 pub use fault::{Fault, Injected};
 
 use crate::hosts::Hosts;
@@ -14,6 +16,7 @@ use crate::power::LoopDisk;
 use crate::processes::{CLIENTS, Net, Processes};
 use crate::run::quarry;
 use anyhow::{Context, Result, bail, ensure};
+use drives::Drives;
 use quarry_client::ClientFile;
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::telemetry;
@@ -23,7 +26,7 @@ use rand::rngs::SmallRng;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -39,7 +42,7 @@ const SLOW: Duration = Duration::from_secs(5);
 /// Everything is repaired by then: a disk that went down several times waits for minutes before it takes part again.
 const CLEAN_WITHIN: Duration = Duration::from_secs(240);
 
-/// The length of the disk of a drill; the image is sparse.
+/// The length of the system disk; the image is sparse.
 const DISK_LEN: u64 = 24 << 30;
 
 /// What a load of hours replaces would fill the disk if it waited for the usual time.
@@ -71,8 +74,10 @@ pub struct Drill {
     pub load: Load,
     /// Their hosts.
     pub hosts: Arc<Hosts>,
-    /// The file system of all servers.
-    pub disk: LoopDisk,
+    /// The system disk of all servers.
+    disk: LoopDisk,
+    drives: Drives,
+    disks: Disks,
     /// What the drill chooses follows from the seed.
     pub random: SmallRng,
     /// See [`is_long`].
@@ -90,15 +95,16 @@ pub struct Drill {
 /// # Errors
 /// Whatever failed, after the ends of the servers' logs were printed.
 pub fn run(setup: Setup, body: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> {
-    run_from(quarry(), setup, body)
+    run_with(quarry(), Disks::default(), setup, body)
 }
 
-/// Like [`run`], on a cluster that `program` creates and starts.
+/// Like [`run`], on a cluster with these disks that `program` creates and starts.
 ///
 /// # Errors
 /// As [`run`].
-pub fn run_from(
+pub fn run_with(
     program: PathBuf,
+    disks: Disks,
     setup: Setup,
     body: impl FnOnce(&mut Drill) -> Result<()>,
 ) -> Result<()> {
@@ -115,7 +121,7 @@ pub fn run_from(
     }
     let Setup { name, .. } = setup;
     println!("{name}: seed {seed} (QUARRY_DRILL_SEED={seed} scripts/drills.sh {name})");
-    let mut drill = Drill::start(program, setup, seed)?;
+    let mut drill = Drill::start(program, disks, setup, seed)?;
     let done = body(&mut drill).and_then(|()| drill.finish());
     if done.is_err() {
         eprintln!("{}", drill.logs());
@@ -124,7 +130,7 @@ pub fn run_from(
 }
 
 impl Drill {
-    fn start(program: PathBuf, setup: Setup, seed: u64) -> Result<Drill> {
+    fn start(program: PathBuf, disks: Disks, setup: Setup, seed: u64) -> Result<Drill> {
         let begun = Instant::now();
         let scratch = tempfile::tempdir()?;
         let servers = |role: &str, count| {
@@ -142,9 +148,19 @@ impl Drill {
             let address = |server: &String| Ok(format!("{}:{port}", hosts.address(server)?));
             servers.iter().map(address).collect()
         };
+        let mut drives = Drives::new(scratch.path());
         let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Hosts(hosts.clone()));
         cluster.set_program(program);
-        cluster.create(&at(&metaservers, 7410)?, &at(&dataservers, 7420)?, &[])?;
+        let names: Vec<String> = servers("disk", disks.count());
+        let flags: Vec<&str> = names.iter().flat_map(|name| ["--disk", name]).collect();
+        cluster.create(&at(&metaservers, 7410)?, &at(&dataservers, 7420)?, &flags)?;
+        if disks == Disks::TwoHalfFull {
+            for server in &dataservers {
+                for name in &names {
+                    drives.install(&cluster.folder(server).join(name))?;
+                }
+            }
+        }
         cluster.keep_logs();
         cluster.set("QUARRY_CACHE_MIB", "32");
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", DOOM_GRACE_SECONDS);
@@ -169,6 +185,8 @@ impl Drill {
             load,
             hosts,
             disk,
+            drives,
+            disks,
             random: SmallRng::seed_from_u64(seed),
             is_long: is_long(),
             setup,
@@ -213,11 +231,26 @@ impl Drill {
         fs::create_dir(&folder)?;
         let token = self.cluster.ok(["cluster", "join-token"])?.stdout;
         let mut args = vec![format!("--join={}", String::from_utf8(token)?.trim())];
-        args.extend((1..=disks).map(|disk| format!("--disk={}/disk-{disk}", folder.display())));
+        for number in 1..=disks {
+            let disk = folder.join(format!("disk-{number}"));
+            self.install_drive(&disk)?;
+            args.push(format!("--disk={}", disk.display()));
+        }
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         self.cluster.start_with(&server, &args)?;
         self.setup.dataservers += 1;
         Ok(server)
+    }
+
+    /// The directories of the disks that one of the first dataservers started with.
+    pub fn disks_of(&self, server: &str) -> Vec<PathBuf> {
+        let disk = |number| self.cluster.folder(server).join(format!("disk-{number}"));
+        (1..=self.disks.count()).map(disk).collect()
+    }
+
+    /// Adds or replaces the drive behind the directory `disk`.
+    pub fn install_drive(&mut self, disk: &Path) -> Result<()> {
+        self.drives.install(disk)
     }
 
     /// A folder on the host of the clients, for whatever the drill needs.
@@ -350,7 +383,7 @@ impl Drill {
         let running = self.cluster.running();
         self.cluster.kill_all(&running)?;
         // It fails unless something that was not synced is gone.
-        self.disk.cut_power()?;
+        self.drives.cut_power(&self.disk)?;
         self.say("power cut of everything: a file that was not synced is gone");
         self.cluster.start_several(&self.metaservers())?;
         self.cluster.start_several(&self.dataservers())?;
@@ -484,7 +517,10 @@ impl Drill {
                     && disk.state == DiskState::In
                     && disk.returns_in_ms.is_none()
             };
-            if !server.is_some_and(|server| server.disks.iter().any(up)) {
+            let up = server.map_or(0, |server| {
+                server.disks.iter().filter(|disk| up(disk)).count()
+            });
+            if up < self.disks.count() {
                 missing.push(name);
             }
         }

@@ -188,8 +188,13 @@ impl Damage {
             Damage::Truncate(len) => file.set_len(*len)?,
             Damage::Delete => fs::remove_file(path)?,
             Damage::Swap(other) => {
-                use rustix::fs::{CWD, RenameFlags, renameat_with};
-                renameat_with(CWD, path, CWD, other, RenameFlags::EXCHANGE)?;
+                // The two may be on different file systems.
+                let swapped = [(path, fs::read(other)?), (other, fs::read(path)?)];
+                for (path, bytes) in swapped {
+                    let new = path.with_extension("swapped");
+                    fs::write(&new, bytes)?;
+                    fs::rename(new, path)?;
+                }
             }
         }
         Ok(replica.stored()? != Some(before))

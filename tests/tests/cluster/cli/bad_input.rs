@@ -219,12 +219,7 @@ fn a_full_cluster_says_so_and_keeps_what_it_has() -> Result<()> {
     // Small ones find room for a while yet; nobody finds it for a large one.
     fails(
         dev.quarry(["put", old, "/large"]),
-        &[
-            "/large",
-            "full disk (disk 1)",
-            "add disks, or remove files",
-            "minutes",
-        ],
+        &["/large", "full disk (disk 1)", "add disks, or remove files"],
     )?;
     // The metaserver hears of it with the next heartbeat.
     let until = Instant::now() + Duration::from_secs(15);

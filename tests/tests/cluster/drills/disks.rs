@@ -1,7 +1,7 @@
 //! Disks are removed, emptied, rolled back and swapped. No data is lost, and every placement group becomes clean.
 
 use anyhow::{Context, Result, bail, ensure};
-use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
+use quarry_tests::drill::{Disks, Drill, Fault, GAP_MAX, Setup, run_with};
 use quarry_tests::load::Plan;
 use quarry_tests::run::tool;
 use rand::seq::SliceRandom;
@@ -119,24 +119,29 @@ fn no_byte_is_lost_whatever_happens_to_a_disk() -> Result<()> {
         plan: Plan::MIXED,
         settings: &[("QUARRY_OUT_AFTER_SECONDS", "2")],
     };
-    run(setup, |drill| {
-        let mut servers = drill.dataservers();
-        servers.shuffle(&mut drill.random);
-        let [a, b, c, d, e] = &servers[..] else {
-            bail!("five dataservers");
-        };
-        returns_after_its_groups_moved(drill, a)?;
-        is_emptied(drill, b)?;
-        is_rolled_back_to_an_older_copy(drill, c)?;
-        are_swapped(drill, d, e)?;
-        if drill.is_long {
-            // The same with what repair has built.
-            is_emptied(drill, a)?;
-            is_rolled_back_to_an_older_copy(drill, b)?;
-            are_swapped(drill, a, c)?;
-        }
-        drill.load.begin_period();
-        is_lost_for_good(drill, e)?;
-        drill.end_period(GAP_MAX)
-    })
+    run_with(
+        quarry_tests::run::quarry(),
+        Disks::OneDirectory,
+        setup,
+        |drill| {
+            let mut servers = drill.dataservers();
+            servers.shuffle(&mut drill.random);
+            let [a, b, c, d, e] = &servers[..] else {
+                bail!("five dataservers");
+            };
+            returns_after_its_groups_moved(drill, a)?;
+            is_emptied(drill, b)?;
+            is_rolled_back_to_an_older_copy(drill, c)?;
+            are_swapped(drill, d, e)?;
+            if drill.is_long {
+                // The same with what repair has built.
+                is_emptied(drill, a)?;
+                is_rolled_back_to_an_older_copy(drill, b)?;
+                are_swapped(drill, a, c)?;
+            }
+            drill.load.begin_period();
+            is_lost_for_good(drill, e)?;
+            drill.end_period(GAP_MAX)
+        },
+    )
 }

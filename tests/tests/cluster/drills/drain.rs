@@ -35,7 +35,10 @@ fn progress(drill: &Drill, server: ServerId) -> Result<Option<DrainStatus>> {
     let list = drill
         .load
         .on_host(async move { client.retirements().await })??;
-    let found = list.drains_of(Device::Server(server)).next().cloned();
+    let found = list
+        .drains_of(Device::Server(server))
+        .max_by_key(|drain| drain.groups_left)
+        .cloned();
     Ok(found)
 }
 
@@ -173,7 +176,7 @@ fn is_refilled_at_a_higher_pace(drill: &Drill, server: ServerId) -> Result<()> {
     })
 }
 
-/// Removes a dataserver and destroys its disk, so that the final check of the load depends on the others.
+/// Removes a dataserver and destroys its disks, so that the final check of the load depends on the others.
 fn is_removed_for_good(drill: &mut Drill, server: ServerId) -> Result<()> {
     drill
         .cluster
@@ -188,9 +191,10 @@ fn is_removed_for_good(drill: &mut Drill, server: ServerId) -> Result<()> {
         "a removed dataserver started"
     );
     drill.say(&format!("{} is removed and cannot start", name(server)));
-    Ok(std::fs::remove_dir_all(
-        drill.cluster.folder(&name(server)).join("disk-1"),
-    )?)
+    for disk in drill.disks_of(&name(server)) {
+        std::fs::remove_dir_all(disk.canonicalize()?)?;
+    }
+    Ok(())
 }
 
 #[test]

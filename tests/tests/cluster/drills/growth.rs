@@ -1,4 +1,4 @@
-//! A cluster grows from 3 to 12 disks under load, while servers are killed and the power is cut.
+//! A cluster grows from 6 to 12 disks under load, while servers are killed and the power is cut.
 
 use anyhow::{Context, Result, ensure};
 use quarry_common::wire::meta::balance::{BalanceOp, BalanceStatus, PoolBalance};
@@ -32,9 +32,9 @@ fn wait_for(
     }
 }
 
-/// Adds a dataserver with three disks, and returns its name while groups are moving onto it.
+/// Adds a dataserver with two disks, and returns its name while groups are moving onto it.
 fn grow(drill: &mut Drill) -> Result<String> {
-    let server = drill.add_dataserver(3)?;
+    let server = drill.add_dataserver(2)?;
     let pool = wait_for(drill, BALANCED_WITHIN, |status| {
         let pool = &status.pools[0];
         let mut new = pool.disks.iter().filter(|disk| disk.host == server);
@@ -61,9 +61,9 @@ fn kill(drill: &mut Drill, server: &str) -> Result<()> {
 }
 
 #[test]
-fn three_disks_grow_to_twelve() -> Result<()> {
+fn six_disks_grow_to_twelve() -> Result<()> {
     let setup = Setup {
-        name: "three_disks_grow_to_twelve",
+        name: "six_disks_grow_to_twelve",
         metaservers: 3,
         dataservers: 3,
         plan: Plan {

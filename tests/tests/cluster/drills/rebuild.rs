@@ -28,19 +28,20 @@ const LOAD: Plan = Plan {
     ..Plan::MIXED
 };
 
-/// Replaces the disk with one fragment of the first file by an empty one, and returns the dataserver that is then held
+/// Replaces the disks of the host with one fragment of the first file, and returns the dataserver that is then held
 /// at the fault point `armed`.
 fn lose_disk(drill: &mut Drill, index: usize, armed: &Path) -> Result<String> {
     let chunk = erasure::coded(&*drill, "/cold/a")?.pop();
     let (_, server) = chunk.context("no coded chunk")?.members[index];
     let server = format!("dataserver-{server}");
     drill.cluster.kill(&server)?;
-    let disk = drill.cluster.folder(&server).join("disk-1");
-    fs::remove_dir_all(&disk)?;
-    fs::create_dir(&disk)?;
-    drill.say(&format!("the disk of {server} is lost"));
+    let (disks, mut replace) = (drill.disks_of(&server), Vec::new());
+    for disk in &disks {
+        drill.install_drive(disk)?;
+        replace.extend(["--replace-disk", disk.to_str().context("not UTF-8")?]);
+    }
+    drill.say(&format!("the disks of {server} are lost"));
     fs::write(armed, "")?;
-    let replace = ["--replace-disk", disk.to_str().context("not UTF-8")?];
     drill.cluster.start_with(&server, &replace)?;
     let held = armed.with_extension("held");
     let holder = || fs::read_to_string(&held).ok()?.parse::<u32>().ok();

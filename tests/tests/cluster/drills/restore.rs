@@ -244,7 +244,14 @@ fn change_the_cluster(drill: &mut Drill) -> Result<Joined> {
     let root = drill.cluster.folder("");
     let emptied = tool(
         "find",
-        [text(&root)?, "-path", "*/trash/*", "-print", "-delete"],
+        [
+            "-L",
+            text(&root)?,
+            "-path",
+            "*/trash/*",
+            "-print",
+            "-delete",
+        ],
     )?;
     ensure!(
         emptied.lines().count() >= 3,
@@ -280,7 +287,7 @@ fn lose_metaservers(drill: &mut Drill) -> Result<()> {
 /// Checks the files of the checkpoint, and returns how many of the stream it has.
 fn check_restored(drill: &Drill) -> Result<u64> {
     let report = searched(drill)?;
-    ensure!(report["unsearched_disks"].as_array().map(Vec::len) == Some(1));
+    ensure!(report["unsearched_disks"].as_array().map(Vec::len) == Some(2));
     ensure!(count_files(drill, "/deleted")? == 6);
     ensure!(
         drill.status()?.servers.len() == 4,

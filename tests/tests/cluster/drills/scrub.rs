@@ -12,7 +12,6 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, RngCore, SeedableRng};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +71,12 @@ fn read(drill: &Drill, victims: &Arc<Vec<Victim>>, step: usize) -> Result<()> {
     })?
 }
 
-fn disk_of(drill: &Drill, server: &str) -> PathBuf {
-    drill.cluster.folder(server).join("disk-1")
+fn replicas_of(drill: &Drill, server: &str) -> Result<BTreeMap<ChunkId, Replica>> {
+    let mut all = BTreeMap::new();
+    for disk in drill.disks_of(server) {
+        all.extend(replicas(&disk)?);
+    }
+    Ok(all)
 }
 
 /// An offset in a replica. Headers and footers are small, so they are aimed at.
@@ -97,8 +100,8 @@ fn damage(
     counts: &mut Counts,
 ) -> Result<usize> {
     let stored = [
-        replicas(&disk_of(drill, servers[0]))?,
-        replicas(&disk_of(drill, servers[1]))?,
+        replicas_of(drill, servers[0])?,
+        replicas_of(drill, servers[1])?,
     ];
     let mut targets: Vec<(ChunkId, &Replica)> = Vec::new();
     for disk in &stored {
@@ -217,10 +220,10 @@ fn kill_servers(drill: &mut Drill, dataserver: &str) -> Result<()> {
     let status = drill
         .load
         .on_host(async move { client.scrub_status().await })??;
-    let mut disks = status.disks.iter();
-    let disk = disks.find(|disk| format!("dataserver-{}", disk.server) == dataserver);
+    let disks = status.disks.iter();
+    let mut own = disks.filter(|disk| format!("dataserver-{}", disk.server) == dataserver);
     ensure!(
-        disk.is_some_and(|disk| disk.is_pending()),
+        own.any(|disk| disk.is_pending()),
         "the scrub was over before the kill"
     );
     let (leader, _) = drill.leader()?;
@@ -275,7 +278,7 @@ fn a_thousand_damages_are_never_read_and_all_repaired() -> Result<()> {
             ensure!(found > 0, "the scrub found nothing");
             drill.wait_until_clean()?;
             for server in &servers {
-                let stored = replicas(&disk_of(drill, server))?;
+                let stored = replicas_of(drill, server)?;
                 for Victim { chunk, data, path } in victims.iter() {
                     let replica = stored
                         .get(chunk)

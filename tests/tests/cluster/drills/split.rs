@@ -7,7 +7,7 @@ use quarry_client::{Client, Place};
 use quarry_common::ids::ChunkId;
 use quarry_common::wire::meta::admin::PgCounts;
 use quarry_common::wire::meta::{FileKind, SnapshotChange};
-use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
+use quarry_tests::drill::{Disks, Drill, Fault, GAP_MAX, Setup, run_with};
 use quarry_tests::load::Plan;
 use quarry_tests::run::wait_until;
 use std::collections::BTreeSet;
@@ -175,19 +175,24 @@ fn groups_split_and_move_through_kills_and_a_power_cut() -> Result<()> {
         },
         settings: &[("QUARRY_COLLECT_EVERY_SECONDS", "5")],
     };
-    run(setup, |drill| {
-        split_with_a_dataserver_down(drill)?;
-        split_while_groups_move(drill)?;
-        let report = drill.load.finish()?;
-        drill.say(&format!("compared: {}", report.compared));
-        ensure!(report.faults.is_empty(), "{:#?}", report.faults);
-        // Without clients the remaining groups move at full speed.
-        drill.wait_until_clean()?;
-        let apart = siblings_apart(&groups(&drill.cluster)?, FIRST_COUNT as usize);
-        ensure!(apart > 0, "all siblings have the same members");
-        drill.say(&format!(
-            "{apart} groups have moved away from their siblings"
-        ));
-        wait_until_collected(drill)
-    })
+    run_with(
+        quarry_tests::run::quarry(),
+        Disks::OneDirectory,
+        setup,
+        |drill| {
+            split_with_a_dataserver_down(drill)?;
+            split_while_groups_move(drill)?;
+            let report = drill.load.finish()?;
+            drill.say(&format!("compared: {}", report.compared));
+            ensure!(report.faults.is_empty(), "{:#?}", report.faults);
+            // Without clients the remaining groups move at full speed.
+            drill.wait_until_clean()?;
+            let apart = siblings_apart(&groups(&drill.cluster)?, FIRST_COUNT as usize);
+            ensure!(apart > 0, "all siblings have the same members");
+            drill.say(&format!(
+                "{apart} groups have moved away from their siblings"
+            ));
+            wait_until_collected(drill)
+        },
+    )
 }

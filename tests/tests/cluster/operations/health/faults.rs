@@ -45,7 +45,7 @@ pub fn fill_metaserver(site: &mut Site) -> Result<()> {
 pub fn damage_metaserver(site: &mut Site) -> Result<()> {
     let disk = site.disk("metaserver-3");
     site.cluster.kill("metaserver-3")?;
-    fs::write(disk.join("state/CURRENT"), "damaged")?;
+    fs::write(disk.join("log/CURRENT"), "damaged")?;
     site.cluster.start("metaserver-3")?;
     wait_until("it is rebuilt", || Ok(disk.join("damaged/1").exists()))
 }

@@ -3,7 +3,7 @@
 use super::{Release, refusals};
 use crate::upgrades::{CURRENT, LATEST, finalize, json, refused};
 use anyhow::{Context, Result, ensure};
-use quarry_tests::drill::{Drill, GAP_MAX, Setup, run_from};
+use quarry_tests::drill::{Disks, Drill, GAP_MAX, Setup, run_with};
 use quarry_tests::load::Plan;
 use quarry_tests::run::{quarry, wait_until};
 use std::collections::BTreeSet;
@@ -62,7 +62,7 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback(release: Release) -> Resu
         plan: Plan::MIXED,
         settings: &[],
     };
-    run_from(release.binary()?, setup, |drill| {
+    run_with(release.binary()?, Disks::default(), setup, |drill| {
         // In the manual's order, so that the old leader replicates to new followers.
         let servers = [drill.dataservers(), followers_first(drill)?].concat();
         let mut old: BTreeSet<String> = servers.iter().cloned().collect();
