@@ -71,10 +71,28 @@ fn read(drill: &Drill, victims: &Arc<Vec<Victim>>, step: usize) -> Result<()> {
     })?
 }
 
+/// A server's replicas, without the foreign records that a swapped segment has brought to a disk.
 fn replicas_of(drill: &Drill, server: &str) -> Result<BTreeMap<ChunkId, Replica>> {
+    let client = drill.load.client();
+    let map = drill
+        .load
+        .on_host(async move { client.refresh_map().await })??;
+    let status = drill.status()?;
+    let mut servers = status.servers.iter();
+    let own = servers.find(|one| format!("dataserver-{}", one.server) == server);
     let mut all = BTreeMap::new();
-    for disk in drill.disks_of(server) {
-        all.extend(replicas(&disk)?);
+    for disk in &own.context("no such dataserver")?.disks {
+        for (chunk, replica) in replicas(disk.report.path.as_ref())? {
+            let (_, row) = map.locate(status.pools[0].0, chunk)?;
+            if row
+                .members
+                .iter()
+                .flatten()
+                .any(|member| member.disk == disk.disk)
+            {
+                all.insert(chunk, replica);
+            }
+        }
     }
     Ok(all)
 }
