@@ -1,7 +1,7 @@
 //! After finalizing, servers of the first release are refused with the cause and the remedy, and nothing is lost.
 
 use super::{Release, Released};
-use crate::upgrades::{finalize, json};
+use crate::upgrades::{LATEST, finalize, json};
 use anyhow::{Result, ensure};
 use quarry_tests::processes::Processes;
 use quarry_tests::run::{ok, quarry, wait_until};
@@ -60,7 +60,10 @@ fn an_old_metaserver_does_not_open_a_finalized_state() -> Result<()> {
 
     cluster.stop("metaserver-1")?;
     let log = exits(cluster, "metaserver-1", Release::V0_1)?;
-    ensure!(log.contains("raft/applied has format 2"), "{log}");
+    ensure!(
+        log.contains(&format!("raft/applied has format {LATEST}")),
+        "{log}"
+    );
     ensure!(log.contains("use a newer quarry"), "{log}");
     cluster.start("metaserver-1")?;
     nothing_is_lost(cluster)

@@ -47,6 +47,12 @@ fn expect_old(drill: &Drill, release: Release, old: &BTreeSet<String>) -> Result
     if old.is_empty() || release.level == LATEST {
         return Ok(());
     }
+    // With only old servers no upgrade is pending. The first release does not know the request.
+    if release.level > 1 && old.len() == drill.cluster.running().len() {
+        let result = json(&drill.cluster, &["upgrade", "finalize"])?;
+        ensure!(result["changed"] == false, "{result}");
+        return Ok(());
+    }
     let said = refused(&drill.cluster, &["upgrade", "finalize"])?;
     for server in old {
         ensure!(said.contains(&server.replace('-', " ")), "{said}");
