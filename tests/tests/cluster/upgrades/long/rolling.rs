@@ -99,9 +99,13 @@ fn no_operation_fails_during_an_upgrade_and_a_rollback(release: Release) -> Resu
         }
 
         let follower = followers_first(drill)?.remove(0);
+        let refusal = match release.level {
+            1 => "use a newer quarry",
+            _ => "this metaserver is too old",
+        };
         for (server, reason) in [
             ("dataserver-1", "dataserver 1 is too old"),
-            (&follower, "use a newer quarry"),
+            (&follower, refusal),
         ] {
             drill.cluster.stop(server)?;
             let log = refusals::exits(&mut drill.cluster, server, release)?;
