@@ -52,8 +52,6 @@ pub struct Settings {
     pub program: Option<PathBuf>,
     /// The protocol for transactions among three or more shards.
     pub commit_protocol: crate::shards::commit::Protocol,
-    /// The whole configuration, as the header of a checkpoint stores it.
-    pub for_checkpoints: Vec<(String, u64)>,
 }
 
 impl Settings {
@@ -80,6 +78,8 @@ pub struct ShardService {
     pub(super) endpoint: Endpoint,
     pub(super) authority: Authority,
     pub(super) settings: Settings,
+    /// The whole configuration, as the header of a checkpoint stores it.
+    pub(crate) checkpoint_settings: Vec<(String, u64)>,
     pub(super) clock: Arc<ClusterClock>,
     /// When this service started. The previous leader may have been an earlier run of it.
     pub(super) began_at: Instant,
@@ -133,6 +133,7 @@ impl ShardService {
             health: Mutex::new(Health::with_timeouts(settings.disk_timeouts(), now)),
             leases: Mutex::new(Leases::with_length(settings.session_lease, [], now)),
             settings,
+            checkpoint_settings: Vec::new(),
             clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,
             audit: None,

@@ -102,7 +102,7 @@ impl Group {
             Arc::new(machine.with_audit(audit.clone().map(|queue| queue as Arc<dyn Sink>)));
         let raft = Arc::new(Raft::rejoin(options, Arc::clone(&kv), machine).await?);
         alarm.attach(&raft);
-        let service = ShardService::new(
+        let mut service = ShardService::new(
             Arc::clone(&raft) as Arc<dyn Consensus>,
             kv,
             Arc::clone(&setup.identity),
@@ -111,6 +111,7 @@ impl Group {
             settings(setup, replica),
             invalidations,
         );
+        service.checkpoint_settings = setup.config.for_checkpoints();
         let service = match first {
             Some(first) => service.for_shard(replica.shard, Arc::clone(first)),
             None => service.with_dashboard(Arc::clone(&setup.dashboard)),
@@ -182,7 +183,6 @@ fn settings(setup: &Setup, replica: &Replica) -> Settings {
         dir: replica.dir.clone(),
         program: config.program.clone(),
         commit_protocol: config.commit_protocol,
-        for_checkpoints: config.for_checkpoints(),
     }
 }
 

@@ -63,6 +63,22 @@ pub(in crate::serve) enum Call {
     Cancellation(Step),
     /// Reply: `Usage`. A leader before release 0.3.0 refuses it as malformed.
     Usage,
+    /// From shard 0, at feature level 3: disks are short of space. Reply: the bytes that are about to be freed, as `u64`.
+    Pressure {
+        /// How short.
+        pressure: Pressure,
+        /// The bytes that would be enough.
+        wanted: u64,
+    },
+}
+
+/// The watermark that the fullest disk has passed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::serve) enum Pressure {
+    /// Garbage is deleted early.
+    Low,
+    /// Deleted files are purged early too.
+    Critical,
 }
 
 fn encoded<T: Serialize>(value: T) -> Result<Bytes> {
@@ -192,6 +208,7 @@ impl ShardService {
             Call::Members => encoded(self.consensus.members()),
             Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
             Call::Usage => encoded(self.own_usage().await),
+            Call::Pressure { pressure, wanted } => encoded(self.handle_pressure(pressure, wanted)?),
             Call::Warnings => encoded(self.shard_warnings()?),
             Call::Report => encoded(self.shard_report().await?),
             Call::Schedules(caller) => encoded(blocking(|| self.visible_schedules(&caller))?),

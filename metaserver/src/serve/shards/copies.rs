@@ -78,7 +78,6 @@ impl ShardService {
                 reply(Ok(first.map(|(until, _)| until)))
             }
             Request::MakeRoom(bytes) => reply(self.make_room(bytes).await),
-            Request::Pressure { pressure, wanted } => reply(self.handle_pressure(pressure, wanted)),
             Request::Conversion(query) => self.answer_policy_query(query).await,
             Request::Inventory(query) => reply(map_copy::list_own_inventory(self, query).await),
         }

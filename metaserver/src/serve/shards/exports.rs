@@ -208,7 +208,7 @@ impl ClusterService {
             self.shards.exports.get(number)?,
             self.identity.name().server_id()?,
         );
-        let (settings, now) = (self.settings.for_checkpoints.clone(), self.clock.now());
+        let (settings, now) = (self.checkpoint_settings.clone(), self.clock.now());
         let header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
         if header.shards as usize != count || (count > 1 && !has_held) {
             return Err(interrupted());

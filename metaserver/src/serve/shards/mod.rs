@@ -22,7 +22,7 @@ mod totals;
 pub(super) mod transactions;
 mod transport;
 
-pub(super) use calls::{Call, LONG_CALL, SHORT_CALL};
+pub(super) use calls::{Call, LONG_CALL, Pressure, SHORT_CALL};
 pub(super) use members::follow_shard_table;
 
 use super::ShardService;

@@ -1,8 +1,8 @@
 //! The leader's periodic work: expiring sessions and purging orphans.
 
 use super::reclaim::Purging;
+use crate::serve::shards::Pressure;
 use crate::serve::{ShardService, lookup};
-use crate::shards::map_copy::Pressure;
 use quarry_common::ids::InodeId;
 use quarry_common::worker::Pace;
 use quarry_common::{Error, Result};

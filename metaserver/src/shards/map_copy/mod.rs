@@ -72,22 +72,6 @@ pub enum Request {
     Conversion(quarry_metaserver_state::contents::policies::Query),
     /// From shard 0: the referenced chunks in a range of orders. Reply: [`InventoryPage`].
     Inventory(InventoryQuery),
-    /// From shard 0, at feature level 3: disks are short of space. Reply: the bytes that are about to be freed, as `u64`.
-    Pressure {
-        /// How short.
-        pressure: Pressure,
-        /// The bytes that would be enough.
-        wanted: u64,
-    },
-}
-
-/// The watermark that the fullest disk has passed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Pressure {
-    /// Garbage is deleted early.
-    Low,
-    /// Deleted files are purged early too.
-    Critical,
 }
 
 /// Sends a request to the leader of a shard.

@@ -12,7 +12,7 @@ mod watermarks;
 pub(super) use shortage::Purging;
 
 use crate::serve::ShardService;
-use crate::shards::map_copy::Pressure;
+use crate::serve::shards::Pressure;
 use ledger::Ledger;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::sync::lock;

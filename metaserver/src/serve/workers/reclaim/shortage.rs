@@ -5,8 +5,9 @@
 use super::{backlog, watermarks};
 use crate::controller::{DiskLiveness, PendingReclaim};
 use crate::serve::ShardService;
-use crate::shards::link::{join_all, timeout};
-use crate::shards::map_copy::{self, Pressure, Request};
+use crate::serve::shards::{Call, Pressure};
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request};
 use quarry_common::ids::ShardId;
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
@@ -94,16 +95,12 @@ impl ShardService {
         if self.level()? < FeatureLevel::V3 {
             return Ok((backlog, count == 1));
         }
-        let mut calls = Vec::new();
-        for shard in (1..count).map(ShardId) {
-            let call = map_copy::call::<u64>(self, shard, Request::Pressure { pressure, wanted });
-            calls.push(timeout(self, ANSWER_WITHIN, call));
-        }
+        let call = Call::Pressure { pressure, wanted };
         let mut is_complete = true;
-        for answer in join_all(calls).await {
+        for (_, answer) in self.ask_other_shards::<u64>(call, ANSWER_WITHIN).await? {
             match answer {
-                Some(Ok(bytes)) => backlog = backlog.saturating_add(bytes),
-                _ => is_complete = false,
+                Ok(bytes) => backlog = backlog.saturating_add(bytes),
+                Err(_) => is_complete = false,
             }
         }
         Ok((backlog, is_complete))

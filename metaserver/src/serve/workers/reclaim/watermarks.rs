@@ -1,6 +1,6 @@
 //! The levels of free space at which garbage, and then deleted files, are given up early.
 
-use crate::shards::map_copy::Pressure;
+use crate::serve::shards::Pressure;
 use quarry_common::limits::{CHUNK_LEN_MAX, kept_from_clients, kept_from_copies};
 
 /// The most that is reclaimed at a time, in thousandths of the capacity. One small full disk says little about the
