@@ -114,7 +114,7 @@ impl SyncTimes {
         state.needed = answered.into_iter().take(count).max().unwrap_or_default();
     }
 
-    /// What is added to the timeouts for contact between a leader and its followers. Two entries are in flight, each is
+    /// The extension of the timeouts for contact between a leader and its followers. Two entries are in flight, each is
     /// synced by the leader and then by a follower, and a probe may come first.
     pub(crate) fn contact_slack(&self) -> Duration {
         let state = lock(&self.0);
@@ -122,7 +122,7 @@ impl SyncTimes {
         5 * allowed(own.max(state.needed))
     }
 
-    /// What is added to the timeouts of an election with this member: a probe, a vote and the leader's first entry.
+    /// The extension of the timeouts of an election with this member: a probe, a vote and the leader's first entry.
     pub(crate) fn election_slack(&self) -> Duration {
         let state = lock(&self.0);
         3 * allowed(state.longest().max(state.needed))

@@ -40,7 +40,7 @@ pub(in crate::serve) struct PendingDeletes {
     queue: Mutex<Option<(u64, DeleteQueue)>>,
     /// Set when a command may have marked chunks that the queue lacks.
     is_incomplete: AtomicBool,
-    /// What decides which deletes are due early.
+    /// The criteria for early deletes.
     pub(super) reclaim: std::sync::Mutex<ReclaimState>,
 }
 

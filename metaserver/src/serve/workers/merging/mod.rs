@@ -29,7 +29,7 @@ const AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// The limit on the files of one pass, on the files that are reclaimed concurrently, and on concurrent merges.
 const AT_ONCE_MAX: usize = 256;
 
-/// What the merges of a shard share.
+/// The shared state of a shard's merges.
 struct Merger {
     service: Arc<ShardService>,
     /// One permit per concurrent merge.

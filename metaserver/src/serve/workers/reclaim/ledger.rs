@@ -16,7 +16,7 @@ const STEPS_MAX: u64 = 3;
 /// A file's chunks are collected when this many are listed, whatever their length.
 const FILE_CHUNKS_MAX: usize = 32_768;
 
-/// Limits on the whole ledger, about 100 MB. What is not listed keeps the usual grace period.
+/// Limits on the whole ledger, about 100 MB. Unlisted chunks keep the usual grace period.
 const FILES_MAX: usize = 65_536;
 const CHUNKS_MAX: usize = 2 << 20;
 

@@ -12,7 +12,7 @@ struct Watermarks {
     low: u64,
     /// Halfway between where background copies stop and where clients do, so that copies never cost deleted files.
     critical: u64,
-    /// What a purge aims at.
+    /// The free space at which purging stops.
     target: u64,
 }
 

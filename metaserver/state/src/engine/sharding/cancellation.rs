@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 /// The key of the record in shard 0's `system`.
 const KEY: &[u8] = b"shards/cancelled";
 
-/// What remains of cancelled shards.
+/// The records of cancelled shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cancellations {
     /// The number of cancellations so far. It fences requests that were sent before the latest one.

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 /// The most hard links of a file that are searched for one outside the removed trees.
 const NAMES_MAX: usize = 256;
 
-/// What an extent belongs to. Shared bytes count for the first.
+/// The owner of an extent. Shared bytes count for the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holder {
     Live,
