@@ -22,6 +22,7 @@ use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, ReadReply, SM
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// Stall timeout for a small reply or the next frame from one replica. It grows with each round, and on slow links (see
 /// [`with_stall_timeout`]).
@@ -55,19 +56,27 @@ enum Answer {
 impl DataLink {
     /// Reads a range of a chunk, from the disk cache if possible. `file` names the file in errors.
     ///
+    /// `missing` is notified whenever a disk lacks the chunk. Only the metadata shows whether the chunk was replaced or
+    /// that disk has lost it, so this function keeps waiting for the disks that have not answered.
+    ///
     /// # Errors
     /// `Io`, listing each replica's failure, if all replicas are bad or none was readable within the data deadline,
     /// and likewise with too few fragments;
     /// `BadCapability` if the caller must fetch the extents again; `WrongRole` if this client is revoked.
-    pub async fn fetch(&self, file: &str, range: &ChunkRange) -> Result<Vec<Bytes>> {
+    pub async fn fetch(
+        &self,
+        file: &str,
+        range: &ChunkRange,
+        missing: &Notify,
+    ) -> Result<Vec<Bytes>> {
         let Some(cache) = &self.disk_cache else {
-            return self.fetch_from_replicas(file, range).await;
+            return self.fetch_from_replicas(file, range, missing).await;
         };
         if let Some(found) = cache.get(range).await {
             return Ok(vec![found]);
         }
         let whole = whole_blocks(range);
-        let mut pieces = self.fetch_from_replicas(file, &whole).await?;
+        let mut pieces = self.fetch_from_replicas(file, &whole, missing).await?;
         cache.put(&whole, &pieces);
         cut(
             &mut pieces,
@@ -77,7 +86,12 @@ impl DataLink {
         Ok(pieces)
     }
 
-    async fn fetch_from_replicas(&self, file: &str, range: &ChunkRange) -> Result<Vec<Bytes>> {
+    async fn fetch_from_replicas(
+        &self,
+        file: &str,
+        range: &ChunkRange,
+        missing: &Notify,
+    ) -> Result<Vec<Bytes>> {
         let begun = Instant::now();
         let deadline = begun + self.deadline;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
@@ -88,7 +102,7 @@ impl DataLink {
             let map = self.map.get();
             // The map of the first round may not have the pool yet.
             if let Some(scheme) = scheme_of(&map, range.pool) {
-                match Box::pin(self.fetch_from_fragments(file, range, scheme)).await {
+                match Box::pin(self.fetch_from_fragments(file, range, scheme, missing)).await {
                     // Each member also serves the original bytes, like a replica.
                     Err(error) if error.code == Code::NotSupported => {}
                     done => return done,
@@ -112,13 +126,19 @@ impl DataLink {
             let mut untried = sources.into_iter();
             let mut failed: Vec<(DiskId, Error)> = Vec::new();
             while let Some(source) = untried.next() {
+                let handle_failure = |disk: DiskId, error: Error| {
+                    if error.code == Code::ChunkMissing {
+                        missing.notify_one();
+                    }
+                    failed.push((disk, error));
+                };
                 let answered = self.race(
                     range,
                     &have,
                     source,
                     &mut untried,
                     stall_timeout,
-                    &mut failed,
+                    handle_failure,
                 );
                 let Some((disk, answer)) = answered.await else {
                     continue;
@@ -232,7 +252,7 @@ impl DataLink {
         }
     }
 
-    /// Reads from one replica, and sends a hedged read to another if the first is slow. Failures are added to `failed`.
+    /// Reads from one replica, and sends a hedged read to another if the first is slow.
     async fn race(
         &self,
         range: &ChunkRange,
@@ -240,7 +260,7 @@ impl DataLink {
         source: Source,
         untried: &mut impl Iterator<Item = Source>,
         stall_timeout: Duration,
-        failed: &mut Vec<(DiskId, Error)>,
+        mut handle_failure: impl FnMut(DiskId, Error),
     ) -> Option<(DiskId, Answer)> {
         let late = tokio::time::sleep(self.health.hedge_after());
         let first = self.ask(range, have, &source, stall_timeout);
@@ -248,7 +268,7 @@ impl DataLink {
         let mut settle = |disk: DiskId, outcome: Result<Answer>| match outcome {
             Ok(answer) => Some((disk, answer)),
             Err(error) => {
-                failed.push((disk, error));
+                handle_failure(disk, error);
                 None
             }
         };

@@ -25,6 +25,7 @@ use quarry_common::wire::data::frame::check_crcs;
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, ReadReply};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use tokio::sync::Notify;
 
 /// A longer fetch uses a bulk stream or TCP, as a read from a replica does.
 const SMALL_FETCH_LEN_MAX: u32 = 128 << 10;
@@ -44,13 +45,14 @@ impl DataLink {
         file: &str,
         range: &ChunkRange,
         scheme: Scheme,
+        missing: &Notify,
     ) -> Result<Vec<Bytes>> {
         let begun = Instant::now();
         let deadline = begun + self.deadline;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         let (mut round, mut bad_rounds) = (0, 0);
         loop {
-            let error = match self.read_fragments(range, scheme, round).await {
+            let error = match self.read_fragments(range, scheme, round, missing).await {
                 Ok(blocks) => return Ok(join(blocks)),
                 Err(error) if matches!(error.code, Code::BadCapability | Code::NotSupported) => {
                     return Err(error);
@@ -84,6 +86,7 @@ impl DataLink {
         range: &ChunkRange,
         scheme: Scheme,
         round: u32,
+        missing: &Notify,
     ) -> Result<Vec<Bytes>> {
         let map = self.map.get();
         let source = GroupSource {
@@ -93,6 +96,7 @@ impl DataLink {
             range,
             scheme,
             round,
+            missing,
             last_asked: Mutex::default(),
         };
         let trailer = match self.trailers.get(range) {
@@ -133,6 +137,8 @@ struct GroupSource<'a> {
     scheme: Scheme,
     /// The number of attempts that have failed.
     round: u32,
+    /// Notified when a disk lacks its fragment.
+    missing: &'a Notify,
     last_asked: Mutex<[Option<DiskId>; FRAGMENTS_MAX]>,
 }
 
@@ -332,6 +338,9 @@ impl FragmentSource for GroupSource<'_> {
                 Err(error) => error,
             };
             tracing::debug!(%disk, %error, chunk = %self.range.chunk, fragment = %index, "cannot read a fragment");
+            if error.code == Code::ChunkMissing {
+                self.missing.notify_one();
+            }
             // Only a complete member must have the fragment.
             if has_part(&error) || self.member(index, MemberState::Complete) == Some(disk) {
                 self.link.note_failure(disk, &error);

@@ -21,6 +21,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The unit of read-ahead. Each unit is read from one replica.
@@ -35,7 +36,8 @@ const PIECE_COST_MIN: u64 = 64 << 10;
 /// A read fails if its data moves this often in a row before it can be fetched.
 const MOVES_MAX: u32 = 16;
 
-/// How often a read that waits for the dataservers checks that the file still refers to its chunk.
+/// How often a read that waits for the dataservers checks that the file still refers to its chunk. It also checks
+/// as soon as a disk lacks the chunk.
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Zeros for holes.
@@ -246,23 +248,25 @@ impl Reader {
     /// Fetches the chunk range at `offset` of the file. Fails with `Io` if the chunk is replaced while the read waits:
     /// it may then remain only on a dataserver that is down.
     async fn fetch(&self, offset: u64, range: &ChunkRange) -> Result<Vec<Bytes>> {
+        let missing = Notify::new();
         let replaced = async {
             loop {
-                tokio::time::sleep(RECHECK_EVERY).await;
+                let _ = tokio::time::timeout(RECHECK_EVERY, missing.notified()).await;
                 let window = Box::pin(Window::fetch(&self.context, self.inode, offset, 1)).await;
                 match window.map(|window| window.at(offset, 1)) {
                     Ok(Some(Segment::Chunk(now)))
                         if (now.pool, now.chunk) == (range.pool, range.chunk) => {}
-                    Ok(Some(_)) => return,
-                    Ok(None) | Err(_) => {}
+                    Err(error) if error.code != Code::Stale => {}
+                    // The range has moved, or is gone.
+                    _ => return,
                 }
             }
         };
         tokio::select! {
             biased;
-            fetched = self.context.shared.data.fetch(&self.name, range) => fetched,
+            fetched = self.context.shared.data.fetch(&self.name, range, &missing) => fetched,
             () = replaced => {
-                let text = format!("{}: chunk {} was replaced during a read", self.name, range.chunk);
+                let text = format!("{}: chunk {} was replaced or deleted during a read", self.name, range.chunk);
                 Err(Error::new(Code::Io, text))
             }
         }

@@ -196,3 +196,42 @@ async fn bytes_that_are_in_another_chunk_by_now_are_found_there() {
     fake.state().chunks.retain(|place, _| !old.contains(place));
     assert!(reading.read_at(0, 5_000).await.unwrap().concat() == content(5_000));
 }
+
+/// Two disks have deleted a replaced chunk, as after a conversion. The third is dead or hangs, and might still have it.
+#[tokio::test]
+async fn a_reader_does_not_wait_for_the_last_replica_of_a_replaced_chunk() {
+    for (disk, hangs) in (1..=3).flat_map(|disk| [(DiskId(disk), false), (DiskId(disk), true)]) {
+        let fake = Fake::new(3);
+        let (client, other) = (fake.client().await, fake.client().await);
+        publish(&client, b"/file", &content(MIB)).await.unwrap();
+        let inode = client.stat(b"/file").await.unwrap().inode;
+        let opened_at = Instant::now();
+        let (reading, _) = client.open_shared(inode).await.unwrap();
+        reading.read_at(0, 10).await.unwrap();
+        let old: Vec<_> = fake.state().chunks.keys().copied().collect();
+        let (writing, _) = other.open_shared(inode).await.unwrap();
+        writing.write_at(0, content(MIB).into()).await.unwrap();
+        writing.sync().await.unwrap();
+        fake.state().chunks.retain(|place, _| !old.contains(place));
+        fake.state().reads.clear();
+        match hangs {
+            true => fake.state().faults.slow = [(disk, Duration::from_secs(3_600))].into(),
+            false => fake.state().faults.dead = [disk].into(),
+        }
+
+        // In virtual time this allows for hedged reads, but for no stall timeout and no periodic check.
+        tokio::time::pause();
+        let read =
+            tokio::time::timeout(Duration::from_secs(3), Box::pin(reading.read_at(0, MIB))).await;
+        tokio::time::resume();
+        let reads = fake.state().reads.clone();
+        let read =
+            read.unwrap_or_else(|_| panic!("waits for disk {disk} (hangs: {hangs}): {reads:?}"));
+        assert!(read.unwrap().concat() == content(MIB));
+        let extents_expired = opened_at.elapsed() >= Duration::from_secs(2);
+        assert!(
+            reads.values().sum::<u32>() > 1 || extents_expired,
+            "the old chunk was not tried"
+        );
+    }
+}
