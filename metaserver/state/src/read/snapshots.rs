@@ -7,13 +7,14 @@ use crate::format::access_mask::AccessMask;
 use crate::format::history_records::CoverRecord;
 use crate::format::keys::{self, CoverKey};
 use crate::format::records::{InodeRecord, NumberRecord, Record};
-use crate::namespace::undelete;
 use crate::ops::history::schedules;
+use crate::ops::settings;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::SETTLED_MAX;
 use quarry_common::wire::meta::{ReadReply, Settled, SnapshotUsage, Touched};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_store::{Family, after_prefix, try_scan};
+use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
@@ -55,7 +56,8 @@ impl Reader<'_> {
         Ok(ReadReply::Schedules(told.collect()))
     }
 
-    /// What may differ between two snapshots of a directory, with names only where the caller may list them.
+    /// What may differ between two snapshots of a directory, with only those names that the caller can list in one of
+    /// the two.
     pub(super) fn touched(
         &self,
         dir: InodeId,
@@ -72,36 +74,47 @@ impl Reader<'_> {
         }
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
         if let ReadReply::Touched { touched, .. } = &mut reply {
-            self.leave_out_hidden(older, touched)?;
+            let old = self.listable(&AtSnapshot::new(self.state, older), touched)?;
+            let new = match newer {
+                Some(newer) => self.listable(&AtSnapshot::new(self.state, newer), touched)?,
+                None => self.listable(self.state, touched)?,
+            };
+            touched.retain(|one| {
+                matches!(one, Touched::Inode(_)) || old.contains(one) || new.contains(one)
+            });
         }
         Ok(reply)
     }
 
-    /// Leaves out names in directories that the caller could not list in a snapshot.
-    fn leave_out_hidden(&self, at: Version, touched: &mut Vec<Touched>) -> Result<()> {
-        let then = Reader {
-            state: &AtSnapshot::new(self.state, at),
+    /// The names in `touched` that a listing of their directory in `state` shows to the caller.
+    fn listable(&self, state: &dyn KvRead, touched: &[Touched]) -> Result<BTreeSet<Touched>> {
+        let side = Reader {
+            state,
             caller: self.caller,
             snapshot: None,
         };
-        let mut may_list: BTreeMap<InodeId, bool> = BTreeMap::new();
-        for one in touched.iter() {
-            if let Touched::Name(dir, _) = one
-                && !may_list.contains_key(dir)
-            {
-                let may = match then.found(*dir) {
-                    Ok(record) => then.permits(*dir, &record, AccessMask::READ)?,
+        let (mut may_list, mut names) = (BTreeMap::new(), BTreeSet::new());
+        for one in touched {
+            let Touched::Name(dir, name) = one else {
+                continue;
+            };
+            let may = match may_list.entry(*dir) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(new) => *new.insert(match side.found(*dir) {
+                    Ok(record) => side.permits(*dir, &record, AccessMask::READ)?,
                     Err(error) if error.code == Code::Stale => false,
                     Err(error) => return Err(error),
-                };
-                may_list.insert(*dir, may);
+                }),
+            };
+            if may
+                && state
+                    .get(Family::Dentries, &keys::dentry(*dir, name))?
+                    .is_some()
+            {
+                names.insert(one.clone());
             }
         }
-        touched.retain(|one| match one {
-            Touched::Inode(_) => true,
-            Touched::Name(dir, _) => may_list.get(dir) == Some(&true),
-        });
-        Ok(())
+        Ok(names)
     }
 
     /// Bytes that are kept for the snapshots of a directory, from counters: one a cover and snapshot.
@@ -149,11 +162,8 @@ impl Reader<'_> {
     /// Directories of a tree that have settings of their own, and those that lead to them.
     pub(super) fn settled(&self, top: InodeId) -> Result<ReadReply> {
         let table = Table::load(self.state, Version(0))?;
-        let scheduled = schedules::schedules(self.state, None)?;
-        let own = table
-            .directories()
-            .chain(scheduled.iter().map(|(dir, ..)| *dir));
-        let own: BTreeSet<InodeId> = own.chain(undelete::with_periods(self.state)?).collect();
+        let own = table.directories().chain(settings::indexed(self.state)?);
+        let own: BTreeSet<InodeId> = own.collect();
         // Whether the way up from a directory leads to the top.
         let mut is_inside = BTreeMap::new();
         for dir in own {
@@ -188,11 +198,87 @@ impl Reader<'_> {
 pub fn check_settled(count: usize) -> Result<()> {
     if count > SETTLED_MAX {
         let text = format!(
-            "more than {SETTLED_MAX} directories below it have snapshots, schedules or an \
+            "more than {SETTLED_MAX} directories below it have snapshots, schedules, a quota or an \
              undelete policy, or contain one that does: process its subdirectories one at a \
              time"
         );
         return Err(Error::new(Code::TooBig, text));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{World, root, user};
+    use quarry_common::wire::meta::{Op, OpReply, Read, SetAttr};
+
+    fn snapshot(world: &mut World, dir: InodeId, name: &str) -> Version {
+        let name = name.as_bytes().to_vec();
+        match world.op(&root(), Op::TakeSnapshot { dir, name }).unwrap() {
+            OpReply::Snapshot(snapshot) => snapshot.at,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The touched names that an ordinary user gets, sorted.
+    fn names(world: &World, dir: InodeId, older: Version, newer: Option<Version>) -> Vec<String> {
+        let (mut names, mut after) = (BTreeSet::new(), None);
+        loop {
+            let read = Read::Touched {
+                dir,
+                older,
+                newer,
+                after,
+            };
+            let Ok(ReadReply::Touched { touched, next }) = world.read(&user(7, &[7]), read) else {
+                panic!("no list of changes")
+            };
+            for one in touched {
+                if let Touched::Name(_, name) = one {
+                    names.insert(String::from_utf8(name).unwrap());
+                }
+            }
+            if next.is_none() {
+                return names.into_iter().collect();
+            }
+            after = next;
+        }
+    }
+
+    #[test]
+    fn a_diff_has_only_the_names_that_a_listing_of_either_side_shows() {
+        for (before, after, expected) in [
+            (0o755, 0o755, vec!["new", "old"]),
+            (0o755, 0o711, vec!["old"]),
+            (0o711, 0o755, vec!["new"]),
+            (0o711, 0o700, vec![]),
+        ] {
+            let world = &mut World::in_memory();
+            let top = world
+                .mkdir(&root(), InodeId::ROOT, "top", 0o755)
+                .unwrap()
+                .inode;
+            let inode = world.mkdir(&root(), top, "dir", before).unwrap().inode;
+            world.put(inode, "old", b"");
+            let older = snapshot(world, top, "older");
+            world.unlink(&root(), inode, "old").unwrap();
+            world.put(inode, "transient", b"");
+            snapshot(world, top, "between");
+            world.unlink(&root(), inode, "transient").unwrap();
+            let set = SetAttr {
+                mode: Some(after),
+                ..SetAttr::default()
+            };
+            world.op(&root(), Op::SetAttr { inode, set }).unwrap();
+            world.put(inode, "new", b"");
+            for newer in [Some(snapshot(world, top, "newer")), None] {
+                assert_eq!(
+                    names(world, top, older, newer),
+                    expected,
+                    "{before:o} to {after:o}"
+                );
+            }
+        }
+    }
 }
