@@ -116,7 +116,7 @@ pub const FRAGMENTS_MAX: usize = 16;
 /// [`REPLICAS_MAX`].
 pub const PARITY_MAX: usize = 6;
 
-/// A shorter chunk stays replicated, because padding and file headers would use up most of the saving.
+/// A chunk of this length is erasure-coded as it is, whatever its padding. A file that stores less stays replicated.
 pub const ERASURE_CHUNK_LEN_MIN: u32 = 4 << 20;
 
 /// Placement groups of one pool: rows are fetched whole by a new client (1 M × 40 B).

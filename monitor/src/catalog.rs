@@ -144,6 +144,10 @@ metrics! {
     CLUSTER_POOL_HOST_LOSS_LACKING: Gauge = "quarry_cluster_pool_host_loss_lacking_bytes";
     /// Disk space by kind: live, undelete, snapshots, overwritten, garbage, other or trash.
     CLUSTER_SPACE: Gauge = "quarry_cluster_space_bytes";
+    /// File data of a shard by the state of its erasure coding: converted, due or waiting.
+    CLUSTER_CONVERSION: Gauge = "quarry_cluster_conversion_bytes";
+    /// File data under an erasure policy that stays replicated: small_files, shared_chunks or isolated_chunks.
+    CLUSTER_CONVERSION_SKIPPED: Gauge = "quarry_cluster_conversion_skipped_bytes";
     /// The capacity of the disks of a device class that are in service.
     CLUSTER_CLASS_SIZE: Gauge = "quarry_cluster_class_size_bytes";
     /// Free space on the disks of a device class that are in service.
@@ -160,6 +164,8 @@ metrics! {
     CLUSTER_CHECKPOINT_TIME: Gauge = "quarry_cluster_checkpoint_timestamp_seconds";
     /// 1 if the last scheduled checkpoint failed.
     CLUSTER_CHECKPOINT_FAILING: Gauge = "quarry_cluster_checkpoint_failing";
+    /// How long ago the metadata archive last had every change.
+    CLUSTER_ARCHIVE_LAG: Gauge = "quarry_cluster_archive_lag_seconds";
 
     /// The time from the arrival of a request or stream to its end.
     DATASERVER_REQUEST_DURATION: Histogram = "quarry_dataserver_request_duration_seconds";

@@ -128,11 +128,12 @@ pub(super) fn collect_schedules(
     Ok(())
 }
 
-/// The leader of shard 0 adds the cluster's metrics, and any other leader only its schedules.
+/// Each leader adds its shard's conversion and schedules, and that of shard 0 also the cluster's metrics.
 async fn collect_as_leader(
     service: &Arc<ShardService>,
     samples: &mut Samples,
 ) -> quarry_common::Result<()> {
+    blocking(|| service.collect_conversion(&mut samples.series()))?;
     if let Some(cluster) = service.cluster() {
         return super::cluster::metrics::collect(&cluster, samples).await;
     }

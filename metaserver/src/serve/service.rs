@@ -95,6 +95,8 @@ pub struct ShardService {
     /// Connections to other servers, for the leader's own requests.
     pub(super) dial: Dial,
     pub(super) pending_deletes: super::workers::gc::PendingDeletes,
+    /// The data that the latest scan for conversion has skipped.
+    pub(super) conversion_skipped: Mutex<Option<quarry_common::wire::meta::convert::Skipped>>,
     pub(super) handlers: HandlerState,
     pub(super) shards: ShardState,
     /// `None` in every shard but shard 0.
@@ -144,6 +146,7 @@ impl ShardService {
             dial: Dial::new(endpoint.offering(Revision::LATEST)),
             endpoint,
             pending_deletes: Default::default(),
+            conversion_skipped: Mutex::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
             workers: Default::default(),

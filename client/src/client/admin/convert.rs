@@ -3,12 +3,12 @@
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::meta::expect_reply;
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::convert::{
-    ConvertOp, ConvertReply, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
+    ConvertOp, ConvertReply, ConvertStatus, DirectoryPolicy, RedundancyPolicy, Skipped,
 };
 
 impl Client {
@@ -69,6 +69,19 @@ impl Client {
     pub async fn convert_status(&self) -> Result<ConvertStatus> {
         let reply = self.convert(ConvertOp::Status).await?;
         expect_reply!(reply, ConvertReply::Status(status) => status, "the status of conversion")
+    }
+
+    /// Returns the data that conversion leaves replicated, or `None` if a leader has not counted it or is too old to.
+    ///
+    /// # Errors
+    /// Same as any request.
+    #[doc(hidden)]
+    pub async fn convert_skipped(&self) -> Result<Option<Skipped>> {
+        let reply = match self.convert(ConvertOp::Skipped).await {
+            Err(error) if error.code == Code::NotSupported => return Ok(None),
+            reply => reply?,
+        };
+        expect_reply!(reply, ConvertReply::Skipped(skipped) => skipped, "the data that conversion skips")
     }
 
     /// Returns the absolute path of a policy's directory, or `None` if it was removed or the caller may not see it.

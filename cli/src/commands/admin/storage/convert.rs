@@ -8,7 +8,7 @@ use anyhow::{Result, bail};
 use clap::{Subcommand, ValueEnum};
 use quarry_client::Client;
 use quarry_common::note;
-use quarry_common::wire::meta::convert::{ConvertState, ConvertStatus, DirectoryPolicy};
+use quarry_common::wire::meta::convert::{ConvertState, ConvertStatus, DirectoryPolicy, Skipped};
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::time::Duration;
@@ -50,7 +50,7 @@ enum Form {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the policies, the progress and the space saved
+    /// Show the policies, the progress, the space saved and the data that is skipped
     Status,
     /// Set how fast data is converted while clients are active
     ///
@@ -163,12 +163,12 @@ async fn status(context: &Context) -> Result<()> {
             );
         }
         listed.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok((status, listed))
+        Ok((status, client.convert_skipped().await?, listed))
     };
-    let (status, listed) = Box::pin(context.ask(ask)).await?;
+    let (status, skipped, listed) = Box::pin(context.ask(ask)).await?;
     match context.json {
-        true => context.print_json(&to_json(&status, &listed)),
-        false => context.print(&to_text(&status, &listed)),
+        true => context.print_json(&to_json(&status, skipped, &listed)),
+        false => context.print(&to_text(&status, skipped, &listed)),
     }
 }
 
@@ -182,7 +182,29 @@ fn state_text(status: &ConvertStatus) -> String {
     }
 }
 
-fn to_text(status: &ConvertStatus, listed: &[Listed]) -> String {
+/// One line for each reason that applies.
+fn skipped_lines(skipped: Option<Skipped>) -> Vec<String> {
+    let Some(skipped) = skipped else {
+        return vec!["not counted yet".into()];
+    };
+    let reasons = [
+        (skipped.small_files, "in files below 4 MiB"),
+        (
+            skipped.shared_chunks,
+            "in short chunks that are shared: packing would duplicate them",
+        ),
+        (
+            skipped.isolated_chunks,
+            "in isolated short chunks: fragments would take more space",
+        ),
+    ];
+    let applying = reasons.into_iter().filter(|(bytes, _)| *bytes > 0);
+    applying
+        .map(|(bytes, why)| format!("{} {why}", human(bytes)))
+        .collect()
+}
+
+fn to_text(status: &ConvertStatus, skipped: Option<Skipped>, listed: &[Listed]) -> String {
     let converted = format!(
         "{} in {}, stored in {}",
         human(status.converted_bytes),
@@ -198,6 +220,11 @@ fn to_text(status: &ConvertStatus, listed: &[Listed]) -> String {
         let waiting = human(status.waiting_bytes);
         lines.push(("waiting", format!("{waiting} is too young or still in use")));
     }
+    lines.extend(
+        skipped_lines(skipped)
+            .into_iter()
+            .map(|line| ("skipped", line)),
+    );
     if status.failed_chunks > 0 {
         let failed = counted(status.failed_chunks, "chunk", "chunks");
         lines.push(("failed", format!("{failed}, which the next pass retries")));
@@ -221,7 +248,7 @@ fn to_text(status: &ConvertStatus, listed: &[Listed]) -> String {
     lines.iter().map(line).collect()
 }
 
-fn to_json(status: &ConvertStatus, listed: &[Listed]) -> Value {
+fn to_json(status: &ConvertStatus, skipped: Option<Skipped>, listed: &[Listed]) -> Value {
     let policy = |(path, policy): &Listed| {
         let mut fields = json!({ "converting_back": status.converting_back.contains(&policy.dir) });
         redundancy_json(policy.policy, &mut fields);
@@ -241,6 +268,8 @@ fn to_json(status: &ConvertStatus, listed: &[Listed]) -> Value {
         "saved_bytes": status.saved_bytes,
         "due_bytes": status.due_bytes,
         "waiting_bytes": status.waiting_bytes,
+        "skipped_bytes": skipped.map(Skipped::total),
+        "skipped": skipped.map(|skipped| Value::from_iter(skipped.by_reason())),
         "failed_chunks": status.failed_chunks,
         "last_error": status.last_error,
         "policies": listed.iter().map(policy).collect::<Vec<_>>(),

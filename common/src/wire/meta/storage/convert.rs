@@ -48,6 +48,9 @@ pub enum ConvertOp {
     ToReplicas(InodeId),
     /// Sets the percentage of the time in which conversion runs while clients are active. 0 pauses it. → `Done`
     SetPace(u8),
+    /// Reports the data that conversion leaves replicated. Open to all users. → `Skipped`
+    #[doc(hidden)]
+    Skipped,
 }
 
 /// The reply to a [`ConvertOp`].
@@ -59,6 +62,9 @@ pub enum ConvertReply {
     Status(ConvertStatus),
     /// The policy of the directory, or of its nearest ancestor that has one.
     Policy(Option<DirectoryPolicy>),
+    /// The sum over all shards, or `None` unless the leader of each has counted its part.
+    #[doc(hidden)]
+    Skipped(Option<Skipped>),
 }
 
 /// Whether conversion is running.
@@ -102,4 +108,42 @@ pub struct ConvertStatus {
     pub policies: Vec<DirectoryPolicy>,
     /// The directories that are being converted back.
     pub converting_back: Vec<InodeId>,
+}
+
+/// The bytes under an erasure policy that stay replicated, by reason. Shared bytes count once for each file.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Skipped {
+    /// In files that store less than 4 MiB.
+    pub small_files: u64,
+    /// In chunks that are too short to save space, and that packing would duplicate.
+    pub shared_chunks: u64,
+    /// In chunks that are too short to save space, and have too little replicated data nearby to be packed with.
+    pub isolated_chunks: u64,
+}
+
+impl Skipped {
+    /// The bytes of each reason, with its name in JSON and in metrics.
+    pub fn by_reason(self) -> [(&'static str, u64); 3] {
+        [
+            ("small_files", self.small_files),
+            ("shared_chunks", self.shared_chunks),
+            ("isolated_chunks", self.isolated_chunks),
+        ]
+    }
+
+    /// The bytes of all reasons.
+    pub fn total(self) -> u64 {
+        let bytes = self.by_reason().map(|(_, bytes)| bytes);
+        bytes.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The sum of two counts.
+    pub fn plus(self, other: Skipped) -> Skipped {
+        Skipped {
+            small_files: self.small_files.saturating_add(other.small_files),
+            shared_chunks: self.shared_chunks.saturating_add(other.shared_chunks),
+            isolated_chunks: self.isolated_chunks.saturating_add(other.isolated_chunks),
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
+use crate::serve::shards::{Call, SHORT_CALL};
 use crate::serve::workers::conversion::{has_erasure_pool, pool_of};
 use crate::serve::workers::merging::replicated_pool;
 use crate::shards::link::join_all;
@@ -10,6 +11,7 @@ use quarry_common::ids::{InodeId, ShardId, Uid, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::convert::{
     ConvertOp, ConvertReply, ConvertState, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
+    Skipped,
 };
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::contents::conversion::Totals;
@@ -24,6 +26,7 @@ impl ClusterService {
         self.consensus.read_barrier().await?;
         let change = match op {
             ConvertOp::Status => return self.convert_status().await.map(ConvertReply::Status),
+            ConvertOp::Skipped => return self.skipped().await.map(ConvertReply::Skipped),
             ConvertOp::Policy(dir) => return self.policy_of(dir).await.map(ConvertReply::Policy),
             ConvertOp::SetPolicy { dir, policy } => {
                 self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
@@ -113,6 +116,20 @@ impl ClusterService {
         }
         let found: Result<Vec<_>> = join_all(calls).await.into_iter().collect();
         Ok(found?.concat())
+    }
+
+    /// The skipped data of all shards. `None` if a leader has not counted yet, does not answer, or is of an older release.
+    async fn skipped(&self) -> Result<Option<Skipped>> {
+        if !has_erasure_pool(&self.map()) {
+            return Ok(Some(Skipped::default()));
+        }
+        let others = self.ask_other_shards::<Option<Skipped>>(Call::ConversionSkipped, SHORT_CALL);
+        let others = others
+            .await?
+            .into_iter()
+            .map(|(_, reply)| reply.ok().flatten());
+        let mut all = others.chain([self.own_skipped()]);
+        Ok(all.try_fold(Skipped::default(), |sum, one| Some(sum.plus(one?))))
     }
 
     async fn convert_status(&self) -> Result<ConvertStatus> {

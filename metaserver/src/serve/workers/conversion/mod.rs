@@ -1,10 +1,11 @@
 //! Conversion between replicas and erasure coding, on the leader of each shard.
 //!
 //! This file answers the leaders' queries about policies. `pass` is the background task that works through the due
-//! chunks, and `chunk` has the dataservers convert them.
+//! chunks, `chunk` has the dataservers convert them, and `report` has the figures.
 
 mod chunk;
 mod pass;
+mod report;
 
 pub(in crate::serve) use pass::convert;
 
@@ -16,7 +17,6 @@ use quarry_common::erasure::Scheme;
 use quarry_common::ids::{PoolId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::contents::conversion::{self, Totals};
 use quarry_metaserver_state::contents::policies::{self, Query};
 use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
@@ -54,16 +54,7 @@ impl ShardService {
                 policies::policies(&*view)?,
                 self.cluster_has_clients(),
             ))),
-            Query::Progress => {
-                let (mut sum, map) = (Totals::default(), self.map());
-                for (pool, _) in erasure_pools(&map) {
-                    let totals = conversion::totals(&*view, pool)?;
-                    sum.chunks += totals.chunks;
-                    sum.bytes += totals.bytes;
-                    sum.fragment_bytes += totals.fragment_bytes;
-                }
-                reply(Ok((policies::pass(&*view)?, sum)))
-            }
+            Query::Progress => reply(Ok(self.conversion_progress()?)),
             Query::Directory(dir) => {
                 let ancestors = policies::ancestors(&*view, dir)?;
                 let record = policies::find_inode(&*view, dir)?;

@@ -2,15 +2,21 @@
 //!
 //! A pass first counts the due bytes, and then converts them in batches. The cursor is stored after every batch, so a new
 //! leader continues there. A pass that finds nothing new writes nothing.
+//!
+//! After packing short chunks the cursor stays in place, so that the same pass converts the result.
 
 use super::has_erasure_pool;
 use crate::serve::ShardService;
 use quarry_common::Result;
 use quarry_common::ids::{ShardId, Version};
+use quarry_common::limits::ERASURE_CHUNK_LEN_MIN;
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::convert::Skipped;
 use quarry_common::wire::meta::workers::TEXT_LEN_MAX;
 use quarry_common::worker::Pace;
 use quarry_metaserver_state::contents::policies::{
-    self, Change, Page, PassRecord, PoliciesRecord, Position, Query, Selector,
+    self, Candidate, Change, PassRecord, PoliciesRecord, Position, Query, ScanOptions, Selector,
+    Survey,
 };
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_state::machine::command::Action;
@@ -42,8 +48,13 @@ const STORE_AFTER: Duration = Duration::from_secs(10);
 const SERVERS_PER_CHUNK: usize = 4;
 const BATCH_CHUNKS_MAX: usize = 16;
 
+/// This many chunks below 4 MiB take the place of one in a batch, since their time goes into round trips and syncs.
+const SHORT_PER_CHUNK: usize = 8;
+
 /// Converts this shard's chunks until it is dropped. It does nothing in a cluster without erasure pools.
 pub(in crate::serve) async fn convert(service: Arc<ShardService>) {
+    // The count of an earlier term may be outdated.
+    *lock(&service.conversion_skipped) = None;
     while !has_erasure_pool(&service.map()) {
         tokio::time::sleep(EVERY).await;
     }
@@ -52,6 +63,7 @@ pub(in crate::serve) async fn convert(service: Arc<ShardService>) {
         service,
         next_pass_at: Instant::now(),
         failure_rest: Duration::ZERO,
+        packed_until: None,
     };
     loop {
         if worker.step(converter.round()).await != Some(Next::Now) {
@@ -72,6 +84,8 @@ struct Converter {
     /// A change of the policies starts a pass earlier.
     next_pass_at: Instant,
     failure_rest: Duration,
+    /// The latest pack of the pass. Each window gets one attempt, so that neither failures nor writers stall the cursor.
+    packed_until: Option<Position>,
 }
 
 impl Converter {
@@ -103,17 +117,8 @@ impl Converter {
             converted_back_until: last.converted_back_until,
             ..PassRecord::default()
         };
-        let is_concerned = blocking(|| selector.concerns(&*self.service.kv))?;
-        let mut next = is_concerned.then(Position::default);
-        while let Some(from) = next {
-            let page = self.scan(&selector, from, usize::MAX).await?;
-            for candidate in &page.candidates {
-                pass.next.get_or_insert(candidate.at);
-                pass.due_bytes += u64::from(candidate.location.len);
-            }
-            pass.waiting_bytes += page.waiting_bytes;
-            next = page.next;
-        }
+        self.packed_until = None;
+        self.count(&selector, &mut pass).await?;
         let mut then = Next::Now;
         if pass.next.is_some() {
             pass.last_error.clone_from(&last.last_error);
@@ -130,28 +135,63 @@ impl Converter {
         Ok(then)
     }
 
-    /// Converts the next batch. A chunk that fails is left to the next pass, so that it holds up no other.
+    /// Scans the whole shard. Adds the due and the waiting data to `pass`, and publishes what is skipped.
+    async fn count(&self, selector: &Selector<'_>, pass: &mut PassRecord) -> Result<()> {
+        let is_concerned = blocking(|| selector.concerns(&*self.service.kv))?;
+        let (mut next, mut skipped) = (is_concerned.then(Position::default), Skipped::default());
+        while let Some(from) = next {
+            let found = self.scan(selector, from, None).await?;
+            pass.next = pass.next.or(found.first_due());
+            pass.due_bytes += found.due_bytes();
+            pass.waiting_bytes += found.page.waiting_bytes;
+            skipped = skipped.plus(found.skipped);
+            next = found.page.next;
+        }
+        if !selector.converts_back() {
+            *lock(&self.service.conversion_skipped) = Some(skipped);
+        }
+        Ok(())
+    }
+
+    /// Packs or converts the next batch. A chunk that fails is left to the next pass, so that it holds up no other.
     async fn advance(
         &mut self,
         policies: &PoliciesRecord,
         mut pass: PassRecord,
         from: Position,
     ) -> Result<Next> {
-        let page = self
-            .next_batch(&Selector::new(policies, &pass), from)
-            .await?;
-        let begun = Instant::now();
-        let mut failures = self.service.convert_batch(&page.candidates).await;
+        let selector = Selector::new(policies, &pass);
+        if !selector.converts_back() && self.service.own_skipped().is_none() {
+            // Another leader began this pass, which may last for days.
+            self.count(&selector, &mut PassRecord::default()).await?;
+        }
+        let mut found = self.next_batch(&selector, from).await?;
+        let (first_due, begun) = (found.first_due(), Instant::now());
+        let (mut failures, next) = match found.packs.pop() {
+            Some(pack) => {
+                self.packed_until = Some(pack.at);
+                let inode = pack.at.inode;
+                let merged =
+                    Box::pin(self.service.merge_job(inode, pack.file_stored, pack.job)).await;
+                let merged = merged.map_err(|error| {
+                    error.context(format!("packing short chunks of inode {inode}"))
+                });
+                (Vec::from_iter(merged.err()), first_due)
+            }
+            None => {
+                pass.due_bytes = pass.due_bytes.saturating_sub(found.due_bytes());
+                let failures = self.service.convert_batch(&found.page.candidates).await;
+                (failures, found.page.next)
+            }
+        };
         let took = begun.elapsed();
 
-        let lens = page.candidates.iter().map(|chunk| chunk.location.len);
-        pass.due_bytes = pass.due_bytes.saturating_sub(lens.map(u64::from).sum());
         pass.failed_chunks += failures.len() as u64;
         if let Some(error) = failures.last() {
             pass.last_error = Some(error.to_string().chars().take(TEXT_LEN_MAX).collect());
         }
-        pass.next = page.next;
-        if page.next.is_none() {
+        pass.next = next;
+        if next.is_none() {
             pass.due_bytes = 0;
             self.failure_rest = match pass.failed_chunks {
                 0 => Duration::ZERO,
@@ -161,37 +201,49 @@ impl Converter {
         }
         self.store(pass).await?;
         self.yield_to_clients(took).await?;
-        match (failures.pop(), page.next) {
+        match (failures.pop(), next) {
             (Some(error), _) => Err(error),
             (None, Some(_)) => Ok(Next::Now),
             (None, None) => Ok(Next::Later),
         }
     }
 
-    /// Scans until a page has candidates, the scan ends, or it is time to store the cursor.
-    async fn next_batch(&self, selector: &Selector<'_>, mut from: Position) -> Result<Page> {
+    /// Scans until something is due, the scan ends, or it is time to store the cursor.
+    async fn next_batch(&self, selector: &Selector<'_>, mut from: Position) -> Result<Survey> {
         let servers = self.service.map().topology.servers.len();
         let limit = (servers / SERVERS_PER_CHUNK).clamp(1, BATCH_CHUNKS_MAX);
         let begun = Instant::now();
         loop {
-            let page = self.scan(selector, from, limit).await?;
-            match page.next {
-                Some(next) if page.candidates.is_empty() && begun.elapsed() < STORE_AFTER => {
+            let found = self.scan(selector, from, Some(limit)).await?;
+            match found.page.next {
+                Some(next) if found.first_due().is_none() && begun.elapsed() < STORE_AFTER => {
                     from = next;
                 }
-                _ => return Ok(page),
+                _ => return Ok(found),
             }
         }
     }
 
-    async fn scan(&self, selector: &Selector<'_>, from: Position, limit: usize) -> Result<Page> {
+    /// Scans one page. With a `limit` of chunks, it stops at a full batch.
+    async fn scan(
+        &self,
+        selector: &Selector<'_>,
+        from: Position,
+        limit: Option<usize>,
+    ) -> Result<Survey> {
         let (service, begun) = (&self.service, Instant::now());
-        let page = blocking(|| {
-            let version_before = |age| service.clock.version_before(age);
-            selector.page(&*service.kv.view(), from, limit, &version_before)
+        let found = blocking(|| {
+            let map = service.map();
+            let options = ScanOptions {
+                topology: &map.topology,
+                version_before: &|age| service.clock.version_before(age),
+                is_full: &|found| limit.is_some_and(|limit| is_full_batch(found, limit)),
+                packed_until: self.packed_until,
+            };
+            selector.survey(&*service.kv.view(), from, &options)
         })?;
         tokio::time::sleep(begun.elapsed() * SCAN_PAUSE).await;
-        Ok(page)
+        Ok(found)
     }
 
     async fn store(&self, pass: PassRecord) -> Result<()> {
@@ -212,6 +264,16 @@ impl Converter {
             tokio::time::sleep(left.min(EVERY)).await;
         }
     }
+}
+
+/// A batch is one pack, or the equivalent of `limit` chunks.
+fn is_full_batch(found: &Survey, limit: usize) -> bool {
+    let weight = |chunk: &Candidate| match chunk.location.len < ERASURE_CHUNK_LEN_MIN {
+        true => 1,
+        false => SHORT_PER_CHUNK,
+    };
+    let total: usize = found.page.candidates.iter().map(weight).sum();
+    !found.packs.is_empty() || total >= limit * SHORT_PER_CHUNK
 }
 
 /// The rest after which `shards` tasks together have worked for `percent` of the time.

@@ -26,7 +26,7 @@ const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 
 impl ShardService {
     /// Merges a range of a file that has `live` bytes, and records the garbage that this leaves.
-    pub(super) async fn merge_job(
+    pub(in crate::serve::workers) async fn merge_job(
         self: &Arc<Self>,
         inode: InodeId,
         live: u64,

@@ -15,6 +15,7 @@ mod trim;
 
 pub use edit::{Edit, OVERWRITTEN_MAX};
 pub use fragments::QUIET;
+pub(crate) use fragments::needs_merging;
 pub use fragments::{Found, Job, LISTED_EVERY, find};
 #[doc(hidden)]
 pub use fragments::{Plan, Urgency, plan};

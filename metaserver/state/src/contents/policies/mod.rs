@@ -6,8 +6,11 @@
 mod selection;
 #[cfg(test)]
 mod tests;
+mod window;
 
 pub use selection::{Candidate, Page, Position, Selector};
+#[doc(hidden)]
+pub use selection::{Pack, ScanOptions, Survey};
 
 use crate::engine::txn::{Txn, load};
 use crate::format::keys;

@@ -1,11 +1,18 @@
 use super::*;
+use crate::contents::chunks::miscounts;
+use crate::contents::conversion::testing::COLD;
+use crate::contents::merge::Merged;
+use crate::format::records::ChunkRecord;
 use crate::machine::command::Action;
+use crate::testing::consistency::each;
 use crate::testing::data::{POOL, commit};
 use crate::testing::{World, on_both, root};
 use quarry_common::erasure::Scheme;
-use quarry_common::ids::ChunkId;
+use quarry_common::ids::{ChunkId, FileOffset};
 use quarry_common::limits::ERASURE_CHUNK_LEN_MIN as LARGE;
-use quarry_common::wire::meta::Op;
+use quarry_common::wire::data::MergePart;
+use quarry_common::wire::meta::convert::Skipped;
+use quarry_common::wire::meta::{CloneRange, ExtentSource, Op, OpReply, View};
 use std::time::Duration;
 
 fn erasure(after_seconds: u32) -> Option<RedundancyPolicy> {
@@ -94,7 +101,7 @@ fn the_nearest_policy_selects_each_large_chunk_once() {
         write(world, InodeId::ROOT, "outside", &[LARGE]);
         let mut expected = write(world, deep, "long", &[LARGE; 7]);
         let overridden = write(world, hot, "overridden", &[LARGE]);
-        let mixed = write(world, cold, "mixed", &[LARGE - 1, LARGE]);
+        let mixed = write(world, cold, "mixed", &[1_000, LARGE]);
         expected.push(mixed[1]);
         assert_eq!(scan(world, 9), (vec![], 0));
 
@@ -206,4 +213,237 @@ fn the_number_of_policies_and_the_pace_are_limited() {
     assert_eq!(policies(&*world.kv).unwrap(), full);
     world.act(change(InodeId(7), None, false)).unwrap();
     world.act(one_more).unwrap();
+}
+
+const KIB: u32 = 1 << 10;
+
+/// A world with a 2+2 policy on its root, and an empty file.
+fn with_file() -> (World, InodeId) {
+    let mut world = World::in_memory();
+    prepare(&mut world);
+    world.act(change(InodeId::ROOT, erasure(0), false)).unwrap();
+    let inode = world.put(InodeId::ROOT, "f", b"").inode;
+    (world, inode)
+}
+
+/// Appends `count` chunks of `len` bytes, which their writer can still commit.
+fn append_open(world: &mut World, inode: InodeId, count: u32, len: u32) -> Vec<ChunkId> {
+    let first = world.grant(count).first;
+    let chunks: Vec<_> = (first.0..).take(count as usize).map(ChunkId).collect();
+    for chunk in &chunks {
+        let op = commit(
+            inode,
+            world.record(inode).size,
+            len.into(),
+            world.receipt(*chunk, len),
+        );
+        world.op(&root(), op).unwrap();
+    }
+    chunks
+}
+
+fn append(world: &mut World, inode: InodeId, count: u32, len: u32) {
+    let chunks = append_open(world, inode, count, len);
+    close(world, &chunks);
+    let whole = vec![(inode, world.record(inode).data_version)];
+    world.act(Action::Whole(whole)).unwrap();
+}
+
+/// Appends a clone of all of `from` to `to`.
+fn append_clone(world: &mut World, from: InodeId, to: InodeId) {
+    let range = CloneRange {
+        view: View::Live,
+        from,
+        from_offset: FileOffset(0),
+        len: world.record(from).size,
+        to,
+        to_offset: FileOffset(world.record(to).size),
+    };
+    world.op(&root(), Op::Clone(range)).unwrap();
+}
+
+/// The sum of all pages. All data is old enough.
+fn survey(world: &World, packed_until: Option<Position>) -> Survey {
+    let (state, map) = (world.kv.view(), world.map());
+    let (policies, pass) = (policies(&*state).unwrap(), pass(&*state).unwrap());
+    let options = ScanOptions {
+        topology: &map.topology,
+        version_before: &|_| Version(u64::MAX),
+        is_full: &|_| false,
+        packed_until,
+    };
+    let (mut all, mut next) = (Survey::default(), Some(Position::default()));
+    while let Some(from) = next {
+        let found = Selector::new(&policies, &pass)
+            .survey(&*state, from, &options)
+            .unwrap();
+        all.packs.extend(found.packs);
+        all.page.candidates.extend(found.page.candidates);
+        all.page.waiting_bytes += found.page.waiting_bytes;
+        all.skipped = all.skipped.plus(found.skipped);
+        next = found.page.next;
+    }
+    all
+}
+
+/// The bytes of all replicas and fragments that are needed.
+fn on_disks(world: &World) -> u64 {
+    let mut sum = 0;
+    each(&*world.kv, Family::Chunks, |_, value| {
+        let record = ChunkRecord::from_bytes(value).unwrap();
+        if record.is_stored() {
+            sum += u64::from(record.len_per_member()) * record.fragment_crcs().len().max(3) as u64;
+        }
+    });
+    sum
+}
+
+/// Packs and converts like the leader, checks that no step takes more space, and returns the number of packs.
+fn settle(world: &mut World) -> usize {
+    let packs = survey(world, None).packs;
+    for Pack { at, job, .. } in &packs {
+        let before = on_disks(world);
+        let (session, chunk) = world.worker_session(POOL);
+        let len: u64 = job.parts.iter().map(MergePart::len).sum();
+        let runs = job
+            .runs
+            .iter()
+            .map(|run| (FileOffset(run.start), run.len() as u32));
+        let merged = Merged {
+            inode: at.inode,
+            until: job.until,
+            runs: runs.collect(),
+            receipt: world.receipt(chunk, len as u32),
+        };
+        world.act(Action::Merge { session, merged }).unwrap();
+        world.end_session(session);
+        assert!(on_disks(world) <= before, "packing has duplicated data");
+    }
+    while let Some(candidate) = survey(world, None).page.candidates.pop() {
+        let before = on_disks(world);
+        world.convert(candidate.source.1);
+        assert!(on_disks(world) < before, "{candidate:?}");
+    }
+    assert_eq!(survey(world, None).first_due(), None);
+    assert_eq!(miscounts(&*world.kv), Vec::<String>::new());
+    packs.len()
+}
+
+fn coded_len(world: &World, view: View, inode: InodeId) -> u64 {
+    let extents = world.extents_of(view, inode).extents.into_iter();
+    let coded = extents
+        .filter(|extent| matches!(extent.source, ExtentSource::Chunk { pool, .. } if pool == COLD));
+    coded.map(|extent| extent.len).sum()
+}
+
+#[test]
+fn a_large_file_is_converted_whatever_the_length_of_its_chunks() {
+    // The last two exceed a window, and the extents of one merge.
+    for (count, len, packs) in [
+        (3, 2_560 * KIB, 0),
+        (100, 50_000, 1),
+        (70, 1_024 * KIB, 2),
+        (4_400, KIB, 2),
+    ] {
+        let (mut world, inode) = with_file();
+        for _ in 0..count / 100 {
+            append(&mut world, inode, 100, len);
+        }
+        if count % 100 > 0 {
+            append(&mut world, inode, count % 100, len);
+        }
+        let (before, found) = (world.stat(inode).unwrap(), survey(&world, None));
+        assert_eq!(found.due_bytes(), before.size, "{len}");
+        assert_eq!(settle(&mut world), packs, "{len}");
+        assert_eq!(coded_len(&world, View::Live, inode), before.size, "{len}");
+        assert_eq!(world.stat(inode).unwrap(), before);
+    }
+}
+
+#[test]
+fn snapshots_of_a_growing_file_share_its_pack() {
+    let (mut world, inode) = with_file();
+    let (dir, mut views) = (InodeId::ROOT, Vec::new());
+    for name in ["a", "b", "c"] {
+        append(&mut world, inode, 40, 50_000);
+        let Ok(OpReply::Snapshot(taken)) = world.op(
+            &root(),
+            Op::TakeSnapshot {
+                dir,
+                name: name.into(),
+            },
+        ) else {
+            panic!("no snapshot")
+        };
+        views.push((
+            View::Snapshot { dir, at: taken.at },
+            world.record(inode).size,
+        ));
+    }
+    assert_eq!(settle(&mut world), 1);
+    assert_eq!(world.record(inode).extents, 3);
+    for (view, size) in views {
+        assert_eq!(coded_len(&world, view, inode), size);
+    }
+}
+
+#[test]
+fn cloned_chunks_are_converted_in_place_or_reported() {
+    for is_same_file in [false, true] {
+        let (mut world, inode) = with_file();
+        append(&mut world, inode, 16, 256 * KIB);
+        append(&mut world, inode, 10, 50_000);
+        let other = world.put(InodeId::ROOT, "clone", b"").inode;
+        append_clone(&mut world, inode, if is_same_file { inode } else { other });
+        assert_eq!(settle(&mut world), 0);
+        let coded = [inode, other].map(|file| coded_len(&world, View::Live, file));
+        assert_eq!(coded[0] + coded[1], 8 << 20);
+        let expected = Skipped {
+            shared_chunks: 1_000_000,
+            ..Skipped::default()
+        };
+        assert_eq!(survey(&world, None).skipped, expected);
+    }
+}
+
+#[test]
+fn small_files_and_isolated_chunks_are_reported() {
+    let (mut world, inode) = with_file();
+    append(&mut world, inode, 1, LARGE);
+    append(&mut world, inode, 2, 1_000);
+    write(&mut world, InodeId::ROOT, "small", &[LARGE - 1]);
+    assert_eq!(settle(&mut world), 0);
+    let expected = Skipped {
+        small_files: u64::from(LARGE - 1),
+        shared_chunks: 0,
+        isolated_chunks: 2_000,
+    };
+    assert_eq!(survey(&world, None).skipped, expected);
+}
+
+#[test]
+fn a_short_pack_waits_for_younger_chunks_and_is_tried_once_in_a_pass() {
+    let (mut world, inode) = with_file();
+    append(&mut world, inode, 1, LARGE);
+    append(&mut world, inode, 9, 50_000);
+    let open = append_open(&mut world, inode, 1, 50_000);
+    assert_eq!(settle(&mut world), 0);
+    assert_eq!(survey(&world, None).page.waiting_bytes, 500_000);
+    close(&mut world, &open);
+    let found = survey(&world, None);
+    assert_eq!(found.due_bytes(), 500_000);
+    assert_eq!(survey(&world, found.first_due()).first_due(), None);
+}
+
+#[test]
+fn only_the_fragmented_window_of_a_listed_file_waits_for_merging() {
+    let (mut world, inode) = with_file();
+    append(&mut world, inode, 1, 64 << 20);
+    let records = append_open(&mut world, inode, 300, 10_000);
+    close(&mut world, &records);
+    let found = survey(&world, None);
+    assert_eq!(
+        (found.due_bytes(), found.page.waiting_bytes),
+        (64 << 20, 3_000_000)
+    );
 }
