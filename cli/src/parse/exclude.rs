@@ -1,9 +1,11 @@
-//! The `--exclude` and `--exclude-from` flags, whose patterns follow rsync.
+//! The `--exclude` and `--include` flags, whose patterns follow rsync.
 
 use crate::error::UsageError;
 use crate::parse::path::escaped;
 use crate::parse::pattern::Pattern;
+use crate::parse::value;
 use anyhow::{Context as _, Result};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use quarry_client::Exclude;
 use quarry_common::input_file;
 use std::ffi::OsString;
@@ -16,8 +18,21 @@ use std::sync::Arc;
 const FILE_LEN_MAX: u64 = 64 << 20;
 
 /// The flags that leave entries out of a comparison of two trees.
-#[derive(Debug, clap::Args)]
+#[derive(Debug)]
 pub struct Excludes {
+    /// In the order in which they apply, each with whether it includes.
+    sources: Vec<(Source, bool)>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Pattern(OsString),
+    File(PathBuf),
+}
+
+// The derived parser loses the order between different flags, which `Excludes` recovers.
+#[derive(Debug, Args)]
+struct PatternFlags {
     /// Leave out entries that match PATTERN, in both trees (repeatable)
     ///
     /// As in rsync: '*.o' matches a name at any depth, '/build' only at the top,
@@ -32,6 +47,61 @@ pub struct Excludes {
     /// Read patterns from FILE, one per line, or from standard input for '-' (repeatable)
     #[arg(long, value_name = "FILE")]
     exclude_from: Vec<PathBuf>,
+    /// Keep entries that match PATTERN although a later --exclude matches them (repeatable)
+    ///
+    /// As in rsync, the first match decides, and an excluded directory is not entered.
+    /// For only the C files, use --include '*/' --include '*.c' --exclude '*'.
+    #[arg(
+        long,
+        value_name = "PATTERN",
+        allow_hyphen_values = true,
+        verbatim_doc_comment
+    )]
+    include: Vec<OsString>,
+    /// Like --exclude-from, for patterns to include (repeatable)
+    #[arg(long, value_name = "FILE")]
+    include_from: Vec<PathBuf>,
+}
+
+impl Args for Excludes {
+    fn augment_args(command: Command) -> Command {
+        PatternFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        PatternFlags::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for Excludes {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Excludes, clap::Error> {
+        let flags = PatternFlags::from_arg_matches(matches)?;
+        let patterns = |all: Vec<OsString>| Vec::from_iter(all.into_iter().map(Source::Pattern));
+        let files = |all: Vec<PathBuf>| Vec::from_iter(all.into_iter().map(Source::File));
+        let mut placed = Vec::new();
+        for (id, sources, includes) in [
+            ("exclude", patterns(flags.exclude), false),
+            ("exclude_from", files(flags.exclude_from), false),
+            ("include", patterns(flags.include), true),
+            ("include_from", files(flags.include_from), true),
+        ] {
+            let positions = matches.indices_of(id).into_iter().flatten();
+            for (position, source) in positions.zip(sources) {
+                placed.push((position, (source, includes)));
+            }
+        }
+        // A command line that release 0.2.0 accepts keeps its meaning: --exclude comes before the files.
+        if placed.iter().any(|(_, (_, includes))| *includes) {
+            placed.sort_by_key(|(position, _)| *position);
+        }
+        let sources = placed.into_iter().map(|(_, source)| source).collect();
+        Ok(Excludes { sources })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Excludes::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 impl Excludes {
@@ -40,15 +110,25 @@ impl Excludes {
     /// # Errors
     /// A file cannot be read or is not text.
     pub fn filter(&self) -> Result<Option<Exclude>> {
-        let typed = self.exclude.iter().map(|pattern| pattern.as_bytes());
-        let mut rules: Vec<Rule> = typed.filter_map(Rule::parse).collect();
-        for path in &self.exclude_from {
-            let name = escaped(path.as_os_str().as_bytes());
-            let text = read(path).with_context(|| format!("{name}: cannot read the patterns"))?;
-            rules.extend(lines(&text).filter_map(Rule::parse));
+        let mut rules: Vec<Rule> = Vec::new();
+        for (source, includes) in &self.sources {
+            match source {
+                Source::Pattern(text) => rules.extend(Rule::parse(text.as_bytes(), *includes)),
+                Source::File(path) => {
+                    let name = escaped(path.as_os_str().as_bytes());
+                    let text =
+                        read(path).with_context(|| format!("{name}: cannot read the patterns"))?;
+                    rules.extend(lines(&text).filter_map(|line| Rule::parse(line, *includes)));
+                }
+            }
         }
-        if rules.is_empty() {
+        let Some(last) = rules.last() else {
             return Ok(None);
+        };
+        if last.includes && self.sources.last().is_some_and(|(_, includes)| *includes) {
+            value::note(
+                "as in rsync, --include has no effect unless an --exclude follows it, such as --exclude '*'",
+            );
         }
         Ok(Some(Arc::new(move |path: &[u8], is_directory| {
             is_excluded(&rules, path, is_directory)
@@ -71,7 +151,7 @@ fn read(path: &Path) -> Result<String> {
 /// The patterns of a file, without comments, blank lines and surrounding whitespace.
 fn lines(text: &str) -> impl Iterator<Item = &[u8]> {
     let lines = text
-        .lines()
+        .split(['\n', '\r'])
         .map(|line| line.trim_start_matches('\u{feff}').trim());
     lines
         .filter(|line| !line.starts_with(['#', ';']))
@@ -85,7 +165,7 @@ fn is_excluded(rules: &[Rule], path: &[u8], is_directory: bool) -> bool {
 }
 
 struct Rule {
-    parts: Vec<Part>,
+    pattern: Pattern,
     is_anchored: bool,
     only_directories: bool,
     /// Whether it also matches everything below a match.
@@ -93,20 +173,13 @@ struct Rule {
     includes: bool,
 }
 
-/// The text between two slashes.
-struct Part {
-    pattern: Pattern,
-    /// Whether it contains `**`, and so may match several names.
-    is_wide: bool,
-}
-
 impl Rule {
-    /// Returns `None` for an empty pattern.
-    fn parse(text: &[u8]) -> Option<Rule> {
+    /// Returns `None` for an empty pattern. A leading `+ ` or `- ` overrides `includes`.
+    fn parse(text: &[u8], includes: bool) -> Option<Rule> {
         let (includes, text) = match text {
             [b'+', b' ', rest @ ..] => (true, rest),
             [b'-', b' ', rest @ ..] => (false, rest),
-            _ => (false, text),
+            _ => (includes, text),
         };
         let is_anchored = text.starts_with(b"/") || text.starts_with(b"./");
         let has_contents = text.ends_with(b"/***") && text.len() > 4;
@@ -120,12 +193,8 @@ impl Rule {
         if !is_anchored && names.len() > 1 && names[0] == b"**" {
             names.remove(0);
         }
-        let part = |name: &[u8]| Part {
-            pattern: Pattern::new(name),
-            is_wide: name.windows(2).any(|two| two == b"**"),
-        };
         (!names.is_empty()).then(|| Rule {
-            parts: names.into_iter().map(part).collect(),
+            pattern: Pattern::new(&names.join(&b'/')),
             only_directories: text.ends_with(b"/"),
             is_anchored,
             has_contents,
@@ -134,30 +203,9 @@ impl Rule {
     }
 
     fn matches(&self, path: &[u8], is_directory: bool) -> bool {
-        let matches = |path: &[u8]| {
-            matches_all(&self.parts, path)
-                || !self.is_anchored
-                    && slashes(path).any(|slash| matches_all(&self.parts, &path[slash + 1..]))
-        };
-        (is_directory || !self.only_directories) && matches(path)
-            || self.has_contents && slashes(path).any(|slash| matches(&path[..slash]))
-    }
-}
-
-fn slashes(path: &[u8]) -> impl Iterator<Item = usize> {
-    (0..path.len()).filter(|at| path[*at] == b'/')
-}
-
-/// Whether `parts` match the whole of `path`.
-fn matches_all(parts: &[Part], path: &[u8]) -> bool {
-    match parts {
-        [] => false,
-        [last] => (last.is_wide || !path.contains(&b'/')) && last.pattern.matches(path),
-        [first, rest @ ..] => slashes(path)
-            .take(if first.is_wide { usize::MAX } else { 1 })
-            .any(|slash| {
-                first.pattern.matches(&path[..slash]) && matches_all(rest, &path[slash + 1..])
-            }),
+        let found = self.pattern.match_path(path, self.is_anchored);
+        found.whole && (is_directory || !self.only_directories)
+            || found.ancestor && self.has_contents
     }
 }
 
@@ -167,7 +215,9 @@ mod tests {
 
     /// A path that ends in a slash is a directory.
     fn excludes(patterns: &str, path: &str) -> bool {
-        let rules: Vec<Rule> = lines(patterns).filter_map(Rule::parse).collect();
+        let rules: Vec<Rule> = lines(patterns)
+            .filter_map(|line| Rule::parse(line, false))
+            .collect();
         is_excluded(
             &rules,
             path.trim_end_matches('/').as_bytes(),
@@ -189,6 +239,9 @@ mod tests {
             ("**/z", "z a/z", "az"),
             ("/a**.c", "a.c ab/x.c", "b/a.c"),
             ("/a/***", "a/ a/b a/b/c", "a b/a/"),
+            ("/**x*.c", "x.c a/xy.c", "x/y.c"),
+            ("a?b", "a.b", "a/b"),
+            ("a[!.]b", "axb", "a/b"),
             ("- f[0-9]?", "f1x", "fx1 f1"),
             ("+ keep.o\n*.o", "a.o", "keep.o"),
         ] {
@@ -198,6 +251,37 @@ mod tests {
             for path in others.split(' ') {
                 assert!(!excludes(pattern, path), "{pattern} {path}");
             }
+        }
+    }
+
+    #[test]
+    fn many_double_stars_do_not_take_exponential_time() {
+        let (pattern, path) = ("**/a/".repeat(50) + "b", "a/".repeat(1_000));
+        assert!(!excludes(&pattern, &format!("{path}c")));
+        assert!(excludes(&pattern, &format!("{path}b")));
+    }
+
+    #[test]
+    fn the_first_matching_flag_decides() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "# comment\r+ a\nb\n").unwrap();
+        for (flags, expected) in [
+            ("--include a --exclude *", "bc"),
+            ("--exclude a --include [ab] --exclude *", "ac"),
+            ("--include-from FILE --exclude *", "c"),
+            ("--include b --exclude-from FILE --exclude *", "c"),
+            ("--exclude-from FILE --exclude a", "ab"),
+        ] {
+            let words = flags
+                .split(' ')
+                .map(|word| word.replace("FILE", file.path().to_str().unwrap()));
+            let command = Excludes::augment_args(Command::new("sync").no_binary_name(true));
+            let parsed = Excludes::from_arg_matches(&command.try_get_matches_from(words).unwrap());
+            let filter = parsed.unwrap().filter().unwrap().unwrap();
+            let excluded = ["a", "b", "c"]
+                .into_iter()
+                .filter(|name| filter(name.as_bytes(), false));
+            assert_eq!(excluded.collect::<String>(), expected, "{flags}");
         }
     }
 

@@ -6,7 +6,18 @@ pub const ALTERNATIVES_MAX: usize = 10_000;
 /// A byte that is not part of a UTF-8 character is represented by this plus its value.
 const RAW_BYTE: u32 = 0x11_0000;
 
-/// A parsed pattern. `*` matches any text, including `/` and a leading dot.
+const SLASH: u32 = '/' as u32;
+
+/// What [`Pattern::match_path`] found.
+#[derive(Clone, Copy, Debug)]
+pub struct PathMatch {
+    /// Whether the path itself matches.
+    pub whole: bool,
+    /// Whether a directory above it matches.
+    pub ancestor: bool,
+}
+
+/// A parsed pattern. Wildcards match a leading dot.
 #[derive(Clone, Debug)]
 pub struct Pattern {
     tokens: Vec<Token>,
@@ -65,7 +76,7 @@ impl Pattern {
         }
     }
 
-    /// Whether the pattern matches all of `text`.
+    /// Whether the pattern matches all of `text`. Wildcards also match `/`.
     pub fn matches(&self, text: &[u8]) -> bool {
         let text = characters(text);
         let (mut token, mut at) = (0, 0);
@@ -87,6 +98,45 @@ impl Pattern {
         }
         let mut rest = self.tokens[token..].iter();
         rest.all(|token| matches!(token, Token::AnyText))
+    }
+
+    /// Matches a relative path as rsync does: `**` is the only wildcard that matches `/`, and a pattern that is not
+    /// anchored may start at any name. The time is at most proportional to the product of both lengths.
+    pub fn match_path(&self, path: &[u8], is_anchored: bool) -> PathMatch {
+        let path = characters(path);
+        // Every position at which the tokens so far can end, in ascending order.
+        let mut ends: Vec<usize> = vec![0];
+        if !is_anchored {
+            ends.extend((1..path.len()).filter(|at| path[at - 1] == SLASH));
+        }
+        let are_stars =
+            |one: &Token, next: &Token| matches!((one, next), (Token::AnyText, Token::AnyText));
+        for run in self.tokens.chunk_by(are_stars) {
+            let Some(&first) = ends.first() else { break };
+            match run {
+                [Token::AnyText] => {
+                    for start in std::mem::take(&mut ends) {
+                        if ends.last().is_none_or(|last| *last < start) {
+                            let name = path[start..].iter().take_while(|next| **next != SLASH);
+                            ends.extend(start..=start + name.count());
+                        }
+                    }
+                }
+                [token] => ends.retain_mut(|at| {
+                    let next = path.get(*at);
+                    *at += 1;
+                    next.is_some_and(|&next| match next {
+                        SLASH => matches!(token, Token::Literal(SLASH)),
+                        _ => self.accepts(token, next),
+                    })
+                }),
+                _ => ends = (first..=path.len()).collect(),
+            }
+        }
+        PathMatch {
+            whole: ends.last() == Some(&path.len()),
+            ancestor: ends.iter().any(|at| path.get(*at) == Some(&SLASH)),
+        }
     }
 
     fn accepts(&self, token: &Token, character: u32) -> bool {
