@@ -133,6 +133,11 @@ impl Client {
         self.with_context(self.context.with_view(None))
     }
 
+    /// Returns a handle to the same client with the view of `other`, which is a client of the same cluster.
+    pub(crate) fn with_view_of(&self, other: &Client) -> Client {
+        self.with_context(self.context.with_view_of(&other.context))
+    }
+
     /// Returns a read-only view of `snapshot`, in which `path` refers to the snapshotted directory.
     pub fn in_snapshot(&self, snapshot: &Snapshot, path: &[u8]) -> Client {
         let snapshot_view = SnapshotView {

@@ -107,6 +107,14 @@ impl RequestContext {
         }
     }
 
+    /// Returns a context that reads what `other` reads.
+    pub fn with_view_of(&self, other: &RequestContext) -> RequestContext {
+        RequestContext {
+            snapshot_view: other.snapshot_view.clone(),
+            ..self.clone()
+        }
+    }
+
     /// Returns a context that also presents the tokens of `other`, for requests that involve two open files.
     pub fn with_tokens_of(&self, other: &RequestContext) -> RequestContext {
         RequestContext {

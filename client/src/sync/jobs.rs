@@ -182,9 +182,9 @@ impl Jobs {
                 ))
                 .await?
             }
-            (Side::Cluster(client), Side::Cluster(_)) => {
+            (Side::Cluster(client), Side::Cluster(writer)) => {
                 Box::pin(copy_entry(
-                    client,
+                    &writer.with_view_of(client),
                     &from.path,
                     attr,
                     &place.path,

@@ -49,6 +49,10 @@ pub struct SyncOptions {
     pub checksum: bool,
     /// Entries that are neither copied nor deleted.
     pub exclude: Option<Exclude>,
+    /// Whether [`delete`](Self::delete) also deletes the excluded entries of the target.
+    pub delete_excluded: bool,
+    /// The most entries to delete. The others are counted in [`SyncReport::deletions_over_limit`].
+    pub max_delete: Option<u64>,
 }
 
 /// What [`sync()`] did to an entry of the target.
@@ -102,18 +106,23 @@ pub struct SyncReport {
     pub failed: u64,
     /// Entries whose metadata the target could not store exactly.
     pub warnings: u64,
-    /// Whether deletions were left out because of a failure.
+    /// Whether deletions were left out because a directory could not be listed or the sync stopped early.
     pub deletions_withheld: bool,
+    /// Entries that were kept because of [`SyncOptions::max_delete`].
+    pub deletions_over_limit: u64,
 }
 
 /// Makes the directory `target` equal to the directory `source` by copying the differences, and calls `changed` for each
 /// change. If `source` is a file, `target` is its new name or a directory to put it in.
 ///
-/// Files appear atomically, so a later call continues an interrupted one. Deletions come last, and only if nothing
-/// failed. The target is complete if [`SyncReport::failed`] and [`SyncReport::skipped`] are 0.
+/// Files appear atomically, so a later call continues an interrupted one. Deletions come last, and only if both trees
+/// were listed completely. The target is complete if [`SyncReport::failed`] and [`SyncReport::skipped`] are 0.
+///
+/// Only the client of `target` writes. Within a cluster, its user must also be allowed to read the source's files.
 ///
 /// # Errors
-/// Only if the sync cannot start: `source` does not exist, `target` cannot be created, or one contains the other.
+/// Only if the sync cannot start: `source` does not exist, `target` cannot be created, one contains the other, or they
+/// are in different clusters (`CrossDevice`).
 pub async fn sync(
     source: &Location,
     target: &Location,
@@ -137,7 +146,8 @@ fn sync_boxed<'a>(
             let text = "a sync replaces files: set TreeOptions::replace";
             return Err(Error::new(Code::Invalid, text));
         }
-        let trees = Trees::new(source, target, options.exclude.clone())?;
+        let mut trees = Trees::new(source, target, options.exclude.clone())?;
+        trees.protects_excluded = !(options.delete && options.delete_excluded);
         let top = Box::pin(top::prepare(&trees, options.dry_run)).await?;
         let jobs = jobs::Jobs::new(trees, options.clone(), transfer.clone());
         Ok(Box::pin(schedule::run(jobs, top, changed)).await)

@@ -23,6 +23,8 @@ pub struct Trees {
     pub target_path: Vec<u8>,
     /// A client for the live cluster.
     pub client: Client,
+    /// Whether exclusions also apply to the target. Otherwise its excluded entries are listed without a source.
+    pub protects_excluded: bool,
     exclude: Option<Exclude>,
 }
 
@@ -115,6 +117,7 @@ impl Trees {
             target,
             source_path,
             target_path,
+            protects_excluded: true,
             exclude,
         })
     }
@@ -159,7 +162,7 @@ impl Trees {
             let Some(name) = heads.map(|node| &node.place.name).min().cloned() else {
                 return Ok(listed);
             };
-            let source = sources.next_if(|node| node.place.name == name);
+            let mut source = sources.next_if(|node| node.place.name == name);
             let target = targets.next_if(|node| node.place.name == name);
             if source.is_none() && self.target.is_local() && is_unfinished(&name) {
                 listed.has_temporary = true;
@@ -167,14 +170,19 @@ impl Trees {
             }
             let path = byte_path::join(&directory.path, &name);
             if self.is_excluded(&path, source.as_ref().or(target.as_ref())) {
-                listed.has_excluded |= target.is_some();
-                continue;
+                if self.protects_excluded || target.is_none() {
+                    listed.has_excluded |= target.is_some();
+                    continue;
+                }
+                source = None;
             }
             let kinds = source.as_ref().zip(target.as_ref());
             let differ =
                 kinds.is_some_and(|(one, other)| one.is_directory() != other.is_directory());
             listed.pairs.push(Pair {
-                is_protected: differ && self.is_excluded(&path, target.as_ref()),
+                is_protected: differ
+                    && self.protects_excluded
+                    && self.is_excluded(&path, target.as_ref()),
                 is_new: false,
                 place: Place {
                     path: byte_path::join(&directory.place.path, &name),

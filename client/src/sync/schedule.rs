@@ -1,8 +1,8 @@
 //! Walks both trees and runs the jobs of a sync concurrently.
 //!
-//! The first pass copies. If it succeeds and has seen something to delete, a second pass lists both trees again and
-//! deletes, so a deletion rests on two complete listings and no list of them is kept. A directory stays in memory only
-//! until its last job is done.
+//! The first pass copies. If it has listed every directory and has seen something to delete, a second pass lists both
+//! trees again and deletes, so a deletion rests on two complete listings and no list of them is kept. A directory stays
+//! in memory only until its last job is done.
 
 use super::jobs::{Job, Jobs, Outcome};
 use super::links::Links;
@@ -17,7 +17,7 @@ use crate::tree::{Copied, Slot, Slots, TreeReport, local, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{FileKind, Op, OpReply};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -44,6 +44,9 @@ pub async fn run(
         is_deleting: false,
         has_deletions: false,
         is_cut_short: false,
+        has_unlisted: false,
+        not_copied: HashSet::new(),
+        deletions_started: 0,
         directories: HashMap::new(),
         last_id: ABOVE_TOP,
         top: top.clone(),
@@ -99,6 +102,11 @@ struct Schedule<'a> {
     has_deletions: bool,
     /// Whether the pass has left out work.
     is_cut_short: bool,
+    /// Whether a directory could not be listed.
+    has_unlisted: bool,
+    /// The paths that the first pass reported as failed or skipped. The second pass does not try them again.
+    not_copied: HashSet<Vec<u8>>,
+    deletions_started: u64,
     directories: HashMap<u64, Directory>,
     last_id: u64,
     top: Pair,
@@ -119,11 +127,14 @@ impl Schedule<'_> {
                     self.is_cut_short = true
                 }
                 Step::Entry((directory, pair)) => {
-                    let label = pair.label().clone();
+                    let (label, path) = (pair.label().clone(), pair.path.clone());
                     match Box::pin(self.visit(directory, pair)).await {
                         Ok(Some(entries)) => walk.enter(entries),
                         Ok(None) => {}
-                        Err(error) => self.fail(directory, &label, error),
+                        Err(error) => {
+                            self.note_not_copied(&path);
+                            self.fail(directory, &label, error);
+                        }
                     }
                 }
             }
@@ -137,7 +148,7 @@ impl Schedule<'_> {
 
     async fn delete(&mut self) {
         self.report.deletions_withheld = true;
-        if self.report.failed > 0 {
+        if self.has_unlisted || self.is_cut_short || self.jobs.transfer.given_up().is_some() {
             return;
         }
         let id = |pair: &Pair| pair.source.as_ref().map(Node::id);
@@ -158,6 +169,9 @@ impl Schedule<'_> {
     async fn visit(&mut self, directory: u64, pair: Pair) -> Result<Option<Entries>> {
         let options = &self.jobs.options;
         let (delete, dry_run) = (options.delete, options.dry_run);
+        if pair.source.is_some() && self.not_copied.contains(&pair.path) {
+            return Ok(None);
+        }
         if pair.is_protected {
             let text = format!(
                 "cannot replace {}, which is excluded",
@@ -174,7 +188,9 @@ impl Schedule<'_> {
             if pair.target_is_directory() {
                 return self.enter(directory, pair).await.map(Some);
             }
-            self.submit(directory, pair, Job::Delete).await;
+            if self.admit_deletion() {
+                self.submit(directory, pair, Job::Delete).await;
+            }
             return Ok(None);
         }
         if pair.source_is_directory() && pair.target_is_directory() {
@@ -189,6 +205,15 @@ impl Schedule<'_> {
                 return Ok(None);
             }
             self.settle(0).await;
+            if self.report.deletions_over_limit > 0
+                && self.jobs.trees.target.stat(&pair.place).await.is_ok()
+            {
+                let text = format!(
+                    "cannot replace {}: the limit of --max-delete is reached",
+                    shown(&pair.place.path)
+                );
+                return Err(Error::new(Code::Exists, text));
+            }
         }
         match &pair.target {
             Some(target) if target.is_directory() && delete => {
@@ -217,6 +242,24 @@ impl Schedule<'_> {
             None => self.hold(directory),
         }
         Ok(None)
+    }
+
+    /// Counts a deletion, and returns whether it is within the limit. A directory is counted after its entries, so it
+    /// is never admitted if one of them was refused.
+    fn admit_deletion(&mut self) -> bool {
+        let limit = self.jobs.options.max_delete;
+        let is_admitted = limit.is_none_or(|limit| self.deletions_started < limit);
+        match is_admitted {
+            true => self.deletions_started += 1,
+            false => self.report.deletions_over_limit += 1,
+        }
+        is_admitted
+    }
+
+    fn note_not_copied(&mut self, path: &[u8]) {
+        if self.jobs.options.delete && !self.is_deleting {
+            self.not_copied.insert(path.to_vec());
+        }
     }
 
     /// Checks that a name that the local target did not list is not another spelling of one of its entries. Returns
@@ -294,7 +337,9 @@ impl Schedule<'_> {
         if parent == ABOVE_TOP {
             self.top.target = pair.target.clone();
         }
-        self.refuse_mounted_overlap(parent, &pair).await?;
+        let checked = self.refuse_mounted_overlap(parent, &pair).await;
+        self.has_unlisted |= checked.is_err();
+        checked?;
         self.last_id += 1;
         let id = self.last_id;
         let directory = Directory {
@@ -317,7 +362,11 @@ impl Schedule<'_> {
         let listed = match self.jobs.trees.list(&pair).await {
             Ok(listed) => listed,
             Err(error) => {
-                self.is_cut_short |= self.is_deleting && pair.source.is_some();
+                // Directories come and go in a tree that is in use. That casts no doubt on the other listings.
+                if !matches!(error.code, Code::NotFound | Code::Stale) {
+                    self.has_unlisted = true;
+                    self.is_cut_short |= self.is_deleting && pair.source.is_some();
+                }
                 self.fail(id, pair.label(), error);
                 return Ok(Entries::new(id, Vec::new()));
             }
@@ -459,11 +508,11 @@ impl Schedule<'_> {
         else {
             return;
         };
-        if pair.source.is_none() && !keeps_entries && !self.is_cut_short {
+        if pair.source.is_none() && !keeps_entries && !self.is_cut_short && self.admit_deletion() {
             return self.ready.push_back((parent, pair, Job::Delete));
         }
         if let Some(parent) = self.directories.get_mut(&parent) {
-            parent.keeps_entries = true;
+            parent.keeps_entries |= keeps_entries;
         }
         match pair.target.is_some() && (is_open || pair.is_new || !self.is_deleting) {
             true => {
@@ -517,6 +566,7 @@ impl Schedule<'_> {
             match done {
                 Some(Ok(done)) => self.handle(done),
                 Some(Err(error)) => {
+                    self.is_cut_short = true;
                     let error = Error::bug("a sync task failed").with_source(error);
                     self.fail(ABOVE_TOP, &self.top.label().clone(), error);
                 }
@@ -556,12 +606,13 @@ impl Schedule<'_> {
                 }
             }
         }
+        if matches!(outcome, Ok(Outcome::Skipped(_)) | Err(_)) && !pair.source_is_directory() {
+            self.note_not_copied(&pair.path);
+        }
         match outcome {
             Ok(Outcome::Unchanged) if pair.target_is_directory() => {}
             Ok(Outcome::Unchanged) => self.report.unchanged += 1,
             Ok(Outcome::Changed(action, bytes)) => self.record(&pair, action, bytes),
-            // The first pass has reported it.
-            Ok(Outcome::Skipped(_)) if self.is_deleting && self.report.skipped > 0 => {}
             Ok(Outcome::Skipped(why)) => {
                 self.report.skipped += 1;
                 self.tell(pair.label(), Ok(Copied::Skipped(why)));

@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-/// Resolves both paths. Symbolic links at the top are followed. The target may be missing.
+/// Resolves both paths. Symbolic links are followed only in the paths as they were given. The target may be missing.
 pub async fn resolve(trees: &Trees) -> Result<Pair> {
     let source = find(&trees.source, &trees.source_path).await?;
     let mut path = trees.target_path.clone();
@@ -22,7 +22,14 @@ pub async fn resolve(trees: &Trees) -> Result<Pair> {
         name = split(&trees.source_path).1.to_vec();
         if path.ends_with(b"/") || target.as_ref().is_some_and(Node::is_directory) {
             path = byte_path::join(&path, &name);
-            target = find_if_exists(&trees.target, &path).await?;
+            if let Some(directory) = target.take() {
+                let place = Place {
+                    path: path.clone(),
+                    parent: directory.attr.inode,
+                    name: name.clone(),
+                };
+                target = if_exists(trees.target.stat(&place).await)?;
+            }
         }
     }
     if let Some(target) = &target
@@ -67,10 +74,23 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
         let text = format!("{}: snapshots are read-only", shown(&trees.target_path));
         return Err(Error::new(Code::ReadOnly, text));
     }
+    if let (Side::Cluster(source), Side::Cluster(target)) = (&trees.source, &trees.target)
+        && source.file().cluster != target.file().cluster
+    {
+        let text = format!(
+            "cannot sync from cluster {} to cluster {}: mount one of them and give its local path",
+            source.file().cluster,
+            target.file().cluster
+        );
+        return Err(Error::new(Code::CrossDevice, text));
+    }
     let mut top = resolve(trees).await?;
     for node in top.source.iter().chain(&top.target) {
         // Replacing an operand such as /dev/null is never what was meant.
-        if !matches!(node.attr.kind, FileKind::File | FileKind::Directory) {
+        if !matches!(
+            node.attr.kind,
+            FileKind::File | FileKind::Directory | FileKind::Symlink
+        ) {
             let text = format!(
                 "{}: is neither a file nor a directory: use 'quarry put' or 'quarry get' for pipes and devices",
                 shown(&node.place.path)
@@ -149,7 +169,11 @@ async fn find(side: &Side, typed: &[u8]) -> Result<Node> {
 }
 
 async fn find_if_exists(side: &Side, path: &[u8]) -> Result<Option<Node>> {
-    match find(side, path).await {
+    if_exists(find(side, path).await)
+}
+
+fn if_exists(found: Result<Node>) -> Result<Option<Node>> {
+    match found {
         Err(error) if error.code == Code::NotFound => Ok(None),
         found => found.map(Some),
     }

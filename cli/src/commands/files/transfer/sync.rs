@@ -1,7 +1,7 @@
 //! `quarry sync`: makes one tree equal to another by copying the differences.
 
 use crate::context::Context;
-use crate::error::{Interrupted, Reported, UsageError, report_one};
+use crate::error::{Exit, Interrupted, Reported, UsageError, report_one};
 use crate::output::format::{counted, grouped, human, kind_word};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::at::At;
@@ -24,6 +24,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+/// The exit code if `--max-delete` kept entries and nothing failed, as in rsync.
+const DELETE_LIMIT_REACHED: u8 = 25;
+
 /// Make a directory equal to another one, copying only the differences
 ///
 /// Write a path in the cluster as a URL, such as quarry:///data. One side or both
@@ -37,9 +40,15 @@ use std::time::Instant;
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment, disable_help_flag = true)]
 pub struct Sync {
-    /// Delete entries of DST that SRC does not have, after everything else has succeeded
+    /// Delete entries of DST that SRC does not have, after copying
     #[arg(long, alias = "delete-after")]
     delete: bool,
+    /// Like --delete, and also delete the excluded entries of DST
+    #[arg(long)]
+    delete_excluded: bool,
+    /// Delete at most N entries, and exit with code 25 if there are more
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = deletion_limit)]
+    max_delete: Option<u64>,
     /// List the changes without making them
     #[arg(short = 'n', long)]
     dry_run: bool,
@@ -88,6 +97,12 @@ pub struct Sync {
     target: OsString,
 }
 
+/// Parses `--max-delete`. It refuses -1, which means no deletions in rsync and no limit in rclone.
+fn deletion_limit(typed: &str) -> Result<u64, &'static str> {
+    let limit = typed.trim().parse();
+    limit.map_err(|_| "expected a number of entries, such as 1000, or 0 to delete nothing")
+}
+
 /// Parses `--bwlimit` into bytes per second, where 0 means no limit.
 fn bandwidth(typed: &str) -> Result<u64, String> {
     let typed = typed.trim();
@@ -118,7 +133,9 @@ impl Sync {
     pub async fn run(self, context: &Context) -> Result<()> {
         let (source, target) = self.operands()?;
         let mut options = SyncOptions::default();
-        options.delete = self.delete;
+        options.delete = self.delete || self.delete_excluded;
+        options.delete_excluded = self.delete_excluded;
+        options.max_delete = self.max_delete;
         options.dry_run = self.dry_run;
         options.checksum = self.checksum;
         options.exclude = self.excludes.filter()?;
@@ -208,6 +225,13 @@ impl Sync {
                 context.command
             );
         }
+        if report.deletions_over_limit > 0 {
+            note!(
+                "quarry: {}: the limit of --max-delete is reached: {} not deleted",
+                context.command,
+                counted(report.deletions_over_limit, "entry", "entries")
+            );
+        }
         if context.json {
             let totals = json!({
                 "files": report.files,
@@ -220,6 +244,7 @@ impl Sync {
                 "failed": report.failed,
                 "warnings": report.warnings,
                 "deletions_withheld": report.deletions_withheld,
+                "deletions_over_limit": report.deletions_over_limit,
                 "dry_run": self.dry_run,
                 "seconds": started.elapsed().as_secs_f64(),
             });
@@ -236,6 +261,9 @@ impl Sync {
             (false, _) => Err(Reported.into()),
             (true, Some(error)) => {
                 Err(anyhow::Error::from(error).context("cannot write to standard output"))
+            }
+            (true, None) if report.deletions_over_limit > 0 => {
+                Err(Exit(DELETE_LIMIT_REACHED).into())
             }
             (true, None) => Ok(()),
         }

@@ -1,6 +1,10 @@
 //! `quarry sync` makes trees equal in every direction, and `quarry check` finds their differences.
 
 use anyhow::{Result, ensure};
+use quarry_client::{Client, ClientFile, Location, SyncOptions, Transfer, TreeOptions};
+use quarry_common::Code;
+use quarry_common::ids::{Gid, Uid};
+use quarry_common::wire::meta::Caller;
 use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::compare::assert_same;
 use quarry_tests::mounts::Mount;
@@ -11,6 +15,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 scenarios! {
@@ -21,6 +26,9 @@ scenarios! {
         .and_then(|()| resumption(&World::of(&it)));
     limited_targets_get_the_files_or_an_error: ordinary_user(&World::of(&it))
         .and_then(|()| exfat(&World::of(&it)));
+    links_inside_the_target_are_not_followed: links(&World::of(&it));
+    filters_and_the_deletion_limit_work_as_in_rsync: filters(&World::of(&it));
+    only_the_client_of_the_target_writes: two_clients(&World::of(&it));
 }
 
 struct World<'a> {
@@ -209,6 +217,117 @@ fn deletions(world: &World<'_>) -> Result<()> {
     Ok(())
 }
 
+fn links(world: &World<'_>) -> Result<()> {
+    world.shell(
+        "mkdir -p s/d w/out w/{file,directory,dangling}; echo new | tee s/f s/d/f; echo precious > w/out/f
+        ln -s ../out/f w/file/f; ln -s ../out w/directory/f; ln -s ../out/none w/dangling/f; ln -s out w/d",
+    )?;
+    world.ok("put -r s w /")?;
+    world.ok("cp -r /w /v")?;
+    for (source, top) in [
+        ("quarry:///s", "w"),
+        ("s", "quarry:///w"),
+        ("quarry:///s", "quarry:///v"),
+    ] {
+        for directory in ["file", "directory/", "dangling"] {
+            let leg = format!("{source}/f {top}/{directory}");
+            let changes = world.sync(&leg)?;
+            ensure!(changes == "replace f", "{leg}: {changes}");
+            ensure!(world.sync(&leg)?.is_empty(), "{leg}");
+        }
+    }
+    for line in ["get -r /s/d w", "put -r s/d /w", "cp -r /s/d /v"] {
+        world.fails(line, 1)?;
+    }
+    world.shell(r#"test "$(cat w/out/* w/file/f | xargs)" = 'precious new'"#)?;
+    world.ok("check w /w")?;
+    world.ok("check w /v")?;
+
+    // A link that is the destination itself is followed.
+    world.ok("sync quarry:///s/f w/d")?;
+    world.ok("get -r /s/d/. w/d")?;
+    world.ok("cp -r /s/d/. /v/d")?;
+    world.shell("cmp s/f w/out/f")?;
+    world.ok("check w /v").map(drop)
+}
+
+fn filters(world: &World<'_>) -> Result<()> {
+    world.shell("mkdir -p s/sub s/old/deep; touch s/{a.c,a.o,sub/b.c,sub/b.o,old/deep/x}")?;
+    let only_c = "--exclude old --include */ --include *.c --exclude *";
+    let changes = world.sync(&format!("{only_c} s quarry:///s"))?;
+    ensure!(
+        changes == "create ./, create a.c, create sub/, create sub/b.c",
+        "{changes}"
+    );
+    world.ok("sync s quarry:///s")?;
+    for leg in ["quarry:///s copy", "s quarry:///t"] {
+        world.sync(leg)?;
+        ensure!(world.sync(&format!("--delete {only_c} {leg}"))?.is_empty());
+        for (limit, code, deleted, kept) in [
+            ("0", 25, 0, 5),
+            ("2 -n", 25, 2, 3),
+            ("2", 25, 2, 3),
+            ("3", 0, 3, 0),
+        ] {
+            let line = format!("sync --json --delete-excluded --max-delete {limit} {only_c} {leg}");
+            let output = world.command(&line).output()?;
+            ensure!(output.status.code() == Some(code), "{line}: {output:?}");
+            let json: Value = serde_json::from_slice(&output.stdout)?;
+            ensure!(
+                json["deleted"] == deleted && json["deletions_over_limit"] == kept,
+                "{line}: {json}"
+            );
+        }
+    }
+    ensure!(world.ok("find /t")? == "/t\n/t/a.c\n/t/sub\n/t/sub/b.c\n");
+    world.shell("rm -r s/sub; touch s/sub")?;
+    let refusal = world.fails("sync --delete --max-delete 0 s quarry:///t", 1)?;
+    ensure!(refusal.contains("cannot replace /t/sub"), "{refusal}");
+    world.ok("stat /t/sub/b.c").map(drop)
+}
+
+fn two_clients(world: &World<'_>) -> Result<()> {
+    let other = Sandbox::start(1)?;
+    world.shell("mkdir -m 755 s closed; mkdir -m 777 open; echo x > s/f; chmod 644 s/f")?;
+    world.ok("put -r s closed open /")?;
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let admin = Client::connect(ClientFile::load(&world.dev.client_file())?).await?;
+        let foreign = Client::connect(ClientFile::load(&other.dev.client_file())?).await?;
+        let user = admin.act_as(Caller {
+            uid: Uid(2000),
+            gids: vec![Gid(2000)],
+            superuser: false,
+            opened: Vec::new(),
+        });
+        let sync = async |client: &Client, path: &str| {
+            let source = Location::Cluster(admin.clone(), b"/s".to_vec());
+            let target = Location::Cluster(client.clone(), path.into());
+            let options = TreeOptions {
+                jobs: 1,
+                owners: false,
+                replace: true,
+            };
+            let transfer = Arc::new(Transfer::new(options, Arc::default()));
+            quarry_client::sync(&source, &target, &SyncOptions::default(), &transfer, |_| {}).await
+        };
+        let refused = sync(&foreign, "/a/b").await;
+        ensure!(
+            matches!(&refused, Err(error) if error.code == Code::CrossDevice),
+            "{refused:?}"
+        );
+        let report = sync(&user, "/closed").await?;
+        ensure!((report.files, report.failed) == (0, 1), "{report:?}");
+        let report = sync(&user, "/open").await?;
+        ensure!((report.files, report.failed) == (1, 0), "{report:?}");
+        ensure!(admin.stat(b"/open/f").await?.uid == Uid(2000));
+        foreign.close().await?;
+        anyhow::Ok(admin.close().await?)
+    })?;
+    ensure!(world.ok("find / -type f")? == "/open/f\n/s/f\n");
+    World::of(&other).fails("stat /a", 1)?;
+    other.end()
+}
+
 fn overlaps(world: &World<'_>) -> Result<()> {
     world.ok("mkdir -p /o/sub")?;
     world.ok("ln -s /o /alias")?;
@@ -273,8 +392,9 @@ fn ordinary_user(world: &World<'_>) -> Result<()> {
           if ./quarry sync --delete s quarry:///u; then exit 1; fi
           ./quarry stat /u/extra /u/private/file
           chmod 755 s/private; chmod 0 s/private/file; echo new > s/new; chmod 0 s/new
-          if ./quarry sync --delete s quarry:///u; then exit 1; fi
-          ./quarry stat /u/extra
+          if ./quarry sync --delete s quarry:///u 2> errors; then exit 1; fi
+          cat errors >&2; test "$(grep -c s/new errors)" = 1
+          if ./quarry stat /u/extra; then exit 1; fi
           chmod 644 s/private/file s/new
 
           chmod 755 s/locked; mv s/locked/{old,new}; chmod 555 s/locked
