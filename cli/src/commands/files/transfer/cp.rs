@@ -23,6 +23,7 @@ use std::ffi::OsString;
 /// A copy shares its chunks with the original, so no data is transferred unless it goes
 /// to another metadata shard. Each copy appears atomically. With -r, hard links within the copied files are preserved.
 /// When you copy a single file onto a symbolic link, the link is followed.
+/// Without -p, a file that is overwritten keeps its mode, owner, group and ACL.
 #[derive(Debug, clap::Args)]
 #[command(
     args_override_self = true,
@@ -189,6 +190,18 @@ impl Cp {
             (name, target) => target.path_of(name.unwrap_or_default()),
         };
         if attr.kind == FileKind::Directory {
+            // As in cp(1), a tree is not merged through a link inside the destination.
+            if self.recursive
+                && matches!(target, Target::Into(dir) if *dir != to)
+                && let Some(there) = lstat_if_exists(live, &to).await?
+                && there.kind == FileKind::Symlink
+            {
+                bail!(
+                    "{}: is a symbolic link: cannot overwrite it with directory {}; remove it first",
+                    to.shown(),
+                    from.shown()
+                );
+            }
             let copy = self.copy_directory(context, client, (from, attr), &to, reporter);
             return Box::pin(copy).await;
         }

@@ -129,6 +129,14 @@ impl Get {
                 (true, Some(name)) => local.join(OsStr::from_bytes(name)),
                 _ => local.to_path_buf(),
             };
+            // As in cp(1), a tree is not merged through a link inside the destination.
+            if is_directory && to != local && to.is_symlink() {
+                bail!(
+                    "{}: is a symbolic link: cannot overwrite it with directory {}; remove it first",
+                    to.display(),
+                    path.shown()
+                );
+            }
             check_kinds(&to, is_directory, &path)?;
             // Two trees may be merged into one directory, but two files cannot share a name.
             let earlier = targets.insert(to.clone(), is_directory);
