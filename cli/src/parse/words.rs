@@ -1,5 +1,6 @@
 //! Splits a script into lines of words, with the quoting rules of the shell and none of its expansions.
 
+use quarry_common::input_file;
 use std::fmt;
 
 const BOM: &[u8] = b"\xef\xbb\xbf";
@@ -37,10 +38,10 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    /// The next byte. CRLF is one newline.
+    /// The next byte. CRLF and CR are one newline each.
     fn peek(&self) -> Option<u8> {
         match self.rest {
-            [b'\r', b'\n', ..] => Some(b'\n'),
+            [b'\r', ..] => Some(b'\n'),
             rest => rest.first().copied(),
         }
     }
@@ -53,7 +54,14 @@ impl Scanner<'_> {
         Some(byte)
     }
 
+    /// Inside quotes, a CR without an LF is part of the word.
     fn take_quoted(&mut self, quote: char) -> Result<u8, String> {
+        if let [b'\r', rest @ ..] = self.rest
+            && !rest.starts_with(b"\n")
+        {
+            self.rest = rest;
+            return Ok(b'\r');
+        }
         self.take()
             .ok_or_else(|| format!("the closing {quote} is missing"))
     }
@@ -65,7 +73,7 @@ impl Scanner<'_> {
         while let Some(byte) = self.take() {
             match byte {
                 b'\n' => break,
-                b' ' | b'\t' | b'\r' => words.extend(word.take()),
+                b' ' | b'\t' => words.extend(word.take()),
                 b'#' if word.is_none() => {
                     while self.peek().is_some_and(|byte| byte != b'\n') {
                         self.take();
@@ -167,6 +175,12 @@ impl Scanner<'_> {
 /// # Errors
 /// A quote is not closed, or a character has a meaning in the shell that it does not have here.
 pub fn split(script: &[u8]) -> Result<Vec<Line>, LineError> {
+    // Only UTF-16 is decoded, because names need not be valid UTF-8.
+    let decoded = script
+        .contains(&0)
+        .then(|| input_file::decode(script).ok())
+        .flatten();
+    let script = decoded.as_ref().map_or(script, String::as_bytes);
     if let Some(at) = script.iter().position(|byte| *byte == 0) {
         let number = script[..at].split(|byte| *byte == b'\n').count();
         let text = "unexpected NUL byte: save the script as UTF-8 text".to_owned();
@@ -210,6 +224,24 @@ mod tests {
             assert_eq!(lines.len(), 1, "{script:?}");
             assert_eq!(lines[0].words, words, "{script:?}");
         }
+    }
+
+    #[test]
+    fn line_ends_and_encodings_do_not_change_a_script() {
+        let script = "# comment\na \\\n é\n\nb # comment\nc\n";
+        let expected = split(script.as_bytes()).unwrap();
+        assert_eq!(expected.len(), 3);
+        for text in [
+            script.replace('\n', "\r"),
+            script.replace('\n', "\r\n"),
+            script.replacen('\n', "\r", 2),
+        ] {
+            assert_eq!(split(text.as_bytes()).unwrap(), expected, "{text:?}");
+            let marked = format!("\u{feff}{text}");
+            let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            assert_eq!(split(&utf16).unwrap(), expected, "{text:?}");
+        }
+        assert_eq!(split(b"'Icon\r'\xff").unwrap()[0].words, [b"Icon\r\xff"]);
     }
 
     #[test]

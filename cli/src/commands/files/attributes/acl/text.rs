@@ -33,7 +33,9 @@ pub fn parse(
     needs_permissions: bool,
     owners: &Owners,
 ) -> Result<Vec<Typed>> {
-    let lines = text.lines().filter_map(|line| line.split('#').next());
+    let lines = text
+        .split(['\n', '\r'])
+        .filter_map(|line| line.split('#').next());
     let words = lines.flat_map(|line| line.split(',')).map(str::trim);
     let entries = words
         .filter(|word| !word.is_empty())
