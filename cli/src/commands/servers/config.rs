@@ -62,7 +62,14 @@ pub fn check(path: &Path) -> Result<&'static str> {
         ),
     };
     let has = |key: &str| table.contains_key(key);
-    if has("cluster") && has("user") {
+    // A client file shares 'metaservers' and 'identity' with a dataserver's, whose identity is a path.
+    let identity = table.get("identity").and_then(toml::Value::as_str);
+    let has_pem = identity.is_some_and(|text| text.contains("-----BEGIN"));
+    let is_client = match has("dir") || has("authority") || has("disks") {
+        true => has("cluster") && has("user"),
+        false => has("cluster") || has("user") || has_pem,
+    };
+    if is_client {
         let identity = ClientFile::load(path)?.identity();
         let identity = identity.map_err(|error| error.context(path.display()))?;
         let valid = identity.check_valid(SystemTime::now());
@@ -109,6 +116,32 @@ mod tests {
         let text = format!("{:#}", check(&path).unwrap_err());
         for part in ["client.toml", "identity", "quarry user renew"] {
             assert!(text.contains(part), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_incomplete_client_file_is_checked_as_a_client_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("client.toml");
+        let authority = bootstrap::authority().unwrap();
+        let metaservers = [(ServerId(1), "m:7410".to_owned())];
+        let file = bootstrap::client_file(&authority, "anna", &metaservers).unwrap();
+        file.save(&path).unwrap();
+        let whole: toml::Table = std::fs::read_to_string(&path).unwrap().parse().unwrap();
+        for missing in [
+            &["user"][..],
+            &["cluster"],
+            &["cluster", "user"],
+            &["identity"],
+        ] {
+            let mut table = whole.clone();
+            for key in missing {
+                table.remove(*key);
+            }
+            std::fs::write(&path, table.to_string()).unwrap();
+            let text = check(&path).unwrap_err().to_string();
+            assert_eq!(text, ClientFile::load(&path).unwrap_err().to_string());
+            assert!(text.contains(missing[0]), "{text}");
         }
     }
 
