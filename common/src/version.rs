@@ -98,7 +98,11 @@ features! {
     Shards: V2, "metadata shards";
     PoolChanges: V3, "changing and removing pools";
     DeviceClasses: V3, "device classes, and racks or zones as failure domains";
+    KeepingAccess: V3, "keeping the owner and ACL of an overwritten file";
+    MetadataArchive: V3, "the metadata archive";
+    ExactQuotas: V3, "exact quotas across shards and with hard links";
     CancellingShards: V3, "cancelling a pending shard";
+    ProtectedCheckpoints: V3, "checkpoints that are encrypted and survive conversion and merging";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -104,6 +104,9 @@ pub enum AdminOp {
     /// Whether space is being freed on full disks. Open to all users. → `Reclaiming`
     #[doc(hidden)]
     Reclaiming,
+    /// A request about the protection of checkpoints. → `Protection`
+    #[doc(hidden)]
+    Protection(super::protection::ProtectionOp),
 }
 
 impl AdminOp {
@@ -111,7 +114,10 @@ impl AdminOp {
     pub fn revision(&self) -> Revision {
         match self {
             AdminOp::Shards(super::shards::ShardsOp::Cancel(_)) => Revision::V3,
+            AdminOp::Recovery(super::recovery::RecoveryOp::Archive) => Revision::V3,
+            AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(WorkersOp::SyncTimes(_) | WorkersOp::SlowDisks) => Revision::V3,
+            AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
             AdminOp::Servers
             | AdminOp::Upgrade(_)
             | AdminOp::Recovery(_)
@@ -134,6 +140,7 @@ impl AdminOp {
             | AdminOp::InDoubt
             | AdminOp::Join(_) => Revision::V2,
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
+            AdminOp::Protection(_) => Revision::V3,
             _ => Revision::V1,
         }
     }
@@ -214,6 +221,9 @@ pub enum AdminReply {
     /// To `Reclaiming`.
     #[doc(hidden)]
     Reclaiming(bool),
+    /// To `Protection`.
+    #[doc(hidden)]
+    Protection(super::protection::Protection),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

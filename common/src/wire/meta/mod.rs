@@ -12,8 +12,12 @@ mod sessions;
 mod sharding;
 mod storage;
 
+#[doc(hidden)]
+pub use cluster::protection;
 pub use cluster::{recovery, servers, upgrade, workers};
 pub use history::snapshot;
+#[doc(hidden)]
+pub use namespace::settings;
 pub use namespace::{attr, files, key_listing, object, quota, transaction};
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
 pub use sessions::{delegation, gateway, lock, push};
@@ -188,6 +192,7 @@ impl MetaBody {
                 Revision::V2
             }
             MetaBody::Read(Read::Quotas { .. } | Read::AllQuotas { .. }) => Revision::V2,
+            MetaBody::Read(Read::Settings { .. } | Read::Redundancies) => Revision::V3,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }

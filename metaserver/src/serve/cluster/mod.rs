@@ -42,6 +42,7 @@ pub(super) struct ClusterState {
     /// The summary of the map in the last status.
     map_summary: tokio::sync::Mutex<MapSummary>,
     last_totals: shard_reports::LastTotals,
+    archive: Mutex<recovery::archiver::Progress>,
 }
 
 impl Deref for ClusterService {

@@ -241,6 +241,9 @@ pub enum Action {
     /// Changes or removes a pool, or sets device classes. → `Nothing`
     #[doc(hidden)]
     Pools(pool_changes::Change),
+    /// Changes the key of checkpoints, or how far back they are protected. → `Nothing`
+    #[doc(hidden)]
+    Protection(crate::cluster::protection::Change),
 }
 
 impl Action {
@@ -262,6 +265,7 @@ impl Action {
             Action::Balance(_) => FeatureLevel::V2,
             Action::Pools(_) => FeatureLevel::V3,
             Action::CorrectCounts(_) => FeatureLevel::V2,
+            Action::Protection(_) => FeatureLevel::V3,
             Action::Scrub(_) => FeatureLevel::V2,
             Action::Recovery(_) => FeatureLevel::V2,
             Action::OpenSession { .. }

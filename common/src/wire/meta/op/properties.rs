@@ -33,7 +33,9 @@ impl Op {
             Op::RemoveXattr { inode, .. } => ("removexattr", Some(*inode)),
             Op::Publish(publish) => ("put", Some(publish.parent)),
             Op::PublishPath(_) | Op::Object(ObjectOp::Put(_)) => ("put", None),
-            Op::Object(ObjectOp::Delete { .. }) => ("unlink", None),
+            Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => {
+                ("unlink", None)
+            }
             Op::CommitExtents { inode, .. } => ("write", Some(*inode)),
             Op::Append { inode, .. } => ("append", Some(*inode)),
             Op::Clone(range) => ("clone", Some(range.to)),
@@ -59,6 +61,7 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Op::Object(ObjectOp::DeleteWithUmask { .. }) => FeatureLevel::V3,
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
             | Op::PublishPath(_)
@@ -190,7 +193,9 @@ impl Op {
                 Contents::Unnamed(inode) => Some(inode),
                 Contents::Extents { .. } | Contents::Shared(_) => Some(put.path.base),
             },
-            Op::Object(ObjectOp::Delete { path, .. }) => Some(path.base),
+            Op::Object(ObjectOp::Delete { path, .. } | ObjectOp::DeleteWithUmask { path, .. }) => {
+                Some(path.base)
+            }
         }
     }
 
@@ -435,7 +440,7 @@ impl Op {
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
-            | Op::Object(ObjectOp::Delete { .. })
+            | Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. })
             | Op::Transact(_)
             | Op::Lease(
                 LeaseOp::Create { .. }

@@ -9,6 +9,7 @@ mod join;
 mod metaservers;
 mod policies;
 mod pools;
+mod protection;
 mod read_encryption;
 pub(super) mod scrub;
 mod shards;
@@ -47,6 +48,7 @@ impl ClusterService {
                 .map(AdminReply::Convert),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
+            AdminOp::Protection(op) => self.protection(peer, op).await.map(AdminReply::Protection),
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),

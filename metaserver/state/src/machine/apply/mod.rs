@@ -363,6 +363,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::RaiseFeatureLevel(level) => map_state::raise_feature_level(txn, level),
         Action::NumberMetaserver => map_state::number_metaserver(txn),
         Action::Recovery(change) => recovery::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Protection(change) => {
+            crate::cluster::protection::apply(txn, change).map(|()| Reply::Nothing)
+        }
         Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
         Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),
         Action::Complete(reports) => map_state::complete(txn, &reports),

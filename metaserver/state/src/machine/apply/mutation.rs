@@ -75,7 +75,7 @@ fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
     Ok(match result? {
         Err(roots) => Attempt::Deferred(Reply::Recall(roots)),
         Ok(None) => Attempt::Deferred(Reply::Locked),
-        Ok(Some(None)) => Attempt::Deferred(Reply::NeedsTransaction),
+        Ok(Some(None)) => Attempt::Deferred(quota::deferral(txn)),
         Ok(Some(Some(result))) => Attempt::Answered(result.map(Reply::Op)),
     })
 }
