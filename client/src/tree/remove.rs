@@ -6,17 +6,37 @@ use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::{FileKind, Op, SnapshotChange};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{FileKind, Op, Snapshot, SnapshotChange};
 use std::collections::HashSet;
 
-/// Whether a server refused something, and not the network or the cluster as a whole.
+/// Whether a server refused the operation, as opposed to a failure of the network or the cluster.
 fn is_refusal(error: &Error) -> bool {
     matches!(error.kind(), Kind::Posix(_))
 }
 
-/// Whether what was to be removed, or the directory that it was in, is there no more: somebody else did it.
+/// Whether another client has removed the entry or its directory.
 fn is_gone(error: &Error) -> bool {
     matches!(error.code, Code::NotFound | Code::Stale)
+}
+
+/// Fails as the deletion of a held or locked snapshot would.
+fn check_deletable(snapshot: &Snapshot) -> Result<()> {
+    let name = shown(&snapshot.name);
+    if let Some(hold) = snapshot.holds.first() {
+        let hold = shown(hold.as_bytes());
+        let text = format!(
+            "snapshot '{name}' is held by '{hold}': wait until the hold is released, or release it with \
+             'quarry snapshot hold --release DIR \"{name}\" \"{hold}\"'"
+        );
+        return Err(Error::new(Code::Busy, text));
+    }
+    if snapshot.locked_until > Nanos::now() {
+        let text =
+            format!("snapshot '{name}' is locked: 'quarry snapshot list DIR' shows until when");
+        return Err(Error::new(Code::NotPermitted, text));
+    }
+    Ok(())
 }
 
 /// A directory that is being removed.
@@ -25,15 +45,25 @@ struct PendingDir {
     path: Vec<u8>,
     parent: InodeId,
     name: Vec<u8>,
-    /// Whether what could be removed of what is in it was.
+    /// Whether its entries have been visited.
     emptied: bool,
     /// Why it could not be listed.
     unlisted: Option<Error>,
 }
 
+impl PendingDir {
+    fn remove_tree(&self, snapshots: bool) -> Op {
+        Op::RemoveTree {
+            parent: self.parent,
+            name: self.name.clone(),
+            snapshots,
+        }
+    }
+}
+
 impl Client {
-    /// Recursively removes `path` and returns the number of entries removed. A superuser removes a whole tree in one
-    /// operation, which counts as one entry.
+    /// Recursively removes `path` and returns the number of entries removed. A superuser removes a tree that lies in
+    /// one shard in one operation, which counts as one entry.
     ///
     /// # Errors
     /// The first failure. All entries that can be removed are still removed.
@@ -50,8 +80,8 @@ impl Client {
     /// with its parent directories. With `snapshots`, the snapshots of the removed directories are deleted too.
     ///
     /// # Errors
-    /// `NotFound` if `path` does not exist; `NotEmpty` if the tree has snapshots and `snapshots` is false; errors
-    /// reaching the cluster.
+    /// `NotFound` if `path` does not exist; `NotEmpty` if the tree has snapshots and `snapshots` is false; `Busy` or
+    /// `NotPermitted` if one of them is held or locked. Nothing is removed then. Also errors reaching the cluster.
     pub async fn remove_tree_with(
         &self,
         path: &[u8],
@@ -77,20 +107,6 @@ impl Client {
                 self.unlink(path).await?;
                 return Ok(1);
             }
-            let whole = Op::RemoveTree {
-                parent,
-                name: name.clone(),
-                snapshots,
-            };
-            match self.mutate(whole).await {
-                Ok(_) => return Ok(1),
-                Err(error)
-                    if matches!(
-                        error.code,
-                        Code::NotPermitted | Code::AccessDenied | Code::NotSupported
-                    ) => {}
-                Err(error) => return Err(error.context(shown(path))),
-            }
             let top = PendingDir {
                 inode: attr.inode,
                 path: path.to_vec(),
@@ -99,32 +115,48 @@ impl Client {
                 emptied: false,
                 unlisted: None,
             };
-            if !snapshots && self.has_snapshots(attr.inode).await? {
-                // Else all that is in it would go before this is said.
-                let text = format!(
-                    "{}: this directory or a subdirectory has snapshots: delete them first, or use 'quarry rm -r --snapshots'",
-                    shown(path)
-                );
-                return Err(Error::new(Code::NotEmpty, text));
-            }
-            let removed = self.remove_all(top, snapshots, failed).await;
+            let is_superuser = match self.mutate(top.remove_tree(snapshots)).await {
+                Ok(_) => return Ok(1),
+                // The tree spans shards.
+                Err(error) if error.code == Code::NotSupported => true,
+                Err(error) if matches!(error.code, Code::NotPermitted | Code::AccessDenied) => {
+                    false
+                }
+                Err(error) => return Err(error.context(shown(path))),
+            };
+            let checked = self.check_snapshots(attr.inode, snapshots).await;
+            checked.map_err(|error| error.context(shown(path)))?;
+            let removed = self.remove_all(top, snapshots, is_superuser, failed).await;
             removed.map_err(|error| error.context(shown(path)))
         })
     }
 
-    /// Removes a directory and everything in it, names in lists, deepest first.
+    /// Removes a directory and everything in it, deepest first. A superuser descends only where the tree spans shards.
     async fn remove_all(
         &self,
         top: PendingDir,
         snapshots: bool,
+        is_superuser: bool,
         failed: &mut (dyn FnMut(Error) + Send),
     ) -> Result<u64> {
         let mut removed = 0;
-        // In which something stays; so do those above them.
+        // The directories that cannot be emptied.
         let mut kept = HashSet::new();
         let mut stack = vec![top];
         while let Some(mut dir) = stack.pop() {
             if !dir.emptied {
+                // The caller has tried this for the top.
+                if is_superuser && !stack.is_empty() {
+                    match self.mutate(dir.remove_tree(snapshots)).await {
+                        Err(error) if error.code == Code::NotSupported => {}
+                        Err(error) if is_gone(&error) => continue,
+                        whole => {
+                            whole?;
+                            removed += 1;
+                            continue;
+                        }
+                    }
+                }
                 dir.emptied = true;
                 let mut below = Vec::new();
                 let (count, all) = self.empty(&mut dir, &mut below, failed).await?;
@@ -132,7 +164,7 @@ impl Client {
                 if !all {
                     kept.insert(dir.inode);
                 }
-                // Again after those in it.
+                // It is removed after its subdirectories.
                 stack.push(dir);
                 stack.append(&mut below);
                 continue;
@@ -212,13 +244,27 @@ impl Client {
         }
     }
 
-    /// Whether a directory in a tree, or its top, is known to have any.
-    async fn has_snapshots(&self, top: InodeId) -> Result<bool> {
-        match self.settled(top).await {
-            // Who may not look into it can remove it if it is empty: that is refused where it has some.
-            Err(error) if error.code == Code::AccessDenied => Ok(false),
-            all => Ok(all?.iter().any(|settled| settled.snapshots)),
+    /// Refuses a tree whose snapshots would stop its removal halfway: any snapshot, or with `deletes` one that is held
+    /// or locked.
+    async fn check_snapshots(&self, top: InodeId, deletes: bool) -> Result<()> {
+        // Nothing can be removed from a directory that the caller may not enter.
+        let is_closed = |error: &Error| error.code == Code::AccessDenied || is_gone(error);
+        let mut dirs = match self.settled(top).await {
+            Err(error) if is_closed(&error) => return Ok(()),
+            dirs => dirs?,
+        };
+        dirs.retain(|settled| settled.snapshots);
+        if !deletes && !dirs.is_empty() {
+            let text = "this directory or a subdirectory has snapshots: delete them first, or use 'quarry rm -r --snapshots'";
+            return Err(Error::new(Code::NotEmpty, text));
         }
+        for settled in dirs {
+            match self.snapshots_of(settled.dir).await {
+                Err(error) if is_closed(&error) => {}
+                all => all?.iter().try_for_each(check_deletable)?,
+            }
+        }
+        Ok(())
     }
 
     async fn delete_snapshots(&self, dir: InodeId) -> Result<()> {
