@@ -1,7 +1,7 @@
 //! Caches the capacity and free space that statfs(2) reports.
 
 use quarry_client::{Client, Space};
-use quarry_common::error::{Code, Result};
+use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::quota::QuotaStatus;
 use std::time::{Duration, Instant};
@@ -32,14 +32,11 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// The quota with the least left, of those given as limit and usage, or else the cluster's total and free amount.
-    fn of((total, available): (u64, u64), quotas: impl Iterator<Item = (u64, u64)>) -> Capacity {
-        let left = quotas.map(|(limit, used)| (limit.saturating_sub(used), limit));
-        let (free, total) = left.min().unwrap_or((available, total));
+    fn new(total: u64, free: u64, in_cluster: u64) -> Capacity {
         Capacity {
             total,
             free,
-            available: available.min(free),
+            available: in_cluster.min(free),
         }
     }
 }
@@ -67,16 +64,10 @@ impl SpaceCache {
     /// Those of any metaserver request.
     pub async fn of_mount(&self, client: &Client, root: InodeId) -> Result<(Capacity, Capacity)> {
         let space = self.get(client).await?;
-        let quotas = self.quotas(client, root).await?;
-        let bytes = quotas
-            .iter()
-            .filter_map(|status| Some((status.quota.bytes?, status.bytes)));
-        let files = quotas
-            .iter()
-            .filter_map(|status| Some((status.quota.files?, status.files)));
+        let shown = space.within(&self.quotas(client, root).await?);
         Ok((
-            Capacity::of((space.total, space.free), bytes),
-            Capacity::of((space.files, space.files_free), files),
+            Capacity::new(shown.total, shown.free, space.free),
+            Capacity::new(shown.files, shown.files_free, space.files_free),
         ))
     }
 
@@ -87,30 +78,8 @@ impl SpaceCache {
         {
             return Ok(quotas.clone());
         }
-        // Older metaservers have no quotas, and `df` also works on a directory that is closed or gone.
-        let is_none = |code| matches!(code, Code::NotSupported | Code::AccessDenied | Code::Stale);
-        let quotas = match client.quotas_inode(root).await {
-            Err(error) if is_none(error.code) => Vec::new(),
-            quotas => quotas?,
-        };
+        let quotas = client.visible_quotas(root).await?;
         *known = Some((Instant::now(), quotas.clone()));
         Ok(quotas)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_quota_with_the_least_left_is_shown() {
-        let shown = |quotas: &[(u64, u64)]| {
-            let capacity = Capacity::of((1_000, 400), quotas.iter().copied());
-            (capacity.total, capacity.free, capacity.available)
-        };
-        assert_eq!(shown(&[]), (1_000, 400, 400));
-        assert_eq!(shown(&[(100, 10), (300, 250)]), (300, 50, 50));
-        assert_eq!(shown(&[(100, 150)]), (100, 0, 0));
-        assert_eq!(shown(&[(9_000, 100)]), (9_000, 8_900, 400));
     }
 }

@@ -47,6 +47,20 @@ impl Client {
         self.read_quotas(Read::Quotas { dir }).await
     }
 
+    /// Like [`Client::quotas_inode`], for `df`, which also works with metaservers that have no quotas, and on a
+    /// directory that is closed or gone.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    #[doc(hidden)]
+    pub async fn visible_quotas(&self, dir: InodeId) -> Result<Vec<QuotaStatus>> {
+        let is_none = |code| matches!(code, Code::NotSupported | Code::AccessDenied | Code::Stale);
+        match self.quotas_inode(dir).await {
+            Err(error) if is_none(error.code) => Ok(Vec::new()),
+            quotas => quotas,
+        }
+    }
+
     /// Returns all quotas of the cluster, ordered by path.
     ///
     /// # Errors

@@ -8,6 +8,7 @@ use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{ClusterMap, Pool, Redundancy, Topology};
 use quarry_common::wire::capacity::size_and_available;
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::quota::QuotaStatus;
 use quarry_common::wire::meta::usage::Usage;
 use quarry_common::wire::meta::{AdminOp, Status};
 use std::sync::Arc;
@@ -68,6 +69,28 @@ impl Space {
         }
     }
 
+    /// Replaces the bytes and the inodes by those of the quota that has the fewest left, if one limits them. A quota
+    /// may have more left than the cluster.
+    #[doc(hidden)]
+    pub fn within(self, quotas: &[QuotaStatus]) -> Space {
+        let left =
+            |limit: Option<u64>, used| limit.map(|limit| (limit.saturating_sub(used), limit));
+        let bytes = quotas
+            .iter()
+            .filter_map(|it| left(it.quota.bytes, it.bytes));
+        let files = quotas
+            .iter()
+            .filter_map(|it| left(it.quota.files, it.files));
+        let (free, total) = bytes.min().unwrap_or((self.free, self.total));
+        let (files_free, files) = files.min().unwrap_or((self.files_free, self.files));
+        Space {
+            total,
+            free,
+            files,
+            files_free,
+        }
+    }
+
     fn under(
         status: &Status,
         topology: &Topology,
@@ -122,5 +145,41 @@ impl Client {
             Err(error) if error.code == Code::NotSupported => Ok(Usage::unknown(ShardId::FIRST)),
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::ids::InodeId;
+    use quarry_common::wire::meta::quota::Quota;
+
+    #[test]
+    fn the_quota_with_the_least_left_is_shown() {
+        let cluster = Space {
+            total: 1_000,
+            free: 400,
+            files: 9,
+            files_free: 7,
+        };
+        let status = |&(limit, bytes): &(u64, u64)| QuotaStatus {
+            dir: InodeId::ROOT,
+            path: Vec::new(),
+            quota: Quota {
+                bytes: Some(limit),
+                files: None,
+            },
+            bytes,
+            files: 1,
+            spans_shards: false,
+        };
+        let shown = |quotas: &[(u64, u64)]| {
+            let space = cluster.within(&Vec::from_iter(quotas.iter().map(status)));
+            (space.total, space.free, space.files_free)
+        };
+        assert_eq!(shown(&[]), (1_000, 400, 7));
+        assert_eq!(shown(&[(100, 10), (300, 250)]), (300, 50, 7));
+        assert_eq!(shown(&[(100, 150)]), (100, 0, 7));
+        assert_eq!(shown(&[(9_000, 100)]), (9_000, 8_900, 7));
     }
 }

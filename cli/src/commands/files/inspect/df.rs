@@ -1,4 +1,4 @@
-//! `quarry df`: shows the cluster's capacity and free space.
+//! `quarry df`: shows the capacity and free space of the cluster, or of a quota.
 
 use crate::commands::admin::storage::pool;
 use crate::context::Context;
@@ -10,6 +10,7 @@ use anyhow::Result;
 use clap::ArgAction;
 use quarry_admin::subsystems::space::SpaceReport;
 use quarry_client::Space;
+use quarry_common::wire::meta::FileKind;
 use serde_json::json;
 use std::ffi::OsString;
 
@@ -38,7 +39,8 @@ pub struct Df {
     /// Print help
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
-    /// Files in the cluster. All share the same space
+    /// Files in the cluster. Below a quota, its limit is shown as the capacity. --json shows the one with the least
+    /// space left
     #[arg(value_name = "FILE")]
     paths: Vec<OsString>,
 }
@@ -51,8 +53,14 @@ impl Df {
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let space = context.ask(async |client| {
+            let mut operands = Vec::new();
             for path in expand(client, &paths).await? {
-                client.stat(path.bytes()).await?;
+                let attr = client.stat(path.bytes()).await?;
+                let dir = match attr.kind {
+                    FileKind::Directory => attr.inode,
+                    _ => client.resolve(path.bytes(), true).await?.parent.inode,
+                };
+                operands.push((path.shown().to_string(), client.visible_quotas(dir).await?));
             }
             let report = match self.detail || context.json {
                 true => Some(SpaceReport::fetch(client).await?),
@@ -69,62 +77,59 @@ impl Df {
                 }
                 None => Space::for_new_data(&status, &map.topology),
             };
-            Ok((space, report))
+            Ok((space, operands, report))
         });
-        let (space, report) = Box::pin(space).await?;
+        let (cluster, operands, report) = Box::pin(space).await?;
+        let mut rows: Vec<(String, Space)> = Vec::new();
+        for (path, quotas) in &operands {
+            let path = if quotas.is_empty() {
+                ""
+            } else {
+                path.trim_start_matches('/')
+            };
+            let row = (format!("quarry:///{path}"), cluster.within(quotas));
+            if !rows.contains(&row) {
+                rows.push(row);
+            }
+        }
+        if rows.is_empty() {
+            rows.push(("quarry:///".to_owned(), cluster));
+        }
         if context.json {
+            let spaces = rows.iter().map(|(_, space)| *space);
+            let space = spaces.min_by_key(|space| space.free).unwrap_or(cluster);
             return context.print_json(&json!({
                 "total": space.total,
                 "used": space.total.saturating_sub(space.free),
-                "available": space.free,
+                "available": space.free.min(cluster.free),
                 "inodes": space.files - space.files_free,
                 "space": report.as_ref().map(SpaceReport::json),
             }));
         }
-        let (total, free, unit, columns) = match (self.inodes, self.human_readable, self.mebibytes)
-        {
-            (true, ..) => (
-                space.files,
-                space.files_free,
-                1,
-                ["Inodes", "IUsed", "IFree", "IUse%"],
-            ),
-            (_, true, _) => (
-                space.total,
-                space.free,
-                1,
-                ["Size", "Used", "Avail", "Use%"],
-            ),
-            (.., true) => (
-                space.total,
-                space.free,
-                1 << 20,
-                ["1M-blocks", "Used", "Available", "Use%"],
-            ),
-            _ => (
-                space.total,
-                space.free,
-                1 << 10,
-                ["1K-blocks", "Used", "Available", "Use%"],
-            ),
+        let (unit, columns) = match (self.inodes, self.human_readable, self.mebibytes) {
+            (true, ..) => (1, ["Inodes", "IUsed", "IFree", "IUse%"]),
+            (_, true, _) => (1, ["Size", "Used", "Avail", "Use%"]),
+            (.., true) => (1 << 20, ["1M-blocks", "Used", "Available", "Use%"]),
+            _ => (1 << 10, ["1K-blocks", "Used", "Available", "Use%"]),
         };
-        let used = total.saturating_sub(free);
         let number = |value: u64| match self.human_readable {
             true => human(value),
             false => value.div_ceil(unit).to_string(),
         };
-        let percent = match total {
-            0 => "-".to_owned(),
-            _ => format!("{}%", (u128::from(used) * 100).div_ceil(u128::from(total))),
-        };
         let mut table = Table::new(&[&["Filesystem"], &columns[..]].concat(), &[1, 2, 3, 4]);
-        table.row(vec![
-            "quarry:///".to_owned(),
-            number(total),
-            number(used),
-            number(free),
-            percent,
-        ]);
+        for (name, space) in rows {
+            let (total, free, in_cluster) = match self.inodes {
+                true => (space.files, space.files_free, cluster.files_free),
+                false => (space.total, space.free, cluster.free),
+            };
+            let used = total.saturating_sub(free);
+            let percent = match total {
+                0 => "-".to_owned(),
+                _ => format!("{}%", (u128::from(used) * 100).div_ceil(u128::from(total))),
+            };
+            let available = number(free.min(in_cluster));
+            table.row(vec![name, number(total), number(used), available, percent]);
+        }
         let mut text = table.text();
         if let Some(report) = report {
             text = format!("{text}\n{}", report.tables(&number));
