@@ -43,6 +43,7 @@ pub fn purge(
     while left > 0 && purge_tree(txn, &mut left)? {}
     history_release::release(txn, &mut left)?;
     let freed = undelete::expire(txn, room, &mut left)?;
+    names::primary::continue_scans(txn, &mut left)?;
     let more = left == 0 || waits(txn.state()).map_err(OpError::Broken)?;
     Ok(Reply::Collected {
         purged,
@@ -146,12 +147,13 @@ fn remove_xattrs(
     Ok((count, names_len))
 }
 
-/// Whether truncated files or removed trees wait to be emptied, or something of deleted snapshots to go.
+/// Whether there are truncated files, removed trees or deleted snapshots to purge, or trees to scan for hard links.
 pub fn waits(state: &dyn KvRead) -> Result<bool> {
     let hidden = hidden_directory(shard_of(state)?);
     Ok(
         first_key(state, Family::System, &keys::trimmed())?.is_some()
             || first_key(state, Family::Dentries, &keys::inode(hidden))?.is_some()
+            || names::primary::has_scans(state)?
             || history_release::waits(state)?,
     )
 }

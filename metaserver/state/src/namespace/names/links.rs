@@ -4,6 +4,7 @@
 //! It runs in the inode's shard, where the directory may be a shadow. The caller writes the inode's record.
 
 use super::miscounted;
+use super::primary::{self, Charge};
 use crate::engine::history;
 use crate::engine::txn::Txn;
 use crate::engine::usage::{self, UsageChange};
@@ -18,8 +19,7 @@ use quarry_common::limits::LINKS_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error};
-use quarry_metaserver_store::{Family, after_prefix};
-use std::ops::ControlFlow;
+use quarry_metaserver_store::Family;
 
 /// Gives an inode its first name or another one.
 ///
@@ -46,7 +46,6 @@ pub fn add(
         if at.parent.shard() != inode.shard() || record.parent.shard() != inode.shard() {
             return Err(links_across_shards(inode, record));
         }
-        quota::check_link(txn, record, at.parent)?;
         if record.links == 1 {
             let first = keys::name(inode, record.parent, &record.name);
             let linked_at = record.linked_at;
@@ -56,6 +55,8 @@ pub fn add(
         txn.put(Family::Names, name, &NameRecord { linked_at });
     }
     record.links += 1;
+    primary::reassign(txn, inode, record, Charge::Checked)?;
+    quota::check_link(txn, record, at.parent)?;
     record.ctime = txn.time();
     Ok(())
 }
@@ -121,16 +122,12 @@ pub fn remove(
     txn.delete(Family::Names, keys::name(inode, parent, name));
     let was_primary = record.parent == parent && record.name == name;
     if was_primary || record.links == 1 {
-        let (other_parent, other_name, linked_at) = first_name(txn, inode)?;
+        let other = primary::successor(txn, inode)?;
         if record.links == 1 {
-            txn.delete(Family::Names, keys::name(inode, other_parent, &other_name));
+            txn.delete(Family::Names, keys::name(inode, other.parent, &other.name));
         }
         if was_primary {
-            txn.usage().note_exempt(parent, own_usage(record).negated());
-            txn.usage().note_exempt(other_parent, own_usage(record));
-            record.parent = other_parent;
-            record.name = other_name;
-            record.linked_at = linked_at;
+            other.promote(txn, record, Charge::Exempt);
         }
     }
     Ok(())
@@ -170,11 +167,16 @@ pub fn relocate(
         record.parent = to.parent;
         record.name = to.name.to_vec();
         record.linked_at = linked_at;
-    } else if from.parent != to.parent {
-        quota::check_link(txn, record, to.parent)?;
     }
     record.ctime = txn.time();
-    Ok(())
+    if from.parent == to.parent {
+        return Ok(());
+    }
+    if record.is_directory() {
+        return primary::follow_directory(txn, from.parent, inode, record);
+    }
+    primary::reassign(txn, inode, record, Charge::Checked)?;
+    quota::check_link(txn, record, to.parent)
 }
 
 fn links_across_shards(inode: InodeId, record: &InodeRecord) -> OpError {
@@ -214,21 +216,4 @@ fn move_usage(txn: &mut Txn<'_>, record: &InodeRecord, from: InodeId, to: InodeI
         txn.usage().note(from, own_usage(record).negated());
         txn.usage().note(to, own_usage(record));
     }
-}
-
-/// The first name of an inode that has several, or had until now, and when it came there.
-fn first_name(txn: &Txn<'_>, inode: InodeId) -> OpResult<(InodeId, Vec<u8>, Version)> {
-    let prefix = keys::inode(inode);
-    let mut found = None;
-    txn.scan::<NameRecord>(
-        Family::Names,
-        &prefix,
-        after_prefix(&prefix).as_deref(),
-        |key, record| {
-            let (_, parent, name) = keys::parse_name(key)?;
-            found = Some((parent, name.to_vec(), record.linked_at));
-            Ok(ControlFlow::Break(()))
-        },
-    )?;
-    found.ok_or_else(|| miscounted(inode))
 }

@@ -9,6 +9,7 @@
 
 pub mod entry;
 pub mod links;
+pub(crate) mod primary;
 
 use super::{access, acls};
 use crate::engine::sharding::crossing;
