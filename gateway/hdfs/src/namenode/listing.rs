@@ -11,6 +11,7 @@ use crate::proto::*;
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::byte_path;
+use quarry_common::wire::meta::object::uploader;
 use quarry_common::wire::meta::{Attr, FileKind};
 
 /// Entries per response, as in HDFS.
@@ -65,6 +66,8 @@ async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
                 return Err(Class::AccessControl.error(text));
             };
             let attr = match attr.kind {
+                // Unfinished S3 uploads are not data, and most users may not read them.
+                _ if uploader(&entry.name).is_some() => None,
                 FileKind::Symlink => link_target(directory, &entry.name).await?,
                 _ => Some(attr),
             };

@@ -1,5 +1,7 @@
 //! Compares two snapshots of a directory, or one with the present, in the two formats of HDFS.
 
+#[cfg(test)]
+mod distcp_tests;
 mod report;
 
 use self::report::{Child, Report};
@@ -24,7 +26,7 @@ async fn compare(call: &Call, path: &str, from: &str, to: &str) -> Result<(Repor
         (None, Some(to)) => (to, None, false),
         _ => return Ok((Report::new(), true)),
     };
-    let differences = Box::pin(call.client.diff(older, newer)).await?;
+    let differences = Box::pin(call.client.diff_by_inode(older, newer)).await?;
     Ok((report::build(&differences), is_forward))
 }
 

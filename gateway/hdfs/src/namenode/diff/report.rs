@@ -3,11 +3,12 @@
 //! - Paths are those of the earlier state, except for the target of a rename.
 //! - Only the top of a created or deleted tree is reported.
 //! - A directory whose entries changed is modified.
-//! - A replaced file is deleted and created.
+//! - An entry is identified by its inode, so a replaced file or directory is deleted and created.
 
 use crate::namenode::paths::is_visible;
 use quarry_client::{Change, Difference};
 use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::object::uploader;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// A change of a directory's entries.
@@ -24,6 +25,12 @@ pub(super) type Report = BTreeMap<Vec<u8>, BTreeSet<Child>>;
 /// The directory of a relative path. The top is the empty path.
 fn parent(path: &[u8]) -> &[u8] {
     &path[..path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)]
+}
+
+/// Whether a path lies outside the unfinished S3 uploads, which listings leave out.
+fn is_listed(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/')
+        .all(|name| uploader(name).is_none())
 }
 
 #[derive(Default)]
@@ -46,23 +53,13 @@ impl<'a> Changes<'a> {
         if !is_visible(kind) && kind != FileKind::Symlink {
             return;
         }
-        // The entries of a replaced directory are compared one by one, so it counts as the same directory.
-        let is_replaced = kind != FileKind::Directory
-            && old
-                .zip(new)
-                .is_some_and(|(old, new)| old.inode != new.inode);
-        match difference.change {
-            Change::Created => self.created.extend([path]),
-            Change::Deleted => self.deleted.extend([path]),
-            Change::Modified if is_replaced => {
-                self.created.insert(path);
-                self.deleted.insert(path);
-            }
-            Change::Modified => self.modified.push(path),
-            Change::Renamed => {
-                let from = difference.from.as_deref();
-                self.renamed.extend(from.map(|from| (path, from)));
-            }
+        let from = difference.from.as_deref().filter(|from| is_listed(from));
+        match (difference.change, from) {
+            _ if !is_listed(path) => self.deleted.extend(from),
+            (Change::Created, _) | (Change::Renamed, None) => self.created.extend([path]),
+            (Change::Deleted, _) => self.deleted.extend([path]),
+            (Change::Modified, _) => self.modified.push(path),
+            (Change::Renamed, Some(from)) => self.renamed.extend([(path, from)]),
         }
     }
 
@@ -79,6 +76,7 @@ impl<'a> Changes<'a> {
     }
 }
 
+/// Builds the report from the result of `Client::diff_by_inode`.
 pub(super) fn build(differences: &[Difference]) -> Report {
     let mut changes = Changes::default();
     for difference in differences {
@@ -126,7 +124,7 @@ mod tests {
     use quarry_common::ids::InodeId;
     use quarry_common::wire::meta::Attr;
 
-    /// Parses `+ PATH`, `- PATH`, `M PATH`, `R FROM TO`, or `X PATH` for a replaced file.
+    /// Parses `+ PATH`, `- PATH`, `M PATH` or `R FROM TO`.
     fn difference(line: &str) -> Difference {
         let words: Vec<&str> = line.split(' ').collect();
         let attr = |inode| {
@@ -139,7 +137,6 @@ mod tests {
             "+" => (Change::Created, None, attr(1)),
             "-" => (Change::Deleted, attr(1), None),
             "M" => (Change::Modified, attr(1), attr(1)),
-            "X" => (Change::Modified, attr(1), attr(2)),
             _ => (Change::Renamed, attr(1), attr(1)),
         };
         Difference {
@@ -195,6 +192,12 @@ mod tests {
 
     #[test]
     fn a_replaced_file_is_deleted_and_created() {
-        assert_eq!(reported(&["X f"], true), "M ./, + ./f, - ./f");
+        assert_eq!(reported(&["+ f", "- f"], true), "M ./, + ./f, - ./f");
+    }
+
+    #[test]
+    fn unfinished_uploads_are_left_out() {
+        let changes = ["+ .quarry-uploads-7", "- a/.quarry-uploads-7/id/00001"];
+        assert_eq!(reported(&changes, true), "");
     }
 }
