@@ -169,9 +169,7 @@ def test_a_user_who_may_write_one_directory_uploads_there(bucket: Bucket, gatewa
     upload = Upload.create(other, "shared/new/object")
     upload.add(1, LAST)
     assert uploads(other, Prefix="shared/") == [(upload.key, upload.id)]
-    assert (uploads(bucket, Prefix="shared/"), bucket.keys()) == ([], [])
-    with refused("NoSuchUpload"):
-        bucket.abort_multipart_upload(Key=upload.key, UploadId=upload.id)
+    assert (uploads(bucket), bucket.keys()) == ([(upload.key, upload.id)], [])
     upload.complete()
     assert bucket.get(upload.key) == LAST
 

@@ -75,3 +75,16 @@ def test_a_spread_bucket_takes_puts_and_multipart_uploads(bucket: Bucket) -> Non
     for name in bucket.keys():
         bucket.delete_object(Key=name)
     bucket.delete_bucket()
+
+
+def test_a_policy_keeps_a_directory_in_every_shard(bucket: Bucket) -> None:
+    add_directories(bucket)
+    for top in ("zero", "one"):
+        bucket.put(f"{top}/kept/object")
+        quarry("policy", "set", bucket.path(f"{top}/kept"), "redundancy=replicas")
+        bucket.delete_object(Key=f"{top}/kept/object")
+        assert quarry("ls", bucket.path(top)).split() == [b"kept"]
+        bucket.put(f"{top}/plain/object")
+        quarry("rm", bucket.path(f"{top}/plain/object"))
+        bucket.put(f"{top}/plain", LAST)
+    assert bucket.keys() == ["one/plain", "two/", "zero/plain"]

@@ -95,7 +95,9 @@ pub(super) fn is_groupable(op: &Op) -> bool {
             let xattrs_len = put.digest.len() + put.metadata.len() + put.tags.len();
             has_few_extents(&put.contents) && xattrs_len <= XATTRS_LEN_MAX
         }
-        Op::Symlink { .. } | Op::MakeNode { .. } | Op::Object(ObjectOp::Delete { .. }) => true,
+        Op::Symlink { .. }
+        | Op::MakeNode { .. }
+        | Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => true,
         Op::SetAttr { set, .. } => set.size.is_none(),
         Op::Create { .. }
         | Op::Mkdir { .. }

@@ -3,11 +3,8 @@
 use quarry_client::SNAPSHOT_FOLDER;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
-use quarry_common::wire::meta::object::{OBJECT_KEY_LEN_MAX, ObjectPath};
+use quarry_common::wire::meta::object::{OBJECT_KEY_LEN_MAX, ObjectPath, UPLOADS_PREFIX};
 use s3s::{S3Result, s3_error};
-
-/// The start of the names of the directories that hold multipart uploads.
-pub(crate) const UPLOADS_PREFIX: &str = ".quarry-uploads";
 
 /// Whether a name belongs to Quarry, and so cannot be a component of a key.
 pub(crate) fn is_reserved(name: &[u8]) -> bool {

@@ -16,7 +16,9 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::files::{FileRead, FileReply};
-use quarry_common::wire::meta::object::{ObjectLookup, ObjectOp, ObjectPath, ObjectPut};
+use quarry_common::wire::meta::object::{
+    ObjectLookup, ObjectOp, ObjectPath, ObjectPut, USUAL_UMASK,
+};
 use quarry_common::wire::meta::{Attr, Contents, Expected, ExtentPage, Op, Read, ReadReply, View};
 use std::ops::Range;
 use std::sync::Arc;
@@ -324,5 +326,31 @@ impl Client {
     ) -> impl Future<Output = Result<()>> + Send + use<> {
         let deleted = self.mutate_grouped(Op::Object(ObjectOp::Delete { path, expected }));
         async move { deleted.await.map(drop) }
+    }
+
+    /// Like [`Client::delete_object`], for objects that are put with `umask`. A cluster below feature level 3 ignores it.
+    ///
+    /// # Errors
+    /// Same as [`Client::delete_object`].
+    #[doc(hidden)]
+    pub async fn delete_object_with_umask(
+        &self,
+        path: ObjectPath,
+        expected: Option<Expected>,
+        umask: u16,
+    ) -> Result<()> {
+        if umask != USUAL_UMASK {
+            let path = path.clone();
+            let delete = ObjectOp::DeleteWithUmask {
+                path,
+                expected,
+                umask,
+            };
+            match self.mutate_grouped(Op::Object(delete)).await {
+                Err(error) if error.code == Code::NotSupported => {}
+                deleted => return deleted.map(drop),
+            }
+        }
+        self.delete_object(path, expected).await
     }
 }

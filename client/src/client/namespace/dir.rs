@@ -3,10 +3,11 @@
 use crate::client::Client;
 use crate::file::extents::Window;
 use crate::meta::{expect_reply, unexpected};
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::files::{FileRead, FileReply, ListedContents};
+use quarry_common::wire::meta::object::uploader;
 use quarry_common::wire::meta::{DirEntry, Page, Read, ReadReply};
 use std::collections::VecDeque;
 
@@ -37,7 +38,8 @@ pub(crate) type DetailedEntry = (DirEntry, Option<Content>);
 /// An asynchronous iterator over the entries of a directory, in byte order of their names.
 ///
 /// Each page is read from one state of the namespace. An entry that is created or removed during the listing may or may
-/// not appear; every other entry appears exactly once.
+/// not appear; every other entry appears exactly once. The exception is the directory of another user's S3 uploads, which
+/// is left out if the caller may not list it, so that an upload does not fail a walk of its bucket.
 pub struct Dir {
     client: Client,
     dir: InodeId,
@@ -93,23 +95,39 @@ impl Dir {
         self.more || !self.page.is_empty()
     }
 
-    /// Returns the entries that at most one request yields.
+    /// Returns the next page of entries, which is empty only at the end.
     #[inline(never)]
     pub(crate) fn next_page(&mut self) -> BoxFuture<'_, Result<VecDeque<DetailedEntry>>> {
         Box::pin(async move {
-            if !self.page.is_empty() || !self.more {
-                return Ok(std::mem::take(&mut self.page));
+            while self.page.is_empty() && self.more {
+                let (page, contents) = match self.fetch_with_contents().await? {
+                    Some(found) => found,
+                    None => (self.fetch().await?, Vec::new()),
+                };
+                let after = page.entries.last().map(|entry| entry.name.clone());
+                let mut contents = contents.into_iter();
+                let mut entries = VecDeque::with_capacity(page.entries.len());
+                for entry in page.entries {
+                    let content = contents.next().flatten();
+                    if uploader(&entry.name).is_none() || !self.is_closed(entry.inode).await? {
+                        entries.push_back((entry, content));
+                    }
+                }
+                // An empty page has no name to continue from.
+                self.more = page.more && after.is_some();
+                (self.page, self.after) = (entries, after);
             }
-            let (page, contents) = match self.fetch_with_contents().await? {
-                Some(found) => found,
-                None => (self.fetch().await?, Vec::new()),
-            };
-            self.after = page.entries.last().map(|entry| entry.name.clone());
-            // An empty page has no name to continue from.
-            self.more = page.more && self.after.is_some();
-            let contents = contents.into_iter().chain(std::iter::repeat(None));
-            Ok(page.entries.into_iter().zip(contents).collect())
+            Ok(std::mem::take(&mut self.page))
         })
+    }
+
+    /// Whether an inode is a directory that the caller may not list, or no longer exists.
+    async fn is_closed(&self, inode: InodeId) -> Result<bool> {
+        match self.client.list_page(inode, None, 1, false).await {
+            Err(error) if matches!(error.code, Code::AccessDenied | Code::Stale) => Ok(true),
+            Err(error) if error.code != Code::NotDirectory => Err(error),
+            _ => Ok(false),
+        }
     }
 
     async fn fetch(&self) -> Result<Page> {

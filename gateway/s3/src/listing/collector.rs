@@ -3,7 +3,7 @@
 use crate::key;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::key_listing::KeyEntry;
-use quarry_common::wire::meta::object::{IMPLICIT, MARKER};
+use quarry_common::wire::meta::object::{EMPTY, IMPLICIT, MARKER};
 use s3s::{S3Result, s3_error};
 
 /// The parameters of a listing.
@@ -100,9 +100,9 @@ impl<'a> Collector<'a> {
             }
             return Ok(());
         };
-        let mark = entry.xattr.as_deref();
-        if is_directory && entry.attr.size == 0 && mark == Some(IMPLICIT) {
-            // The gateway made it for objects that were then removed by other means.
+        // Only with the delimiter '/' does a directory stand for its entries. Otherwise they follow it.
+        let is_summary = self.selection.delimiter == "/" && entry.attr.size > 0;
+        if !is_summary && !upholds_prefix(&entry) {
             return Ok(());
         }
         if let Some(prefix) = self.selection.common_prefix(name) {
@@ -118,7 +118,7 @@ impl<'a> Collector<'a> {
                      on it, or list with another prefix or with the delimiter '/'"
                 ));
             }
-        } else if (!is_directory || mark == Some(MARKER)) && self.admit() {
+        } else if is_object(&entry) && self.admit() {
             let name = name.to_owned();
             self.page.objects.push((name, entry));
         }
@@ -137,6 +137,18 @@ impl<'a> Collector<'a> {
         }
         !self.page.is_truncated
     }
+}
+
+fn is_object(entry: &KeyEntry) -> bool {
+    entry.attr.kind != FileKind::Directory || matches!(entry.xattr.as_deref(), Some(MARKER | EMPTY))
+}
+
+/// Whether an entry by itself makes the prefixes of its key exist. Below feature level 3, an empty directory does so
+/// without being an object.
+pub(super) fn upholds_prefix(entry: &KeyEntry) -> bool {
+    is_object(entry)
+        || entry.is_denied
+        || (entry.attr.size == 0 && entry.xattr.as_deref() != Some(IMPLICIT))
 }
 
 /// The smallest key that sorts after all keys that start with `prefix`.
@@ -242,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_directory_that_was_put_is_a_key() {
+    fn the_mark_of_a_directory_decides_whether_it_is_a_key() {
         let entries = [
             marked(b"emptied/", IMPLICIT),
             entry(b"plain/"),
@@ -251,6 +263,7 @@ mod tests {
         assert_eq!(list(&entries, "", "", 10).unwrap(), ["put/"]);
         assert_eq!(list(&entries, "", "/", 10).unwrap(), ["plain/", "put/"]);
         assert_eq!(list(&entries, "put/", "/", 10).unwrap(), ["put/"]);
+        assert_eq!(list(&[marked(b"d/", EMPTY)], "", "", 10).unwrap(), ["d/"]);
     }
 
     #[test]

@@ -1,18 +1,28 @@
 //! Reads the entries for one page of a listing from the cluster.
 
-use super::collector::{Collector, Page, Selection};
+use super::collector::{Collector, Page, Selection, upholds_prefix};
 use crate::buckets;
 use crate::context::Context;
 use crate::{error, key};
-use quarry_common::Code;
+use futures::future::try_join_all;
+use quarry_client::Client;
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyQuery};
+use quarry_common::wire::meta::object::OBJECT_XATTR;
+use quarry_common::{Code, Result};
 use s3s::S3Result;
 
 /// The fewest entries that a repeated request asks for, since the earlier ones returned too few keys.
 const REPEATED_LIMIT_MIN: u32 = 256;
 
-/// Lists a bucket. This normally takes one request to the metaserver, or two if most entries are directories.
+/// How many directories are searched for a key concurrently.
+const PROBES_AT_ONCE: usize = 32;
+
+/// Entries in the first request of such a search, which normally ends at the first leaf.
+const PROBE_LIMIT: u32 = 4;
+
+/// Lists a bucket. This normally takes one request to the metaserver, or two if most entries are directories, and one
+/// for each common prefix that holds only directories.
 pub(super) async fn list(
     context: &Context,
     bucket: &str,
@@ -37,11 +47,15 @@ pub(super) async fn list(
             break;
         };
         query.from = from.to_vec();
-        let page = match context.client.list_keys(query.clone()).await {
+        let mut page = match context.client.list_keys(query.clone()).await {
             Ok(page) => page,
             Err(error) if matches!(error.code, Code::NotFound | Code::NameTooLong) => break,
             Err(error) => return Err(error::in_bucket(error, bucket)),
         };
+        if !query.is_recursive {
+            let dropped = Box::pin(drop_keyless(&context.client, &mut page.entries)).await;
+            dropped.map_err(error::from_cluster)?;
+        }
         // The directory that the prefix names can be a key itself.
         let top = (!has_answer && !dir.is_empty() && name_prefix.is_empty()).then_some(page.top);
         for entry in top.into_iter().chain(page.entries) {
@@ -56,4 +70,64 @@ pub(super) async fn list(
         buckets::find(context, bucket).await?;
     }
     Ok(collector.finish())
+}
+
+/// Drops the directories below which there are only hidden directories and uploads.
+async fn drop_keyless(client: &Client, entries: &mut Vec<KeyEntry>) -> Result<()> {
+    // A directory has two links, and one for each subdirectory.
+    let is_in_doubt = |entry: &&KeyEntry| {
+        let attr = &entry.attr;
+        !upholds_prefix(entry)
+            && attr.size > 0
+            && attr.size + 2 == u64::from(attr.links)
+            && is_key(entry)
+    };
+    let in_doubt: Vec<&KeyEntry> = entries.iter().filter(is_in_doubt).collect();
+    let mut keyless = Vec::new();
+    for some in in_doubt.chunks(PROBES_AT_ONCE) {
+        let mut probes = Vec::with_capacity(some.len());
+        for dir in some {
+            probes.push(has_keys(client, dir));
+        }
+        let found = try_join_all(probes).await?;
+        let without = some.iter().zip(found).filter(|(_, has_keys)| !has_keys);
+        keyless.extend(without.map(|(dir, _)| dir.attr.inode));
+    }
+    entries.retain(|entry| !keyless.contains(&entry.attr.inode));
+    Ok(())
+}
+
+fn is_key(entry: &KeyEntry) -> bool {
+    std::str::from_utf8(&entry.key).is_ok_and(|name| key::check(name).is_ok())
+}
+
+/// Whether there are keys below a directory, or may be.
+async fn has_keys(client: &Client, dir: &KeyEntry) -> Result<bool> {
+    let (mut next, mut limit) = (Some(Vec::new()), PROBE_LIMIT);
+    while let Some(from) = next {
+        let query = KeyQuery {
+            base: dir.attr.inode,
+            path: Vec::new(),
+            below: Vec::new(),
+            name_prefix: Vec::new(),
+            from,
+            is_recursive: true,
+            limit,
+            xattr: OBJECT_XATTR.to_vec(),
+        };
+        let page = match client.list_keys(query).await {
+            Err(error) if matches!(error.code, Code::NotFound | Code::Stale) => break,
+            Err(error) if error.code == Code::AccessDenied => return Ok(true),
+            page => page?,
+        };
+        if page
+            .entries
+            .iter()
+            .any(|entry| upholds_prefix(entry) && is_key(entry))
+        {
+            return Ok(true);
+        }
+        (next, limit) = (page.next, REPEATED_LIMIT_MIN);
+    }
+    Ok(false)
 }

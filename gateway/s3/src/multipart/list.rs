@@ -1,24 +1,25 @@
-//! Lists a user's uploads by key. They are stored by id, so each page scans them all and keeps the first ones.
+//! Lists uploads by key. They are stored by id, so each page scans them all and keeps the first ones.
 
 use super::checksums::Scheme;
 use super::names::{self, UploadId};
-use super::staging;
 use super::upload::{Record, UPLOAD_XATTR};
+use super::{sharing, staging};
 use crate::context::Context;
 use crate::listing::{Encoding, Selection, owner, page_size};
 use crate::{buckets, error};
 use quarry_common::Code;
+use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::key_listing::{KEY_LEN_MAX, KeyQuery, LISTED_KEYS_MAX};
 use s3s::dto::{
     ListMultipartUploadsInput, ListMultipartUploadsOutput, MultipartUpload, StorageClass,
 };
 use s3s::{S3Request, S3Response, S3Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-/// The time at which an upload was created, and its checksum scheme.
-type Details = (Nanos, Option<Scheme>);
+/// Who created an upload and when, and its checksum scheme.
+type Details = (Uid, Nanos, Option<Scheme>);
 
 /// The first uploads and common prefixes of a selection, and one more if there is one.
 struct FirstUploads<'a> {
@@ -57,10 +58,15 @@ impl FirstUploads<'_> {
         }
     }
 
-    /// Offers the uploads that are staged in one directory of a bucket.
-    async fn scan(&mut self, context: &Context, bucket: &str, dir: &str) -> S3Result<()> {
-        let uid = context.user.uid;
-        let dir = format!("{dir}{}", names::staging_name(uid));
+    /// Offers the uploads that a user has staged in one directory of a bucket.
+    async fn scan(
+        &mut self,
+        context: &Context,
+        bucket: &str,
+        above: &str,
+        uid: Uid,
+    ) -> S3Result<()> {
+        let dir = format!("{above}{}", names::staging_name(uid));
         let mut next = Some(Vec::new());
         while let Some(from) = next {
             let query = KeyQuery {
@@ -71,7 +77,7 @@ impl FirstUploads<'_> {
             };
             let page = match context.client.list_keys(query).await {
                 Ok(page) => page,
-                Err(error) if matches!(error.code, Code::NotFound | Code::NameTooLong) => break,
+                Err(error) if sharing::is_out_of_reach(&error) => break,
                 Err(error) => return Err(error::from_cluster(error)),
             };
             for entry in &page.entries {
@@ -79,8 +85,9 @@ impl FirstUploads<'_> {
                 if let Some((id, false)) = UploadId::of_directory(name)
                     && staging::is_own_directory(&entry.attr, uid)
                     && let Some(record) = Record::of(entry)
+                    && id.above(&record.key) == Some(above)
                 {
-                    self.offer(&record.key, id, (entry.attr.btime, record.checksum));
+                    self.offer(&record.key, id, (uid, entry.attr.btime, record.checksum));
                 }
             }
             next = page.next;
@@ -101,7 +108,7 @@ pub(crate) async fn list_multipart_uploads(
         after: input.key_marker.as_deref().unwrap_or_default(),
         limit: page_size("max-uploads", input.max_uploads)?,
     };
-    buckets::find(context, &input.bucket).await?;
+    let bucket = buckets::find(context, &input.bucket).await?.inode;
     let mut first = FirstUploads {
         selection,
         after_id: input
@@ -110,12 +117,22 @@ pub(crate) async fn list_multipart_uploads(
             .filter(|id| !id.is_empty()),
         items: BTreeMap::new(),
     };
+    let mut dirs = match sharing::directories_with_uploads(&context.client, bucket).await {
+        // The uploads that lie on the way to the prefix are still found.
+        Err(error) if error.code == Code::TooBig => BTreeSet::new(),
+        found => found.map_err(|error| error::in_bucket(error, &input.bucket))?,
+    };
+    dirs.retain(|dir| dir.starts_with(selection.prefix));
     let is_key = |dir: &&str| dir.len() <= KEY_LEN_MAX;
-    let dirs: Vec<&str> = names::directories(selection.prefix)
-        .take_while(is_key)
-        .collect();
-    for dir in dirs {
-        first.scan(context, &input.bucket, dir).await?;
+    dirs.extend(
+        names::directories(selection.prefix)
+            .take_while(is_key)
+            .map(str::to_owned),
+    );
+    for dir in &dirs {
+        for uid in sharing::uploaders(context, &input.bucket, dir).await? {
+            first.scan(context, &input.bucket, dir, uid).await?;
+        }
     }
     let mut items = first.items;
     let has_more = items.len() > selection.limit && items.pop_last().is_some();
@@ -123,7 +140,7 @@ pub(crate) async fn list_multipart_uploads(
     let last = last.filter(|_| has_more);
     let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
     for ((key, id), details) in items {
-        let Some((id, (initiated, scheme))) = id.zip(details) else {
+        let Some((id, (uid, initiated, scheme))) = id.zip(details) else {
             prefixes.push(key);
             continue;
         };
@@ -131,8 +148,8 @@ pub(crate) async fn list_multipart_uploads(
             key: Some(encoding.encode(&key)),
             upload_id: Some(id.to_string()),
             initiated: Some(SystemTime::from(initiated).into()),
-            initiator: Some(super::initiator(context)),
-            owner: Some(owner(context, context.user.uid)),
+            initiator: Some(super::initiator(context, uid)),
+            owner: Some(owner(context, uid)),
             storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
             checksum_algorithm: scheme.map(Scheme::name),
             checksum_type: scheme.map(Scheme::kind),
@@ -182,7 +199,7 @@ mod tests {
             items: BTreeMap::new(),
         };
         for (key, second) in stored {
-            first.offer(key, id(second), (Nanos(0), None));
+            first.offer(key, id(second), (Uid(7), Nanos(0), None));
         }
         let listed: Vec<_> = first
             .items

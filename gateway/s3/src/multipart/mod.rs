@@ -7,6 +7,7 @@ mod list;
 mod manifest;
 mod names;
 mod parts;
+mod sharing;
 mod staging;
 mod upload;
 
@@ -21,6 +22,7 @@ use crate::listing::owner;
 use crate::object::{self, Algorithm, take_metadata};
 use crate::{error, key};
 use checksums::Scheme;
+use quarry_common::ids::Uid;
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CreateMultipartUploadInput,
     CreateMultipartUploadOutput, Initiator, Owner,
@@ -77,16 +79,15 @@ pub(crate) async fn abort_multipart_upload(
     if input.if_match_initiated_time.is_some() {
         return Err(error::not_implemented("x-amz-if-match-initiated-time"));
     }
-    let upload = Upload::open(context, &input.bucket, &input.key, &input.upload_id).await?;
+    let upload = Upload::open_any(context, &input.bucket, &input.key, &input.upload_id).await?;
     let ended = context.client.mutate(upload.dir.end()).await;
     ended.map_err(upload::in_upload)?;
     upload.dir.clean_up(&context.client).await;
     Ok(S3Response::new(AbortMultipartUploadOutput::default()))
 }
 
-/// Users see only their own uploads.
-fn initiator(context: &Context) -> Initiator {
-    let Owner { display_name, id } = owner(context, context.user.uid);
+fn initiator(context: &Context, uid: Uid) -> Initiator {
+    let Owner { display_name, id } = owner(context, uid);
     Initiator { display_name, id }
 }
 

@@ -1,8 +1,8 @@
 //! Names the files of multipart uploads: `BUCKET/.quarry-uploads-UID/ID/PART`.
 
-use crate::key::UPLOADS_PREFIX;
 use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::object::UPLOADS_PREFIX;
 use s3s::{S3Result, s3_error};
 use std::fmt;
 
@@ -51,9 +51,14 @@ impl UploadId {
         format!("{self}{ENDED_SUFFIX}")
     }
 
+    /// The directory that holds the staging directory, if an upload to `key` can have this id.
+    pub(super) fn above(self, key: &str) -> Option<&str> {
+        directories(key).nth(self.depth)
+    }
+
     /// The path of the upload's directory in its bucket, if an upload to `key` can have this id.
     pub(super) fn directory(self, key: &str, uid: Uid) -> Option<String> {
-        let above = directories(key).nth(self.depth)?;
+        let above = self.above(key)?;
         Some(format!("{above}{}/{self}", staging_name(uid)))
     }
 }

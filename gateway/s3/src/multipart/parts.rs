@@ -169,7 +169,7 @@ pub(crate) async fn list_parts(
             "part-number-marker cannot be negative"
         ));
     }
-    let upload = Upload::open(context, &input.bucket, &input.key, &input.upload_id).await?;
+    let upload = Upload::open_any(context, &input.bucket, &input.key, &input.upload_id).await?;
     let after = u16::try_from(marker).unwrap_or(u16::MAX);
     let mut found = upload.parts(&context.client, after, limit + 1).await?;
     let is_truncated = limit > 0 && found.len() > limit;
@@ -184,8 +184,8 @@ pub(crate) async fn list_parts(
         max_parts: Some(limit as i32),
         is_truncated: Some(is_truncated),
         parts: Some(found.iter().map(describe).collect()),
-        initiator: Some(super::initiator(context)),
-        owner: Some(owner(context, context.user.uid)),
+        initiator: Some(super::initiator(context, upload.uploader)),
+        owner: Some(owner(context, upload.uploader)),
         storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
         checksum_algorithm: scheme.map(Scheme::name),
         checksum_type: scheme.map(Scheme::kind),

@@ -4,10 +4,13 @@
 //! and later parts find no directory.
 
 use super::names::{self, UploadId};
+use super::sharing::Sharing;
+use crate::context::Context;
 use quarry_client::Client;
 use quarry_common::ids::{InodeId, Uid};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::object::ObjectPath;
 use quarry_common::wire::meta::{Attr, Expectation, FileKind, Op, OpReply, RenameMode};
 use quarry_common::{Code, Error, Result};
 
@@ -25,29 +28,30 @@ pub(super) struct UploadDir {
 }
 
 impl UploadDir {
-    /// Creates the directory for an upload to `key`. It lies in the first directory on the way to the key in which the
-    /// user may write, normally the bucket.
+    /// Creates the directory for an upload to `path`. It lies in the first directory on the way to the key in which the
+    /// user may write, normally the bucket. Also returns who else has access to it.
     pub(super) async fn create(
-        client: &Client,
-        uid: Uid,
-        bucket: InodeId,
-        key: &str,
-    ) -> Result<UploadDir> {
-        let mut dir = bucket;
-        let mut below = key.split('/');
+        context: &Context,
+        bucket: Attr,
+        path: &ObjectPath,
+    ) -> Result<(UploadDir, Sharing)> {
+        let (client, uid) = (&context.client, context.user.uid);
+        let (mut dir, mut sharing) = (bucket, Sharing::default());
+        let mut below = path.names().into_iter();
         below.next_back();
         let mut depth = 0;
         loop {
             let id = UploadId::new(Nanos::now(), rand::random(), depth);
-            let denied = match UploadDir::create_in(client, uid, dir, id).await {
+            sharing.add(context, dir.uid, path).await?;
+            let denied = match UploadDir::create_in(client, uid, dir.inode, id, &sharing).await {
                 Err(error) if error.code == Code::AccessDenied => error,
-                created => return created,
+                created => return Ok((created?, sharing)),
             };
             let Some(name) = below.next() else {
                 return Err(denied);
             };
-            dir = match client.lookup(dir, name.as_bytes()).await {
-                Ok(attr) if attr.kind == FileKind::Directory => attr.inode,
+            dir = match client.lookup(dir.inode, name).await {
+                Ok(attr) if attr.kind == FileKind::Directory => attr,
                 Err(error) if error.code != Code::NotFound => return Err(error),
                 _ => return Err(denied),
             };
@@ -55,9 +59,15 @@ impl UploadDir {
         }
     }
 
-    async fn create_in(client: &Client, uid: Uid, dir: InodeId, id: UploadId) -> Result<UploadDir> {
+    async fn create_in(
+        client: &Client,
+        uid: Uid,
+        dir: InodeId,
+        id: UploadId,
+        sharing: &Sharing,
+    ) -> Result<UploadDir> {
         for _ in 0..ATTEMPTS_MAX {
-            match UploadDir::try_create_in(client, uid, dir, id).await {
+            match UploadDir::try_create_in(client, uid, dir, id, sharing).await {
                 Err(error) if error.code == Code::Exists || is_gone(&error) => {}
                 created => return created,
             }
@@ -71,6 +81,7 @@ impl UploadDir {
         uid: Uid,
         dir: InodeId,
         id: UploadId,
+        sharing: &Sharing,
     ) -> Result<UploadDir> {
         let name = names::staging_name(uid);
         let staging = match client.lookup(dir, name.as_bytes()).await {
@@ -86,7 +97,8 @@ impl UploadDir {
             return Err(Error::new(Code::AccessDenied, text));
         }
         let staging = staging.inode;
-        let ops = vec![
+        let mut ops = sharing.open_staging(staging)?;
+        ops.extend([
             // Removed parts free their space at once. The setting is also how the expiry finds the directory.
             Op::SetUndelete {
                 dir: staging,
@@ -95,9 +107,10 @@ impl UploadDir {
             Op::Mkdir {
                 parent: staging,
                 name: id.to_string().into_bytes(),
-                mode: 0o700.into(),
+                // The inherited list limits this mode.
+                mode: 0o770.into(),
             },
-        ];
+        ]);
         let inode = last_attr(apply(client, ops).await?)?.inode;
         Ok(UploadDir { id, inode, staging })
     }
@@ -175,6 +188,20 @@ pub(super) async fn remove_if_empty(client: &Client, staging: InodeId) -> Result
     ];
     let replies = match client.mutate(Op::List { expectations, ops }).await {
         Ok(OpReply::List(replies)) => replies,
+        // Another user has aborted the last upload, and may not change the setting.
+        Err(error) if error.code == Code::NotPermitted => {
+            return match client.rmdir_in(parent, &name).await {
+                Err(error)
+                    if matches!(
+                        error.code,
+                        Code::NotEmpty | Code::AccessDenied | Code::NotPermitted
+                    ) =>
+                {
+                    Ok(())
+                }
+                removed => removed,
+            };
+        }
         Err(error)
             if !matches!(
                 error.code,

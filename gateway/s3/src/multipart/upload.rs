@@ -2,16 +2,17 @@
 
 use super::checksums::Scheme;
 use super::names::{self, UploadId};
+use super::sharing;
 use super::staging::{self, UploadDir};
 use crate::context::Context;
 use crate::object::{Digest, Metadata};
 use crate::{buckets, error, key};
 use quarry_client::Client;
 use quarry_common::Error;
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Uid};
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyQuery};
 use quarry_common::wire::meta::object::{OBJECT_XATTR, ObjectPath};
-use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
+use quarry_common::wire::meta::{Attr, FileKind, Op, XattrMode};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +45,7 @@ pub(super) struct Part {
 pub(super) struct Upload {
     pub dir: UploadDir,
     pub record: Record,
+    pub uploader: Uid,
     /// The absolute path of the directory.
     path: Vec<u8>,
 }
@@ -58,10 +60,20 @@ impl Upload {
         let value = serde_json::to_vec(record).map_err(S3Error::internal_error)?;
         let (client, top) = (&context.client, buckets::find(context, bucket).await?);
         let failed = |error| error::in_bucket(error, bucket);
-        let dir = UploadDir::create(client, context.user.uid, top.inode, &record.key);
-        let dir = dir.await.map_err(failed)?;
-        let set = client.set_xattr_inode(dir.inode, UPLOAD_XATTR, &value, XattrMode::Set);
-        set.await.map_err(failed)?;
+        let path = key::path(context.root(), bucket, &record.key)?;
+        let (dir, sharing) = UploadDir::create(context, top, &path)
+            .await
+            .map_err(failed)?;
+        let ops = vec![
+            sharing.open_parts(dir.inode).map_err(failed)?,
+            Op::SetXattr {
+                inode: dir.inode,
+                name: UPLOAD_XATTR.to_vec(),
+                value,
+                mode: XattrMode::Set,
+            },
+        ];
+        staging::apply(client, ops).await.map_err(failed)?;
         Ok(dir.id)
     }
 
@@ -72,8 +84,17 @@ impl Upload {
         key: &str,
         id: &str,
     ) -> S3Result<Option<Upload>> {
+        Upload::find_of(context, context.user.uid, bucket, key, id).await
+    }
+
+    async fn find_of(
+        context: &Context,
+        uid: Uid,
+        bucket: &str,
+        key: &str,
+        id: &str,
+    ) -> S3Result<Option<Upload>> {
         key::check(key)?;
-        let uid = context.user.uid;
         let place = UploadId::parse(id).and_then(|id| Some((id, id.directory(key, uid)?)));
         if let Some((id, directory)) = place {
             let query = KeyQuery {
@@ -96,7 +117,12 @@ impl Upload {
                     inode: top.attr.inode,
                     staging: top.attr.parent,
                 };
-                return Ok(Some(Upload { dir, record, path }));
+                return Ok(Some(Upload {
+                    dir,
+                    record,
+                    uploader: uid,
+                    path,
+                }));
             }
         }
         buckets::find(context, bucket).await?;
@@ -112,6 +138,27 @@ impl Upload {
     ) -> S3Result<Upload> {
         let found = Upload::find(context, bucket, key, id).await?;
         found.ok_or_else(no_such_upload)
+    }
+
+    /// Like [`Upload::open`], but also finds the uploads that others [share](sharing) with the user.
+    pub(super) async fn open_any(
+        context: &Context,
+        bucket: &str,
+        key: &str,
+        id: &str,
+    ) -> S3Result<Upload> {
+        if let Some(own) = Upload::find(context, bucket, key, id).await? {
+            return Ok(own);
+        }
+        let above = UploadId::parse(id).and_then(|id| id.above(key));
+        for uid in sharing::uploaders(context, bucket, above.ok_or_else(no_such_upload)?).await? {
+            if uid != context.user.uid
+                && let Some(upload) = Upload::find_of(context, uid, bucket, key, id).await?
+            {
+                return Ok(upload);
+            }
+        }
+        Err(no_such_upload())
     }
 
     /// Where a part is stored. The path stops leading anywhere when the upload ends.
@@ -145,9 +192,10 @@ impl Upload {
             };
             let page = client.list_keys(query).await.map_err(in_upload)?;
             parts.extend(page.entries.into_iter().filter_map(|entry| {
-                let is_file = entry.attr.kind == FileKind::File;
+                // Those who may remove the upload must not supply its parts.
+                let is_part = entry.attr.kind == FileKind::File && entry.attr.uid == self.uploader;
                 Some(Part {
-                    number: names::parse_part_name(&entry.key).filter(|_| is_file)?,
+                    number: names::parse_part_name(&entry.key).filter(|_| is_part)?,
                     digest: Digest::of(&entry.attr, entry.xattr.as_deref()),
                     attr: entry.attr,
                 })

@@ -3,6 +3,7 @@
 use super::conditions::unchanged;
 use super::source::{ATTEMPTS_MAX, Object, is_outdated, modified};
 use super::store::check_size;
+use super::update::update;
 use super::{
     Algorithm, Checksum, Conditions, Digest, Metadata, Target, clone_into, digest_range, etag,
     last_modified, open_source, prepare, set_checksum, take_metadata,
@@ -87,7 +88,11 @@ pub(crate) async fn copy_object(
             digest,
             metadata,
         };
-        if let Some(attr) = Box::pin(copy.store(&source, dir)).await? {
+        let stored = match is_in_place && !path.is_directory() {
+            true => Box::pin(copy.store_in_place(&source, dir)).await?,
+            false => Box::pin(copy.store(&source, dir)).await?,
+        };
+        if let Some(attr) = stored {
             return Ok(S3Response::new(output(&attr, copy.digest.as_ref())));
         }
     }
@@ -155,6 +160,18 @@ impl NewCopy<'_> {
         match self.commit(contents).await {
             Err(error) if matches!(error.code, Code::TooBig | Code::CrossDevice) => {
                 self.store_in_steps(source, dir).await
+            }
+            result => self.outcome(result),
+        }
+    }
+
+    /// Like [`NewCopy::store`], for a copy of a file onto itself. That must not let anyone else read it.
+    async fn store_in_place(&self, source: &Object, dir: InodeId) -> S3Result<Option<Attr>> {
+        let is_public = source.attr.mode & 0o444 == 0o444 && !source.attr.has_acl;
+        match update(self.context, source, self.digest.as_ref(), &self.metadata).await {
+            // The user may still replace the file.
+            Err(error) if error.code == Code::AccessDenied && is_public => {
+                self.store(source, dir).await
             }
             result => self.outcome(result),
         }

@@ -55,12 +55,15 @@ impl Required {
     }
 }
 
-async fn delete(client: &Client, path: ObjectPath, required: Required) -> S3Result<()> {
+async fn delete(context: &Context, path: ObjectPath, required: Required) -> S3Result<()> {
+    let client = &context.client;
     let expected = match required.is_empty() {
         true => None,
         false => Some(required.check(client, &path).await?),
     };
-    let deleted = client.delete_object(path.clone(), expected).await;
+    let deleted = client
+        .delete_object_with_umask(path.clone(), expected, context.umask())
+        .await;
     deleted.map_err(|error| Target { path, expected }.error(error))
 }
 
@@ -76,7 +79,7 @@ pub(crate) async fn delete_object(
         size: input.if_match_size,
         modified: input.if_match_last_modified_time,
     };
-    delete(&context.client, path, required).await?;
+    delete(context, path, required).await?;
     Ok(S3Response::new(DeleteObjectOutput::default()))
 }
 
@@ -92,7 +95,7 @@ async fn delete_listed(context: &Context, bucket: &str, object: &ObjectIdentifie
         size: object.size,
         modified: object.last_modified_time.clone(),
     };
-    delete(&context.client, path, required).await
+    delete(context, path, required).await
 }
 
 pub(crate) async fn delete_objects(

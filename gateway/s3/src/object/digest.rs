@@ -63,7 +63,7 @@ impl Digest {
     }
 
     /// The stored form.
-    pub(super) fn to_bytes(&self) -> Vec<u8> {
+    fn to_bytes(&self) -> Vec<u8> {
         let mut fields = vec![self.etag.clone()];
         if let Some(Checksum { algorithm, value }) = &self.checksum {
             fields.push(format!("{}={value}", algorithm.name()));
@@ -77,6 +77,12 @@ impl Digest {
         }
         fields.join(" ").into_bytes()
     }
+}
+
+/// The stored form of an optional digest. A missing one is stored as an invalid ETag, because the stamp must still bind
+/// the metadata to the contents.
+pub(super) fn stored_digest(digest: Option<&Digest>) -> Vec<u8> {
+    digest.map_or_else(|| b"?".to_vec(), Digest::to_bytes)
 }
 
 /// Accepts only characters that are safe in headers and in XML.

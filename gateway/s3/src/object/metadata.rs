@@ -6,6 +6,8 @@
 use crate::error::not_implemented;
 use http::{HeaderName, HeaderValue};
 use percent_encoding::percent_decode_str;
+use quarry_common::wire::meta::object::{fingerprint, stamped_digest};
+use quarry_common::wire::meta::{Attr, FileKind};
 use s3s::dto::{HeadObjectOutput, ObjectCannedACL, StorageClass, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,18 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The start of the header names of user metadata.
 const USER_PREFIX: &str = "x-amz-meta-";
+
+/// Parts of the names under which clients such as rclone and s3cmd store the checksum or time of a file.
+const CONTENT_WORDS: [&str; 8] = [
+    "md5",
+    "sha1",
+    "sha256",
+    "sha512",
+    "crc",
+    "checksum",
+    "mtime",
+    "s3cmd-attrs",
+];
 
 /// The content type of an object that was stored without one.
 const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
@@ -156,6 +170,29 @@ impl Metadata {
         Metadata { headers, tags }
     }
 
+    /// Drops the user metadata that describes other contents than the file has now. Clients trust the checksums and times
+    /// in it, because in S3 it never outlives the contents.
+    pub(super) fn without_stale(mut self, attr: &Attr, stamp: &[u8]) -> Metadata {
+        if self.headers.is_empty()
+            || attr.kind == FileKind::Directory
+            || stamped_digest(attr, stamp).is_some()
+        {
+            return self;
+        }
+        let is_same_inode = stamp.starts_with(format!("{}.", attr.inode).as_bytes());
+        if !is_same_inode && stamp.ends_with(&fingerprint(attr)) {
+            return self;
+        }
+        // Any other file may be an unchanged copy, which needs the rest: it can hold the key of client-side encryption.
+        // A file that was restored into a new cluster can have its old inode number, but is younger than its contents.
+        let is_edited = is_same_inode && attr.mtime > attr.btime;
+        let is_stale =
+            |name: &str| is_edited || CONTENT_WORDS.iter().any(|word| name.contains(word));
+        self.headers
+            .retain(|name, _| !name.strip_prefix(USER_PREFIX).is_some_and(is_stale));
+        self
+    }
+
     /// A response with the stored headers.
     pub(super) fn to_output(&self) -> HeadObjectOutput {
         let header = |name: &str| self.headers.get(name).cloned();
@@ -260,6 +297,9 @@ pub(super) fn check_tags(given: Vec<(String, String)>) -> S3Result<Pairs> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::ids::{InodeId, Version};
+    use quarry_common::time::Nanos;
+    use quarry_common::wire::meta::object::stamp;
     use s3s::S3ErrorCode;
 
     fn refusal(requested: Requested) -> S3ErrorCode {
@@ -287,6 +327,35 @@ mod tests {
         assert_eq!(output.content_type.as_deref(), Some("text/plain"));
         assert_eq!(output.expires, Some(Timestamp::default()));
         assert_eq!(output.metadata, Some(user));
+    }
+
+    #[test]
+    fn user_metadata_survives_a_restore_but_not_an_edit() {
+        let file = |inode, version, btime, mtime| Attr {
+            inode: InodeId(inode),
+            data_version: Version(version),
+            btime: Nanos(btime),
+            mtime: Nanos(mtime),
+            ..Attr::default()
+        };
+        let put = file(1, 1, 10, 10);
+        let stamp = [stamp(&put, b"etag"), fingerprint(&put)].concat();
+        let names = ["content-type", "x-amz-meta-color", "x-amz-meta-md5chksum"];
+        let stored = Metadata {
+            headers: names.map(|name| (name.to_owned(), String::new())).into(),
+            tags: Pairs::new(),
+        };
+        for (what, attr, kept) in [
+            ("unchanged", put, 3),
+            ("restored", file(2, 5, 30, 10), 3),
+            ("edited", file(1, 2, 10, 20), 1),
+            ("edited with its time reset", file(1, 2, 10, 10), 2),
+            ("edited and then restored", file(2, 5, 30, 20), 2),
+            ("restored and then edited", file(2, 6, 30, 40), 2),
+        ] {
+            let headers = stored.clone().without_stale(&attr, &stamp).headers;
+            assert_eq!(Vec::from_iter(headers.into_keys()), names[..kept], "{what}");
+        }
     }
 
     #[test]

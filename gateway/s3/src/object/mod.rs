@@ -2,7 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `put`, `get`, `copy`, `delete`, `tagging` | The operations |
+//! | `put`, `get`, `copy`, `update`, `delete`, `tagging` | The operations |
 //! | `source`, `store` | Finding an object to read, and the place and conditions of one to write |
 //! | `body`, `hashing` | Receiving and verifying a request body |
 //! | `checksum`, `conditions`, `digest`, `metadata` | Values and their stored form, without IO |
@@ -20,6 +20,7 @@ mod put;
 mod source;
 mod store;
 mod tagging;
+mod update;
 
 pub(crate) use body::{Upload, receive, take_upload};
 pub(crate) use checksum::{Algorithm, Checksum, set_checksum, take_checksum};

@@ -34,7 +34,8 @@ impl From<FoundObject> for Object {
     fn from(found: FoundObject) -> Object {
         Object {
             digest: Digest::of(&found.attr, Some(&found.stamp)),
-            metadata: Metadata::decode(&found.metadata, &found.tags),
+            metadata: Metadata::decode(&found.metadata, &found.tags)
+                .without_stale(&found.attr, &found.stamp),
             attr: found.attr,
             extents: found.extents,
         }

@@ -1,7 +1,7 @@
 //! Where a new object goes, and under which condition.
 
 use super::conditions::{expectation, precondition_failed};
-use super::digest::{Digest, etag};
+use super::digest::{Digest, etag, stored_digest};
 use super::metadata::{Metadata, encode};
 use super::source::{look_up, modified};
 use crate::context::Context;
@@ -35,7 +35,7 @@ impl Target {
             path: self.path.clone(),
             expected: self.expected,
             umask: context.umask(),
-            digest: digest.map(Digest::to_bytes).unwrap_or_default(),
+            digest: stored_digest(digest),
             metadata: encode(&metadata.headers),
             tags: encode(&metadata.tags),
             contents,

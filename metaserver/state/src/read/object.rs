@@ -3,6 +3,7 @@
 use super::border::Reached;
 use super::path::{Last, Place, Walk};
 use super::{Capabilities, Reader};
+use crate::engine::level;
 use crate::engine::txn::load;
 use crate::format::access_mask::AccessMask;
 use crate::format::keys;
@@ -10,6 +11,7 @@ use crate::format::records::XattrRecord;
 use crate::format::text::quoted;
 use crate::namespace::names::check_name;
 use quarry_common::ids::InodeId;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::border::Goal;
 use quarry_common::wire::meta::files::FileReply;
 use quarry_common::wire::meta::object::{
@@ -193,8 +195,19 @@ impl Reader<'_> {
     pub(super) fn is_object(&self, attr: &Attr, kind: Option<FileKind>) -> Result<bool> {
         Ok(match attr.kind {
             found if Some(found) != kind => false,
-            FileKind::Directory => xattr_or_empty(self.state, attr.inode, OBJECT_XATTR)? == MARKER,
+            FileKind::Directory => {
+                let mark = xattr_or_empty(self.state, attr.inode, OBJECT_XATTR)?;
+                mark == MARKER || (mark.is_empty() && self.is_unmarked_object(attr)?)
+            }
             _ => true,
         })
+    }
+
+    /// Whether an entry without a mark is a directory that counts as an object. An empty one does, so that a client that
+    /// copies or deletes the keys of a prefix reaches the whole tree.
+    pub(super) fn is_unmarked_object(&self, attr: &Attr) -> Result<bool> {
+        Ok(attr.kind == FileKind::Directory
+            && attr.size == 0
+            && level::load(self.state)? >= FeatureLevel::V3)
     }
 }

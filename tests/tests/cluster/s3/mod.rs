@@ -57,5 +57,5 @@ fn boto3_stores_lists_and_reads_objects() -> Result<()> {
 
 #[test]
 fn a_bucket_can_span_shards() -> Result<()> {
-    pytest(1, &["--shards", "3"], &["test_shards.py"])
+    pytest(1, &["--shards", "3"], &["test_shards.py", "test_trees.py"])
 }

@@ -1,7 +1,8 @@
 //! Files as the objects of an object store: each request is one read or one command.
 //!
 //! An object is a regular file below a bucket directory, and its key is the relative path. Symbolic links are not
-//! objects, and are not followed from the bucket on. A key that ends in `/` names a directory that was put as an object.
+//! objects, and are not followed from the bucket on. A key that ends in `/` names a directory that was put as an object,
+//! or from feature level 3 on an empty one that is not [`IMPLICIT`].
 
 #![expect(
     missing_docs,
@@ -10,7 +11,7 @@
 
 use super::attr::Attr;
 use super::transaction::{Expected, FileVersion};
-use crate::ids::InodeId;
+use crate::ids::{InodeId, Uid};
 use crate::wire::meta::op::{Contents, Op};
 use crate::wire::meta::read::ExtentPage;
 use serde::{Deserialize, Serialize};
@@ -27,11 +28,37 @@ pub const METADATA_XATTR: &[u8] = b"user.s3.metadata";
 /// The extended attribute that holds an object's tags.
 pub const TAGS_XATTR: &[u8] = b"user.s3.tags";
 
-/// Marks a directory that exists only for the keys below it, and is removed with the last one.
+/// Marks a directory that is not an object even while it is empty.
 pub const IMPLICIT: &[u8] = b"implicit";
 
 /// Marks a directory that is an object itself.
 pub const MARKER: &[u8] = b"marker";
+
+/// The mark that a listing reports for an empty directory that has none, and is therefore an object. It is never stored.
+#[doc(hidden)]
+pub const EMPTY: &[u8] = b"empty";
+
+/// The umask that [`ObjectOp::Delete`] assumes.
+#[doc(hidden)]
+pub const USUAL_UMASK: u16 = 0o022;
+
+/// The start of the names of the directories that hold multipart uploads.
+#[doc(hidden)]
+pub const UPLOADS_PREFIX: &str = ".quarry-uploads";
+
+/// The user whose multipart uploads a directory of this name holds.
+#[doc(hidden)]
+pub fn uploader(name: &[u8]) -> Option<Uid> {
+    let rest = name.strip_prefix(UPLOADS_PREFIX.as_bytes())?;
+    let number = std::str::from_utf8(rest).ok()?.strip_prefix('-')?;
+    number.parse().ok().map(Uid)
+}
+
+/// The last field of the [`stamp`] of a file with metadata. Unlike the version, it also holds for a restored copy.
+#[doc(hidden)]
+pub fn fingerprint(attr: &Attr) -> Vec<u8> {
+    format!(" of={}@{}", attr.size, attr.mtime.0).into_bytes()
+}
 
 /// Binds a digest to the current contents of a file. Any write, and any copy of the attribute, invalidates it.
 pub fn stamp(attr: &Attr, digest: &[u8]) -> Vec<u8> {
@@ -75,10 +102,18 @@ pub enum ObjectOp {
     /// `NotDirectory`, `IsDirectory` or `Exists` if an entry of another type is in the way. → `Attr`
     Put(Box<ObjectPut>),
     /// Removes an object if it exists, and then the [`IMPLICIT`] directories that have become empty. A directory key
-    /// removes any empty directory, and turns a [`MARKER`] with entries into an implicit directory. → `Nothing`
+    /// removes any empty directory, and turns a [`MARKER`] with entries into an implicit directory. From feature level 3
+    /// on, it is `DeleteWithUmask` with the umask 0o022. → `Nothing`
     Delete {
         path: ObjectPath,
         expected: Option<Expected>,
+    },
+    /// Removes an object if it exists, and then the directories that have become empty, up to a [`MARKER`]. A directory
+    /// that a put with `umask` would not create again as it is becomes [`IMPLICIT`] instead. → `Nothing`
+    DeleteWithUmask {
+        path: ObjectPath,
+        expected: Option<Expected>,
+        umask: u16,
     },
 }
 

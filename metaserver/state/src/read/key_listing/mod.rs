@@ -22,6 +22,7 @@ use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::key_listing::{
     KEY_LEN_MAX, KeyEntry, KeyPage, KeyQuery, LISTED_KEYS_MAX,
 };
+use quarry_common::wire::meta::object::{EMPTY, OBJECT_XATTR};
 use quarry_common::wire::meta::{FileKind, GatewayAnswer, ReadReply};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::Family;
@@ -173,16 +174,24 @@ impl Reader<'_> {
         let acl = acls::access(self.state, inode, record)?;
         let may_get = record.xattr_names_len > 0
             && check_may_get(self.caller, record, acl.as_ref(), xattr).is_ok();
-        let xattr = match may_get {
+        let stored = match may_get {
             true => load::<XattrRecord>(self.state, Family::Xattrs, &keys::xattr(inode, xattr))?,
             false => None,
         };
+        let attr = self.attr(inode, record)?;
+        let is_denied =
+            record.is_directory() && !access::permits(self.caller, record, acl.as_ref(), LIST);
+        let xattr = match stored {
+            None if xattr == OBJECT_XATTR && !is_denied && self.is_unmarked_object(&attr)? => {
+                Some(EMPTY.to_vec())
+            }
+            stored => stored.map(|stored| stored.value),
+        };
         Ok(KeyEntry {
             key,
-            attr: self.attr(inode, record)?,
-            xattr: xattr.map(|xattr| xattr.value),
-            is_denied: record.is_directory()
-                && !access::permits(self.caller, record, acl.as_ref(), LIST),
+            attr,
+            xattr,
+            is_denied,
         })
     }
 }

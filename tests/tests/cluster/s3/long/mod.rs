@@ -36,6 +36,11 @@ fn objects_are_files() -> Result<()> {
 }
 
 #[test]
+fn interfaces_agree_about_trees() -> Result<()> {
+    run_file("test_trees.py")
+}
+
+#[test]
 fn aws_cli_rclone_and_duckdb() -> Result<()> {
     run_file("test_tools.py")
 }

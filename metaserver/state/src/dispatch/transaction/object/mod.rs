@@ -3,25 +3,27 @@
 //! Directories are created and removed in the command of the object. A put therefore never loses its directory to a
 //! concurrent delete, and a failed put leaves no directory behind.
 
+mod prune;
 #[cfg(test)]
 mod tests;
 
+use self::prune::Candidate;
 use super::Run;
 use crate::engine::sharding::recorder;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::step::Update;
 use crate::format::text::quoted;
+use crate::namespace::names::check_may_remove;
 use crate::namespace::xattr_store;
-use crate::ops::history::schedules::schedules;
 use crate::read::object::{Location, locate, xattr_or_empty};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::XATTR_LEN_MAX;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::object::{
     IMPLICIT, MARKER, METADATA_XATTR, OBJECT_XATTR, ObjectOp, ObjectPath, ObjectPut, TAGS_XATTR,
-    stamp,
+    USUAL_UMASK, fingerprint, stamp,
 };
-use quarry_common::wire::meta::quota::Quota;
 use quarry_common::wire::meta::{
     Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, XattrMode,
 };
@@ -33,7 +35,15 @@ pub fn change_object(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &ObjectOp) -> OpR
     match op {
         ObjectOp::Put(put) => run.put_object(put).map(OpReply::Attr),
         ObjectOp::Delete { path, expected } => {
-            run.delete_object(path, *expected)?;
+            run.delete_object(path, *expected, USUAL_UMASK)?;
+            Ok(OpReply::Nothing)
+        }
+        ObjectOp::DeleteWithUmask {
+            path,
+            expected,
+            umask,
+        } => {
+            run.delete_object(path, *expected, *umask)?;
             Ok(OpReply::Nothing)
         }
     }
@@ -103,7 +113,15 @@ impl Run<'_, '_> {
                     return self.mark_directory(entry.inode, put);
                 }
                 // Its last file was removed by other means than a delete of the object.
-                FileKind::Directory => self.prune(location.dir, names[depth], entry.inode)?,
+                FileKind::Directory => {
+                    self.xattr(entry.inode, OBJECT_XATTR)? == IMPLICIT
+                        && self.prune(Candidate {
+                            parent: location.dir,
+                            name: names[depth],
+                            dir: entry.inode,
+                            umask: put.umask,
+                        })?
+                }
                 _ => false,
             };
             if !is_free {
@@ -156,8 +174,8 @@ impl Run<'_, '_> {
         Ok(attr_of(self.op(Op::Publish(file))?)?.inode)
     }
 
-    /// Gives an inode that this command has named the stamp of its digest and other attributes, unless they are empty.
-    /// The mode that it has inherited does not restrict that.
+    /// Gives an inode the stamp of its digest and other attributes, unless they are empty. The inode's mode does not
+    /// restrict that.
     pub(super) fn attach(
         &mut self,
         inode: InodeId,
@@ -165,9 +183,16 @@ impl Run<'_, '_> {
         values: &[(&[u8], &[u8])],
     ) -> OpResult<Attr> {
         let mut record = self.txn.referred_inode(inode)?;
+        let attr = record.attr(inode, None);
+        let has_metadata = values
+            .iter()
+            .any(|(name, value)| *name == METADATA_XATTR && !value.is_empty());
         let stamp = match digest.is_empty() {
             true => Vec::new(),
-            false => stamp(&record.attr(inode, None), digest),
+            false if has_metadata && self.txn.level() >= FeatureLevel::V3 => {
+                [stamp(&attr, digest), fingerprint(&attr)].concat()
+            }
+            false => stamp(&attr, digest),
         };
         let all = std::iter::once((OBJECT_XATTR, stamp.as_slice())).chain(values.iter().copied());
         for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
@@ -220,7 +245,12 @@ impl Run<'_, '_> {
         xattr_or_empty(self.txn.state(), inode, name).map_err(OpError::Broken)
     }
 
-    fn delete_object(&mut self, path: &ObjectPath, expected: Option<Expected>) -> OpResult<()> {
+    fn delete_object(
+        &mut self,
+        path: &ObjectPath,
+        expected: Option<Expected>,
+        umask: u16,
+    ) -> OpResult<()> {
         let location = self.locate_object(path, expected)?;
         let Some(entry) = location.entry.as_ref().filter(|_| location.is_last) else {
             return Ok(());
@@ -230,10 +260,23 @@ impl Run<'_, '_> {
         if entry.kind == FileKind::Directory && path.is_directory() && entry.size > 0 {
             recorder::record_occupied(self.txn, entry.inode, entry.size);
         }
+        let candidate = |parent, name, dir| Candidate {
+            parent,
+            name,
+            dir,
+            umask,
+        };
         match entry.kind {
             FileKind::File if location.is_object => self.unlink(dir, name)?,
             FileKind::Directory if path.is_directory() && entry.size == 0 => {
-                self.rmdir(dir, name)?;
+                if self.txn.level() < FeatureLevel::V3 {
+                    self.rmdir(dir, name)?;
+                } else {
+                    let above = self.txn.referred_inode(dir)?;
+                    let record = self.txn.referred_inode(entry.inode)?;
+                    check_may_remove(self.txn, self.actor, dir, &above, &record)?;
+                    self.remove_or_hide(candidate(dir, name, entry.inode))?;
+                }
             }
             FileKind::Directory if location.is_object => {
                 return self.replace_values(entry.inode, [IMPLICIT, &[], &[]]);
@@ -241,40 +284,11 @@ impl Run<'_, '_> {
             _ => return Ok(()),
         }
         for (depth, parent) in location.above.iter().enumerate().rev() {
-            if !self.prune(*parent, names[depth], dir)? {
+            if !self.prune(candidate(*parent, names[depth], dir))? {
                 break;
             }
             dir = *parent;
         }
         Ok(())
-    }
-
-    /// Removes a directory if it is empty and implicit, has no snapshots, schedules, quota or undelete period of its
-    /// own, and the caller may remove it. Returns whether it was removed.
-    fn prune(&mut self, parent: InodeId, name: &[u8], dir: InodeId) -> OpResult<bool> {
-        let record = self.txn.referred_inode(dir)?;
-        if record.entries > 0 {
-            recorder::record_occupied(self.txn, dir, record.entries);
-            return Ok(false);
-        }
-        if record.undelete.is_some() || self.xattr(dir, OBJECT_XATTR)? != IMPLICIT {
-            return Ok(false);
-        }
-        if record.quota() != Quota::NONE {
-            return Ok(false);
-        }
-        let planned = schedules(self.txn.state(), Some(dir)).map_err(OpError::Broken)?;
-        if !planned.is_empty() {
-            return Ok(false);
-        }
-        let mark = self.txn.mark();
-        match self.rmdir(parent, name) {
-            Ok(()) => Ok(true),
-            Err(OpError::Refused(_)) => {
-                self.txn.roll_back(mark);
-                Ok(false)
-            }
-            Err(broken) => Err(broken),
-        }
     }
 }

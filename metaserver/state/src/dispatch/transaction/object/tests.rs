@@ -1,14 +1,17 @@
 //! Tests of the commands and the read for objects.
 
+use crate::machine::command::Action;
 use crate::testing::consistency::faults;
 use crate::testing::{World, inline, on_both, refusal, root, user};
-use quarry_common::ids::InodeId;
+use quarry_common::acl::{ACCESS, Acl, DEFAULT, Entry, Whose};
+use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::wire::meta::files::{FileRead, FileReply, SharedContents};
 use quarry_common::wire::meta::object::{
     FoundObject, ObjectLookup, ObjectOp, ObjectPath, ObjectPut, stamped_digest,
 };
 use quarry_common::wire::meta::{
-    Attr, Caller, Contents, Expected, FileVersion, Op, OpReply, Read, ReadReply, SetAttr, View,
+    Attr, Caller, Contents, Expected, FileVersion, Op, OpReply, PLACEMENT_SPREAD, PLACEMENT_XATTR,
+    Read, ReadReply, SetAttr, View, XattrMode,
 };
 use quarry_common::{Code, Result};
 
@@ -108,7 +111,7 @@ fn an_object_is_read_with_its_values_and_a_write_invalidates_its_digest() {
 }
 
 #[test]
-fn only_implicit_directories_are_removed_with_their_last_key() {
+fn below_level_3_only_implicit_directories_are_removed_with_their_last_key() {
     on_both(|world| {
         let bucket = bucket(world);
         let own = world.mkdir(&root(), bucket, "own", 0o755).unwrap().inode;
@@ -242,4 +245,95 @@ fn permissions_apply_to_objects() {
         assert!(world.names(file.parent).is_empty());
         assert_eq!(faults(&*world.kv), Vec::<String>::new());
     });
+}
+
+fn at_level(level: u32) -> (World, InodeId) {
+    let mut world = World::in_memory();
+    world.act(Action::RaiseFeatureLevel(level)).unwrap();
+    let bucket = bucket(&mut world);
+    (world, bucket)
+}
+
+/// Sets a list that names a user and leaves the mode 755 as it is.
+fn set_acl(inode: InodeId, name: &[u8]) -> Op {
+    let mut entries = Acl::of_mode(0o755).entries().to_vec();
+    let extra = [(Whose::User(Uid(7)), 0), (Whose::Mask, 5)];
+    entries.extend(extra.map(|(whose, may)| Entry { whose, may }));
+    set_xattr(inode, name, &Acl::from_entries(entries).unwrap().to_bytes())
+}
+
+fn set_xattr(inode: InodeId, name: &[u8], value: &[u8]) -> Op {
+    Op::SetXattr {
+        inode,
+        name: name.to_vec(),
+        value: value.to_vec(),
+        mode: XattrMode::Set,
+    }
+}
+
+#[test]
+fn from_level_3_a_directory_with_anything_of_its_own_stays() {
+    fn set_attr(inode: InodeId, mode: Option<u16>, uid: Option<Uid>, gid: Option<Gid>) -> Op {
+        let set = SetAttr {
+            mode,
+            uid,
+            gid,
+            ..SetAttr::default()
+        };
+        Op::SetAttr { inode, set }
+    }
+    let changes: [fn(InodeId) -> Op; 7] = [
+        |dir| set_attr(dir, Some(0o700), None, None),
+        |dir| set_attr(dir, None, Some(Uid(7)), None),
+        |dir| set_attr(dir, None, None, Some(Gid(7))),
+        |dir| set_acl(dir, ACCESS),
+        |dir| set_acl(dir, DEFAULT),
+        |dir| set_xattr(dir, b"user.note", b""),
+        |dir| set_xattr(dir, PLACEMENT_XATTR, PLACEMENT_SPREAD),
+    ];
+    for change in changes {
+        for level in [2, 3] {
+            let (mut world, bucket) = at_level(level);
+            let dir = put(&mut world, "d/f").unwrap().parent;
+            world.op(&root(), change(dir)).unwrap();
+            delete(&mut world, "d/f");
+            let stays = world.lookup(bucket, "d").is_ok();
+            assert_eq!(stays, level == 3, "{:?}", change(dir));
+            assert_eq!(find(&world, "d/"), None);
+            assert_eq!(faults(&*world.kv), Vec::<String>::new());
+        }
+    }
+}
+
+#[test]
+fn deleting_the_key_of_a_directory_with_settings_only_hides_it() {
+    let (mut world, bucket) = at_level(3);
+    let dir = world.mkdir(&root(), bucket, "d", 0o755).unwrap().inode;
+    let seconds = Some(60);
+    world.op(&root(), Op::SetUndelete { dir, seconds }).unwrap();
+    let denied = delete_as(&mut world, &user(1000, &[1000]), "d/", None);
+    assert_eq!(refusal(denied), Code::AccessDenied);
+    assert!(find(&world, "d/").is_some());
+    delete(&mut world, "d/");
+    assert_eq!(find(&world, "d/"), None);
+    assert_eq!(refusal(put(&mut world, "d")), Code::IsDirectory);
+    assert_eq!(world.lookup(bucket, "d").unwrap().inode, dir);
+}
+
+#[test]
+fn from_level_3_plain_directories_go_whoever_made_them() {
+    for level in [2, 3] {
+        let (mut world, bucket) = at_level(level);
+        // An inherited list is not a directory's own.
+        world.op(&root(), set_acl(bucket, DEFAULT)).unwrap();
+        let top = world.mkdir(&root(), bucket, "d", 0o755).unwrap().inode;
+        world.mkdir(&root(), top, "empty", 0o755).unwrap();
+        world.put(top, "f", b"text");
+        assert_eq!(find(&world, "d/empty/").is_some(), level == 3);
+        assert_eq!(refusal(put(&mut world, "d/empty")), Code::IsDirectory);
+        delete(&mut world, "d/f");
+        delete(&mut world, "d/empty/");
+        assert_eq!(world.names(bucket).is_empty(), level == 3);
+        assert_eq!(faults(&*world.kv), Vec::<String>::new());
+    }
 }
