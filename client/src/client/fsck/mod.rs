@@ -22,12 +22,12 @@ use crate::client::Client;
 use crate::meta::expect_reply;
 use examine::{Checker, Examined};
 use judge::Finding;
-use quarry_common::error::{Error, Result};
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::fsck::{
-    FileUse, FsckOp, FsckReply, SELECTION_LEN_MAX, Selection, Subject,
+    FileUse, FsckOp, FsckReply, Reconciliation, SELECTION_LEN_MAX, Selection, Subject,
 };
 use sources::Scope;
 use std::collections::BTreeMap;
@@ -108,6 +108,22 @@ impl Client {
         };
         let report = self.fsck(&options, handle).await?;
         Ok(report.unchecked.into_keys().collect())
+    }
+
+    /// How the last restore reconciled the shards. `None` if it did not, or if the leader is of an older release.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; those of [`Client::admin`].
+    #[doc(hidden)]
+    pub async fn reconciliation(&self) -> Result<Option<Reconciliation>> {
+        let reply = match self
+            .fsck_request(ShardId::FIRST, FsckOp::Reconciliation)
+            .await
+        {
+            Err(error) if error.code == Code::NotSupported => return Ok(None),
+            reply => reply?,
+        };
+        expect_reply!(reply, FsckReply::Reconciliation(report) => report, "the report of a restore")
     }
 
     async fn all_shards(&self) -> Result<Vec<ShardId>> {

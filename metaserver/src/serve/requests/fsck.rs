@@ -169,6 +169,9 @@ impl ShardService {
                 Ok(FsckReply::Files { files, next })
             }
             FsckOp::Borders { from } => Box::pin(reads::check_borders(self, from.as_deref())).await,
+            FsckOp::Reconciliation => {
+                fsck::reconciliation(&*self.kv.view()).map(FsckReply::Reconciliation)
+            }
             FsckOp::Recount(number) => {
                 let result = self
                     .handlers

@@ -4,6 +4,7 @@
 
 use crate::checksum::Crc;
 use crate::ids::{ChunkId, Epoch, InodeId, PgId, PoolId};
+use crate::time::Nanos;
 use crate::token::Capability;
 use crate::wire::meta::CommittedChunk;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,9 @@ pub const SELECTION_LEN_MAX: usize = 65_536;
 
 /// The limit on the chunks of an [`FsckOp::Lookup`].
 pub const LOOKUP_LEN_MAX: usize = 8_192;
+
+/// The limit on the repairs that a restore lists. Each has at most two paths, and all must fit into a message.
+const REPAIRS_LISTED_MAX: usize = 400;
 
 /// A request of an admin. Only [`FsckOp::CorrectCounts`] changes anything.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -49,6 +53,9 @@ pub enum FsckOp {
         /// The `next` of the previous page.
         from: Option<Vec<u8>>,
     },
+    /// How the last restore reconciled the shards. → `Reconciliation`
+    #[doc(hidden)]
+    Reconciliation,
 }
 
 /// The reply to an [`FsckOp`].
@@ -74,6 +81,68 @@ pub enum FsckReply {
         /// Where the next page begins, if there is one.
         next: Option<Vec<u8>>,
     },
+    /// The report, unless there was no restore or it did not reconcile shards.
+    #[doc(hidden)]
+    Reconciliation(Option<Reconciliation>),
+}
+
+/// The changes with which a restore made shards from different moments agree.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reconciliation {
+    /// The time of the restore, which identifies its incarnation.
+    pub restored_at: Nanos,
+    /// The time of each shard's last change in the source.
+    pub ends: Vec<Nanos>,
+    /// The number of repairs.
+    pub repairs: u64,
+    /// How many of them are of the kind [`RepairKind::Lost`].
+    pub lost: u64,
+    /// The most serious repairs, ordered by kind.
+    pub listed: Vec<Repair>,
+}
+
+impl Reconciliation {
+    /// Counts a repair, and lists it unless the list is full of more serious ones.
+    pub fn add(&mut self, kind: RepairKind, path: Vec<u8>, now_at: Option<Vec<u8>>) {
+        self.repairs += 1;
+        self.lost += u64::from(kind == RepairKind::Lost);
+        let index = self.listed.partition_point(|repair| repair.kind <= kind);
+        self.listed.insert(index, Repair { kind, path, now_at });
+        self.listed.truncate(REPAIRS_LISTED_MAX);
+    }
+}
+
+/// A path on which the shards disagreed.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repair {
+    /// The outcome.
+    pub kind: RepairKind,
+    /// The path according to one of the shards.
+    pub path: Vec<u8>,
+    /// The path after the restore, if the file has moved.
+    pub now_at: Option<Vec<u8>>,
+}
+
+/// The outcome of a [`Repair`], the most serious first.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RepairKind {
+    /// The inode's shard ends before its creation, or its pool no longer exists.
+    Lost,
+    /// A shard lacks its part of the snapshot.
+    SnapshotDeleted,
+    /// The inode was moved to `/lost+found`.
+    Orphaned,
+    /// The entry was removed, because the inode has another name.
+    Moved,
+    /// The directory lacked the inode's entry.
+    Relinked,
+    /// The entry was removed, because the inode is deleted.
+    Deleted,
+    /// A name that can be undeleted was moved to `/lost+found`.
+    DeletedOrphan,
 }
 
 /// Referenced chunks of one pool.

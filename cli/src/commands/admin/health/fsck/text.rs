@@ -7,7 +7,7 @@ use quarry_client::{
 };
 use quarry_common::ids::InodeId;
 use quarry_common::map::ClusterMap;
-use quarry_common::wire::meta::fsck::{Kept, Subject};
+use quarry_common::wire::meta::fsck::{Count, Kept, Subject};
 
 /// The line for a problem or a file.
 pub fn line(context: &Context, map: &ClusterMap, event: FsckEvent<'_>) -> Vec<u8> {
@@ -61,6 +61,9 @@ fn count(context: &Context, problem: &CountProblem) -> Vec<u8> {
     let outcome = match (problem.repaired, wrong.repairable) {
         (true, _) => ": repaired",
         (false, true) => "",
+        (false, false) if matches!(wrong.count, Count::RemoteEntries | Count::Shadows) => {
+            ": two shards disagree, which restoring a new checkpoint repairs"
+        }
         (false, false) => ": not safe to correct, because a record may be lost",
     };
     let values = format!(
