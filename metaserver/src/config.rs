@@ -76,6 +76,9 @@ pub struct MetaserverConfig {
     /// This many rotated audit logs are kept, and older ones are deleted. 0 keeps all.
     #[serde(default = "default_audit_log_keep")]
     pub audit_log_keep: u32,
+    /// Whether the log is archived next to the scheduled checkpoints.
+    #[serde(default = "default_archive_log")]
+    pub archive_log: bool,
     /// The commit protocol of the transactions that this server coordinates among three or more shards.
     #[serde(default)]
     pub commit_protocol: Protocol,
@@ -107,6 +110,7 @@ impl MetaserverConfig {
             audit_log: None,
             audit_log_max_mib: default_audit_log_max_mib(),
             audit_log_keep: default_audit_log_keep(),
+            archive_log: default_archive_log(),
             commit_protocol: Protocol::default(),
             program: None,
             other_settings: BTreeMap::new(),
@@ -233,6 +237,10 @@ fn default_audit_log_max_mib() -> u64 {
 
 fn default_audit_log_keep() -> u32 {
     10
+}
+
+fn default_archive_log() -> bool {
+    true
 }
 
 fn default_cache_mib() -> u64 {

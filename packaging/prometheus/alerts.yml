@@ -15,7 +15,7 @@ groups:
             severity=~"warning|critical",
             kind!~"shard_down|metaserver_down|dataserver_down|disk_down|disk_nearly_full|pool_nearly_full",
             kind!~"lost_chunks|unavailable|unwritable|last_replica|under_replicated|too_few_disks|rebuild_held_back",
-            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|worker_failing"
+            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|archive_behind|worker_failing"
           })
         for: 5m
         annotations:
@@ -178,6 +178,13 @@ groups:
         annotations:
           summary: The last scheduled metadata checkpoint failed.
           runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrycheckpointfailed
+      - alert: QuarryArchiveBehind
+        expr: max by (job) (quarry_cluster_archive_lag_seconds) > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The metadata archive is {{ $value | humanizeDuration }} behind.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryarchivebehind
   - name: quarry-capacity
     rules:
       - alert: QuarryDiskNearlyFull

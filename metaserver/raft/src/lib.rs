@@ -39,7 +39,7 @@ mod counted;
 pub use batcher::Clock;
 pub use consensus::{Consensus, GroupMember, Leader, Metrics, not_leader};
 pub use group::{Raft, RaftOptions};
-pub use log::SYNCED;
+pub use log::{LogReader, SYNCED, next_index};
 pub use recovery::{
     DAMAGED, Decision, Finding, Inspection, MEMBERS, RESTORE, Rebuilder, set_snapshots_aside,
 };

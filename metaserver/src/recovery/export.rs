@@ -47,7 +47,7 @@ pub(crate) fn header(
 }
 
 /// The version of the last command in `state`.
-pub(super) fn last_version(state: &dyn KvRead) -> Result<Version> {
+pub(crate) fn last_version(state: &dyn KvRead) -> Result<Version> {
     let key = keys::system(SystemKey::LastVersion);
     let NumberRecord(version) = load(state, Family::System, &key)?.unwrap_or_default();
     Ok(Version(version))

@@ -2,10 +2,14 @@
 //!
 //! `format` defines a checkpoint file, `export` turns a view of the state into its frames, and `store` keeps the files in
 //! a directory. `source` opens what is restored, and `restore` builds the new metaserver's directory from it. `markers`
-//! has the small files that tell incarnations apart. See `docs/internals/metadata/restore.md`.
+//! has the small files that tell incarnations apart. `archive` holds the log between checkpoints. `frames` and
+//! `encryption` serve both kinds of file. See `docs/internals/metadata/restore.md`.
 
+pub(crate) mod archive;
+mod encryption;
 pub(crate) mod export;
 mod format;
+mod frames;
 mod markers;
 mod restore;
 mod source;
@@ -13,13 +17,17 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use archive::{ArchiveReport, checkpoint_before};
+#[doc(hidden)]
+pub use encryption::{Keyring, public_key};
 pub use format::{Header, Summary};
 pub use markers::check_not_superseded;
 pub(crate) use markers::mark_superseded;
 pub use restore::{RestorePlan, Restored, restore};
 pub use source::Source;
-pub(crate) use store::prune;
 pub use store::{NewCheckpoint, newest_checkpoint};
+pub(crate) use store::{oldest_scheduled, prune};
 
 use quarry_common::{Code, Error};
 use std::io;

@@ -2,7 +2,7 @@
 //! one member.
 
 use super::export;
-use super::source::Source;
+use super::source::{Source, create_states};
 use crate::server::shard_dir;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ServerId, ShardId, Version};
@@ -18,7 +18,7 @@ use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::format::reply::Answer;
 use quarry_metaserver_state::machine::apply::Machine;
 use quarry_metaserver_state::machine::command::{Action, Command};
-use quarry_metaserver_store::{Kv, Rocks, RocksOptions, blocking};
+use quarry_metaserver_store::{Kv, blocking};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -85,14 +85,7 @@ async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> R
             format!("{} already exists: choose a new directory", dir.display()),
         ));
     }
-    let mut states: Vec<Arc<dyn Kv>> = Vec::new();
-    for shard in 0..header.shards {
-        let dir = shard_dir(dir, ShardId(shard));
-        quarry_common::durable::create_directory(&dir)
-            .map_err(|error| super::failed("create", &dir, error))?;
-        let rocks = Rocks::open(&dir.join("state"), RocksOptions::default())?;
-        states.push(Arc::new(rocks));
-    }
+    let states = create_states(dir, header.shards)?;
     blocking(|| source.load_into(&states))?;
     let kv = Arc::clone(&states[0]);
 
@@ -101,6 +94,11 @@ async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> R
         number: source.take_number(),
         restored_at: after_last.map_or(now, |after_last| after_last.max(now)),
     };
+    blocking(|| {
+        let states: Vec<&dyn Kv> = states.iter().map(|state| &**state).collect();
+        quarry_metaserver_state::fsck::reconcile(&states, incarnation.restored_at)
+    })
+    .map_err(|error| error.context("cannot reconcile the shards"))?;
     let server = plan
         .server
         .unwrap_or(unused_metaserver(&*kv, incarnation.number)?);

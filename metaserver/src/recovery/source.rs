@@ -1,7 +1,8 @@
-//! Opens and verifies the source of a restore: a checkpoint, or the directory of a metaserver that survived.
+//! Opens and verifies the source of a restore: a checkpoint with its archive, or the directory of a metaserver that survived.
 
+use super::archive::{ArchiveReport, Replay};
 use super::format::{Header, Reader};
-use super::{export, failed, markers};
+use super::{Keyring, export, failed, markers};
 use crate::server::{DirectoryLock, has_state, shard_dir};
 use bytes::Bytes;
 use quarry_common::identity::Authority;
@@ -32,7 +33,7 @@ pub struct Source {
 }
 
 enum Records {
-    File(PathBuf),
+    File(PathBuf, Keyring),
     /// The fields are dropped in this order, so the states are closed before they are removed.
     State {
         shards: Vec<Arc<dyn Kv>>,
@@ -42,6 +43,14 @@ enum Records {
 
 /// A directory that is removed when this is dropped.
 struct Scratch(PathBuf);
+
+impl Scratch {
+    fn create(path: &Path) -> Result<Scratch> {
+        let created = DirBuilder::new().mode(0o700).create(path);
+        created.map_err(|error| failed("create", path, error))?;
+        Ok(Scratch(path.to_owned()))
+    }
+}
 
 impl Drop for Scratch {
     fn drop(&mut self) {
@@ -55,14 +64,71 @@ impl Source {
     /// # Errors
     /// `ChecksumMismatch` if it is damaged or incomplete; `Invalid` if it is no checkpoint; IO errors.
     pub fn checkpoint(path: &Path) -> Result<Source> {
-        let header = Reader::read_all(path, |_, _, _| Ok(()))?.header;
+        Source::checkpoint_with(path, &Keyring::default())
+    }
+
+    /// Like [`Source::checkpoint`], for a file that may be encrypted.
+    #[doc(hidden)]
+    pub fn checkpoint_with(path: &Path, keys: &Keyring) -> Result<Source> {
+        let header = Reader::read_all(path, keys, |_, _, _| Ok(()))?.header;
         Build::current().check_level("this program", header.level)?;
         Ok(Source {
             header,
             log: None,
             home: path.parent().unwrap_or(Path::new(".")).to_owned(),
-            records: Records::File(path.to_owned()),
+            records: Records::File(path.to_owned(), keys.clone()),
         })
+    }
+
+    /// Advances a checkpoint to the last cut of its archive that is not after `until`, in the new directory `scratch`.
+    /// Returns `None` if it has no archive. Blocks.
+    ///
+    /// # Errors
+    /// `Invalid` if the checkpoint is after `until`; the archive has a gap or is damaged; IO errors.
+    #[doc(hidden)]
+    pub fn replay_archive(
+        &mut self,
+        until: Option<Nanos>,
+        scratch: &Path,
+    ) -> Result<Option<ArchiveReport>> {
+        let Records::File(path, keys) = &self.records else {
+            return Ok(None);
+        };
+        if let Some(until) = until.filter(|until| *until < self.header.taken_at) {
+            let text = format!(
+                "{} is of {}, which is after {}: name an older checkpoint, or its directory",
+                path.display(),
+                self.header.taken_at.timestamp(),
+                until.timestamp()
+            );
+            return Err(Error::new(Code::Invalid, text));
+        }
+        let keys = keys.clone();
+        let Some(replay) = Replay::plan(&self.home, &self.header, until, &keys)? else {
+            return Ok(None);
+        };
+        if let Some(cut) = &replay.cut {
+            let cleanup = Scratch::create(scratch)?;
+            let shards = create_states(scratch, cut.position.0.len() as u32)?;
+            self.load_into(&shards)?;
+            replay.apply(&shards)?;
+            let authority = Authority::from_pem(&self.header.authority)?;
+            let settings = self.header.configuration().cloned().collect();
+            let header = export::header(
+                &*shards[0],
+                self.header.server,
+                &authority,
+                settings,
+                cut.time,
+            )?;
+            Build::current().check_level("this program", header.level)?;
+            self.header = header;
+            self.records = Records::State {
+                shards,
+                _scratch: cleanup,
+            };
+        }
+        Ok(Some(replay.report()))
     }
 
     /// Copies a stopped metaserver's directory `dir` to the new directory `scratch`, and applies every entry of its log
@@ -84,11 +150,7 @@ impl Source {
         }
         let _stopped =
             DirectoryLock::take(dir).map_err(|error| error.context("stop the metaserver first"))?;
-        DirBuilder::new()
-            .mode(0o700)
-            .create(scratch)
-            .map_err(|error| failed("create", scratch, error))?;
-        let cleanup = Scratch(scratch.to_owned());
+        let cleanup = Scratch::create(scratch)?;
         let (kv, log) = replay_copy(dir, scratch, ShardId::FIRST)?;
         let mut header = export::header(&*kv, log.server, authority, Vec::new(), Nanos::now())?;
         header.taken_at = header.taken_at.min(header.version.time());
@@ -158,8 +220,8 @@ impl Source {
             target.write(&batch)
         };
         match &self.records {
-            Records::File(path) => {
-                if Reader::read_all(path, write)?.header != self.header {
+            Records::File(path, keys) => {
+                if Reader::read_all(path, keys, write)?.header != self.header {
                     return Err(replaced());
                 }
             }
@@ -174,6 +236,19 @@ impl Source {
         }
         targets.iter().try_for_each(|target| target.flush())
     }
+}
+
+/// Creates the empty states of `count` shards in a metaserver's directory.
+pub(super) fn create_states(dir: &Path, count: u32) -> Result<Vec<Arc<dyn Kv>>> {
+    let mut states: Vec<Arc<dyn Kv>> = Vec::new();
+    for shard in 0..count {
+        let dir = shard_dir(dir, ShardId(shard));
+        quarry_common::durable::create_directory(&dir)
+            .map_err(|error| failed("create", &dir, error))?;
+        let rocks = Rocks::open(&dir.join("state"), RocksOptions::default())?;
+        states.push(Arc::new(rocks));
+    }
+    Ok(states)
 }
 
 /// Copies the replica of `shard` in `dir` to `scratch`, and applies its whole log there.

@@ -112,6 +112,7 @@ impl Group {
             invalidations,
         );
         service.checkpoint_settings = setup.config.for_checkpoints();
+        let service = service.with_log(raft.log_reader(), setup.config.archive_log);
         let service = match first {
             Some(first) => service.for_shard(replica.shard, Arc::clone(first)),
             None => service.with_dashboard(Arc::clone(&setup.dashboard)),
@@ -146,6 +147,7 @@ impl Group {
             "announcing",
             announce(raft(), service(), setup.address(), worker),
         );
+        stop.spawn_cancellable("log retention", service().keep_log_for_archive());
         stop.spawn_cancellable("clock", keep_time(service()));
         stop.spawn_cancellable("metrics", publish_metrics(service(), raft(), setup.server));
         let (worker, member) = (

@@ -116,6 +116,10 @@ pub enum Condition {
     CheckpointPredatesConversion {
         age: Duration,
     },
+    ArchiveBehind {
+        lag: Duration,
+        cause: String,
+    },
     RestoreUnconfirmed,
     Draining {
         disk: DiskId,
@@ -210,6 +214,7 @@ impl Condition {
             Condition::CheckpointFailed { .. } => ("checkpoint_failed", Verdict::Problem),
             Condition::CheckpointOverdue { .. } => ("checkpoint_overdue", Verdict::Problem),
             Condition::CheckpointPredatesConversion { .. } => ("checkpoint_old", Verdict::Problem),
+            Condition::ArchiveBehind { .. } => ("archive_behind", Verdict::Problem),
             Condition::RestoreUnconfirmed => ("restore_unconfirmed", Verdict::Problem),
             Condition::DrainBlocked { .. } => ("drain_blocked", Verdict::Problem),
             Condition::BadReplicas { .. } => ("bad_replicas", Verdict::Problem),
@@ -332,6 +337,10 @@ impl Condition {
                 "the newest checkpoint is {} old, and restoring it may lose files that were converted to or from \
                  erasure coding since: schedule checkpoints with 'quarry metaserver checkpoint DIR --every 1h'",
                 rounded(*age)
+            ),
+            Condition::ArchiveBehind { lag, cause } => format!(
+                "the metadata archive is {} behind, so a restore would lose those changes: {cause}",
+                rounded(*lag)
             ),
             Condition::RestoreUnconfirmed => RESTORE_UNCONFIRMED.to_owned(),
             Condition::Draining { progress, .. } => progress.clone(),

@@ -1,14 +1,14 @@
-//! The section of `quarry status` on checkpoints and on an unconfirmed restore.
+//! The section of `quarry status` on checkpoints, the metadata archive and an unconfirmed restore.
 
 use super::Section;
 use crate::health::Condition;
 use crate::text::format::{exactly, rfc3339};
 use quarry_client::Client;
-use quarry_common::Result;
 use quarry_common::time::{Nanos, rounded};
 use quarry_common::wire::meta::recovery::{
-    Checkpoint, RecoveryStatus, RestoreStatus, ScheduleStatus,
+    ArchiveStatus, Checkpoint, RecoveryStatus, RestoreStatus, ScheduleStatus,
 };
+use quarry_common::{Code, Result};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -18,16 +18,25 @@ const OVERDUE_MARGIN: Duration = Duration::from_secs(600);
 /// Disks keep the old copy of a converted chunk in their trash for a day. The margin allows for a daily schedule.
 const CONVERTING_AGE_MAX: Duration = Duration::from_secs(25 * 3_600);
 
+/// The lag of the archive that is a problem. An election or one slow sync stays below it.
+const ARCHIVE_LAG_MAX: Duration = Duration::from_secs(10);
+
 /// Fetches the section.
 ///
 /// # Errors
 /// The request fails.
 pub(crate) async fn status_section(client: &Client) -> Result<Section> {
     let status = client.recovery_status().await?;
-    let mut section = section(&status);
+    let archive = match client.archive_status().await {
+        Err(error) if error.code == Code::NotSupported => None,
+        archive => archive?,
+    };
+    let mut section = section(&status, archive.as_ref());
     let map = client.map();
     let mut pools = map.topology.pools.values();
-    if pools.any(|pool| pool.redundancy.scheme().is_some()) {
+    let has_erasure_pool = pools.any(|pool| pool.redundancy.scheme().is_some());
+    // From feature level 3 on, the cluster retains the chunks that the checkpoint needs.
+    if has_erasure_pool && super::protection::status(client).await?.is_none() {
         let age = status
             .newest
             .map(|newest| status.now.since(newest.taken_at));
@@ -36,11 +45,12 @@ pub(crate) async fn status_section(client: &Client) -> Result<Section> {
     Ok(section)
 }
 
-fn section(status: &RecoveryStatus) -> Section {
+fn section(status: &RecoveryStatus, archive: Option<&ArchiveStatus>) -> Section {
     let schedule = status.schedule.as_ref();
     let checkpoints = json!({
         "newest": status.newest.as_ref().map(checkpoint_json),
         "schedule": schedule.map(schedule_json),
+        "archive": archive.map(archive_json),
     });
     let restore = json!(status.restore.as_ref().map(restore_json));
     let mut section = Section {
@@ -67,6 +77,20 @@ fn section(status: &RecoveryStatus) -> Section {
     section
         .conditions
         .extend(schedule.and_then(|schedule| schedule_problem(schedule, status.now)));
+    if let Some((archive, ScheduleStatus { schedule, .. })) = archive.zip(schedule) {
+        let text = match archive.reaches {
+            Some(_) => format!("{} behind", rounded(archive.lag)),
+            None => "not complete yet".into(),
+        };
+        section.lines.push(("archive", text));
+        if archive.lag > ARCHIVE_LAG_MAX {
+            let slow = || format!("check that {} responds on the leader", schedule.dir);
+            section.conditions.push(Condition::ArchiveBehind {
+                lag: archive.lag,
+                cause: archive.failure.clone().unwrap_or_else(slow),
+            });
+        }
+    }
     if status.restore.as_ref().is_some_and(|restore| restore.held) {
         section.conditions.push(Condition::RestoreUnconfirmed);
     }
@@ -91,6 +115,14 @@ fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<Condition> {
 /// The problem of a cluster with erasure coding whose newest checkpoint has this age.
 fn conversion_problem(age: Duration) -> Option<Condition> {
     (age > CONVERTING_AGE_MAX).then_some(Condition::CheckpointPredatesConversion { age })
+}
+
+fn archive_json(archive: &ArchiveStatus) -> Value {
+    json!({
+        "reaches": archive.reaches.map(rfc3339),
+        "lag_seconds": archive.lag.as_secs_f64(),
+        "failure": archive.failure,
+    })
 }
 
 /// A checkpoint in JSON.

@@ -7,7 +7,8 @@ use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{
-    Checkpoint, CheckpointSchedule, ExportCursor, RecoveryOp, RecoveryReply, RecoveryStatus,
+    ArchiveStatus, Checkpoint, CheckpointSchedule, ExportCursor, RecoveryOp, RecoveryReply,
+    RecoveryStatus,
 };
 
 impl Client {
@@ -18,6 +19,16 @@ impl Client {
     pub async fn recovery_status(&self) -> Result<RecoveryStatus> {
         let reply = self.recovery(RecoveryOp::Status).await?;
         expect_reply!(reply, RecoveryReply::Status(status) => *status, "the status of checkpoints")
+    }
+
+    /// Returns the progress of the metadata archive, or `None` if the cluster writes none.
+    ///
+    /// # Errors
+    /// `NotSupported` if the leader runs a release before 0.3.0; otherwise the same as [`Client::admin`].
+    #[doc(hidden)]
+    pub async fn archive_status(&self) -> Result<Option<ArchiveStatus>> {
+        let reply = self.recovery(RecoveryOp::Archive).await?;
+        expect_reply!(reply, RecoveryReply::Archive(status) => status, "the status of the archive")
     }
 
     /// Reads one frame of a checkpoint, and returns it with the position of the next. `None` begins a new checkpoint.

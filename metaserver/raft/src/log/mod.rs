@@ -4,6 +4,7 @@
 //! log and fails on damage or a gap, because a metaserver that has lost acknowledged entries must not vote
 //! (Protocol-Aware Recovery, FAST '18). [`synced`] detects the loss of its end.
 
+mod reader;
 mod record;
 mod stored;
 mod synced;
@@ -12,6 +13,7 @@ mod tail;
 mod tests;
 mod writer;
 
+pub use reader::{LogReader, next_index};
 pub(crate) use stored::StoredLog;
 pub use synced::SYNCED;
 pub(crate) use synced::Synced;

@@ -3,10 +3,12 @@
 //! A [`MetaBody::Shard`](quarry_common::wire::meta::MetaBody::Shard) holds an encoded [`Call`], and the reply holds the
 //! encoded value that each variant names. A call may arrive more than once.
 
+use super::cuts::LogCall;
 use super::exports::ExportCall;
 use crate::serve::ShardService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::link::{self, BoxFuture};
+use crate::shards::planner;
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{ShardId, Version};
@@ -17,6 +19,7 @@ use quarry_metaserver_raft::GroupMember;
 use quarry_metaserver_state::engine::sharding::cancellation::{Cancellations, Step};
 use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,6 +73,14 @@ pub(in crate::serve) enum Call {
         /// The bytes that would be enough.
         wanted: u64,
     },
+    /// From feature level 3 on. Reply: what this part of a transaction would add to quotas, as `Vec<Demand>`.
+    Forecast(Box<Part>),
+    /// Reply: `Option<Skipped>`. A leader before release 0.3.0 refuses it as malformed.
+    ConversionSkipped,
+    /// To shard 0, from feature level 3 on. Reply: the age of the oldest protected checkpoint, as `Option<Duration>`.
+    ProtectedAge,
+    /// From shard 0, at feature level 3: a step of the metadata archive.
+    Log(LogCall),
 }
 
 /// The watermark that the fullest disk has passed.
@@ -97,7 +108,7 @@ impl ShardService {
     }
 
     /// Sends a call to the leader of a shard, and decodes the reply. Fails like [`ShardService::send_to_shard`].
-    pub(super) async fn ask_shard<R: DeserializeOwned>(
+    pub(in crate::serve) async fn ask_shard<R: DeserializeOwned>(
         &self,
         to: ShardId,
         call: Call,
@@ -209,9 +220,13 @@ impl ShardService {
             Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
             Call::Usage => encoded(self.own_usage().await),
             Call::Pressure { pressure, wanted } => encoded(self.handle_pressure(pressure, wanted)?),
+            Call::ConversionSkipped => encoded(self.own_skipped()),
+            Call::Forecast(part) => encoded(planner::forecast(&*self.kv.view(), &part)?),
             Call::Warnings => encoded(self.shard_warnings()?),
             Call::Report => encoded(self.shard_report().await?),
             Call::Schedules(caller) => encoded(blocking(|| self.visible_schedules(&caller))?),
+            Call::ProtectedAge => encoded(self.answer_protected_age().await?),
+            Call::Log(call) => self.answer_log(call),
             Call::Export(call) => self.answer_export(call),
             Call::Ping
             | Call::Intershard(_)

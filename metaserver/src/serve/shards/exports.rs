@@ -2,15 +2,18 @@
 //! other shards' frames from their leaders.
 
 use super::{Call, LONG_CALL, SHORT_CALL};
+use crate::recovery::archive::Position;
 use crate::recovery::export;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
 use quarry_common::sync::lock;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_raft::next_index;
 use quarry_metaserver_store::{KvRead, blocking};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -32,7 +35,7 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 /// A frame's payload, and the position of the next frame unless it is the last.
 type NextFrame = (Bytes, Option<ExportCursor>);
 
-/// A request of shard 0 about the checkpoint with this number. All but `Frame` have an empty reply.
+/// A request of shard 0 about the checkpoint with this number. The reply is empty unless one is named.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::serve) enum ExportCall {
     /// Holds back the messages to other shards, and opens a view.
@@ -45,14 +48,16 @@ pub(in crate::serve) enum ExportCall {
     Frame(ExportCursor),
     /// Closes the view.
     Close(u64),
+    /// From feature level 3 on. Reply: the index of the first log entry that the view lacks, as `u64`.
+    NextIndex(u64),
 }
 
 /// The views that are being read, by their random numbers.
 #[derive(Default)]
 pub(super) struct Exports {
     views: Mutex<HashMap<u64, View>>,
-    /// Held while a checkpoint begins, because a leader has only one hold.
-    beginning: tokio::sync::Mutex<()>,
+    /// Held while a checkpoint begins or a cut is taken, because a leader has only one hold.
+    pub(super) beginning: tokio::sync::Mutex<()>,
 }
 
 struct View {
@@ -112,7 +117,12 @@ pub(in crate::serve) async fn take_checkpoints(service: Arc<ShardService>) {
             .lock()
             .retain(|_, view| view.used_at.elapsed() < IDLE_MAX);
         match service.cluster() {
-            Some(cluster) => drop(worker.step(cluster.run_checkpoint_schedule()).await),
+            Some(cluster) => {
+                let run = worker.step(cluster.run_checkpoint_schedule());
+                cluster.unless_rescheduled(run).await;
+                // A request from before the end of this checkpoint must not cause another.
+                cluster.take_checkpoint_request();
+            }
             None => worker.record(Ok(())),
         }
     }
@@ -131,6 +141,10 @@ impl ShardService {
             }
             ExportCall::Keep(number) => drop(self.shards.exports.get(number)?),
             ExportCall::Frame(at) => return Ok(codec::encode(&self.own_frame(&at)?).into()),
+            ExportCall::NextIndex(number) => {
+                let next = next_index(&*self.shards.exports.get(number)?)?;
+                return Ok(codec::encode(&next).into());
+            }
             ExportCall::Close(number) => {
                 self.shards.hold.end(number, None);
                 self.shards.exports.lock().remove(&number);
@@ -165,7 +179,7 @@ impl ShardService {
         blocking(|| export::frame(&*view, at))
     }
 
-    fn leading_term(&self) -> Option<u64> {
+    pub(super) fn leading_term(&self) -> Option<u64> {
         *self.consensus.leading().borrow()
     }
 }
@@ -209,9 +223,17 @@ impl ClusterService {
             self.identity.name().server_id()?,
         );
         let (settings, now) = (self.checkpoint_settings.clone(), self.clock.now());
-        let header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
+        let mut header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
         if header.shards as usize != count || (count > 1 && !has_held) {
             return Err(interrupted());
+        }
+        if header.level >= Feature::MetadataArchive.level() {
+            let mut position = vec![next_index(&*view)?];
+            let call = Call::Export(ExportCall::NextIndex(number));
+            for (_, next) in self.ask_other_shards::<u64>(call, LONG_CALL).await? {
+                position.push(next.map_err(failed)?);
+            }
+            Position(position).store(&mut header);
         }
         Ok(export::first_frame(header, number))
     }

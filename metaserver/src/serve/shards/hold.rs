@@ -1,4 +1,4 @@
-//! Holds back a leader's messages to other shards while a checkpoint begins.
+//! Holds back a leader's messages to other shards while a checkpoint begins, or the archive takes a cut.
 //!
 //! Each leader starts its hold and then opens a view of its state, and the holds end when all views are open. No view can
 //! therefore show the effect of a message that was sent after its sender's view. The views are a consistent cut: a state

@@ -1,13 +1,17 @@
 //! Lets one process serve several shards, each with a [`ShardService`] of its own.
 //!
 //! Every metaserver is a member of shard 0, whose service knows the process's other `replicas`. `transport` carries
-//! `calls` from one shard to the leader of another, and `hold` stops them while `exports` begins a checkpoint. `members`
-//! makes a shard's Raft group follow the shard table, and `placement` chooses members and leaders. `host`, `transactions`
-//! and `copies` drive [`crate::shards`]. `reports`, `totals`, `sizes` and `census` describe a shard to shard 0.
+//! `calls` from one shard to the leader of another, and `hold` stops them while `exports` begins a checkpoint or
+//! `cuts` marks the logs for the archive.
+//!
+//! `members` makes a shard's Raft group follow the shard table, and `placement` chooses members and leaders. `host`,
+//! `transactions` and `copies` drive [`crate::shards`]. `reports`, `totals`, `sizes` and `census`
+//! describe a shard to shard 0.
 
 mod calls;
 pub(super) mod census;
 pub(super) mod copies;
+mod cuts;
 pub(super) mod exports;
 #[cfg(debug_assertions)]
 mod fault_point;
@@ -46,6 +50,9 @@ pub(super) struct ShardState {
     commits: Driver,
     planner: Planner,
     exports: exports::Exports,
+    log: Option<quarry_metaserver_raft::LogReader>,
+    /// The setting `archive_log`.
+    archives: bool,
     totals: tokio::sync::Mutex<totals::TotalsCache>,
     census: census::CensusCache,
 }
@@ -63,6 +70,8 @@ impl ShardState {
             commits: Driver::new(protocol),
             planner: Default::default(),
             exports: Default::default(),
+            log: None,
+            archives: false,
             totals: Default::default(),
             census: Default::default(),
         }

@@ -112,7 +112,7 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
     ensure!(!out.exists(), "a refused restore has created its directory");
 
     let book = Runbook::open("lost-metadata")?
-        .set("CHECKPOINTS", &checkpoints)
+        .set("CHECKPOINTS", file)
         .set("ADDRESS", &addresses[4])
         .set("NEW_ADDRESS", &addresses[5])
         .set("DIR", &out);
@@ -141,7 +141,9 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
     check(&cluster, "/new")?;
     ensure!(json(&cluster, &["status"])?["restore"]["confirmed"] == false);
 
-    let book = book.cluster(&cluster.client_file());
+    let book = book
+        .cluster(&cluster.client_file())
+        .set("CHECKPOINTS", &checkpoints);
     for section in ["Confirm", "Add metaservers", "Verify"] {
         book.run_section(section)?;
     }

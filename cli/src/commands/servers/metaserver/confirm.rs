@@ -1,5 +1,6 @@
 //! `quarry metaserver restore-status` and `confirm-restore`: checks a restored cluster, and lets it delete data again.
 
+use super::reconciled;
 use crate::context::Context;
 use crate::output::format::{counted, local};
 use crate::parse::path::escaped;
@@ -7,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use quarry_admin::subsystems::recovery::restore_json;
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
-use quarry_common::wire::meta::fsck::{FileUse, Kept};
+use quarry_common::wire::meta::fsck::{FileUse, Kept, Reconciliation};
 use quarry_common::wire::meta::recovery;
 use serde_json::json;
 use std::time::Duration;
@@ -32,13 +33,14 @@ pub struct ConfirmRestore {
     force: bool,
 }
 
-/// The files that refer to chunks that no disk has.
+/// The files that refer to chunks that no disk has, and those that a shard has lost.
 #[derive(Default)]
 struct Losses {
     count: u64,
     listed: Vec<FileUse>,
     /// Chunks that may be on these disks do not count as lost.
     unreachable: Vec<DiskId>,
+    shards: Option<Reconciliation>,
 }
 
 impl Losses {
@@ -54,11 +56,38 @@ impl Losses {
             }
         };
         losses.unreachable = client.lost_files(visit).await?;
+        losses.shards = client.reconciliation().await?;
         Ok(losses)
     }
 
+    fn total(&self) -> u64 {
+        self.count + self.shards.as_ref().map_or(0, |report| report.lost)
+    }
+
+    fn lost_in_shards(&self) -> impl Iterator<Item = &[u8]> {
+        self.shards.iter().flat_map(reconciled::lost)
+    }
+
+    fn files_json(&self) -> Vec<serde_json::Value> {
+        let in_shards = self.lost_in_shards().map(|path| (path, Kept::Live, 0));
+        let on_disks = self
+            .listed
+            .iter()
+            .map(|file| (&file.path[..], file.kept, file.bytes));
+        let file = |(path, kept, bytes): (&[u8], Kept, u64)| json!({ "path": String::from_utf8_lossy(path), "kept": kept.name(), "bytes": bytes });
+        in_shards.chain(on_disks).map(file).collect()
+    }
+
     fn text(&self) -> String {
-        let mut text = format!("lost files  {}\n", self.count);
+        let mut text = self
+            .shards
+            .as_ref()
+            .map(reconciled::text)
+            .unwrap_or_default();
+        text.push_str(&format!("lost files  {}\n", self.total()));
+        for path in self.lost_in_shards() {
+            text.push_str(&format!("  {}\n", escaped(path)));
+        }
         for file in &self.listed {
             let kept = match file.kept {
                 Kept::Removed => " (already deleted)",
@@ -114,14 +143,11 @@ impl RestoreStatus {
         if !context.json {
             return context.print(&text(&restore, losses.as_ref()));
         }
-        let file = |file: &FileUse| json!({ "path": String::from_utf8_lossy(&file.path), "kept": file.kept.name(), "bytes": file.bytes });
         let mut value = restore_json(&restore);
-        value["lost_file_count"] = json!(losses.as_ref().map(|losses| losses.count));
-        value["lost_files"] = json!(
-            losses
-                .as_ref()
-                .map(|losses| losses.listed.iter().map(file).collect::<Vec<_>>())
-        );
+        value["lost_file_count"] = json!(losses.as_ref().map(Losses::total));
+        value["lost_files"] = json!(losses.as_ref().map(Losses::files_json));
+        let shards = losses.as_ref().and_then(|losses| losses.shards.as_ref());
+        value["reconciliation"] = json!(shards.map(reconciled::json));
         value["unreachable_disks"] = json!(losses.as_ref().map(|losses| &losses.unreachable));
         context.print_json(&value)
     }
@@ -162,7 +188,7 @@ impl ConfirmRestore {
         let ask = async |client: &Client| {
             let restore = progress(client).await?;
             if restore.held && !self.force && !restore.searching && restore.unsearched.is_empty() {
-                let lost = Losses::find(client).await?.count;
+                let lost = Losses::find(client).await?.total();
                 if lost > 0 {
                     bail!(
                         "{} lost data ('quarry metaserver restore-status' lists them): restore a newer checkpoint, or \

@@ -1,8 +1,9 @@
 //! `quarry metaserver`: runs a metaserver and manages the cluster's set of metaservers.
 
-mod checkpoint;
+pub(super) mod checkpoint;
 mod confirm;
 mod members;
+mod reconciled;
 mod restore;
 mod run;
 
@@ -57,8 +58,8 @@ enum Action {
     /// Write a consistent copy of the metadata while the cluster serves, once or on a schedule
     ///
     /// Without --every, the checkpoint is written on this machine. It contains the
-    /// private key of the cluster's certificate authority (CA). Keep it secret, and
-    /// away from the metaservers' disks.
+    /// private key of the cluster's certificate authority (CA). Encrypt it or keep it
+    /// secret, and store it away from the metaservers' disks.
     #[command(verbatim_doc_comment)]
     Checkpoint(checkpoint::Checkpoint),
     /// Create a metaserver from a checkpoint or a survivor, after the quorum is lost for good

@@ -88,6 +88,9 @@ pub struct Run {
     /// Keep this many rotated audit logs, and delete older ones; 0 keeps all [default: 10]
     #[arg(long, value_name = "COUNT", env = "QUARRY_AUDIT_LOG_KEEP")]
     audit_log_keep: Option<u32>,
+    /// Archive the log next to the scheduled checkpoints [default: true]
+    #[arg(long, value_name = "BOOL", env = "QUARRY_ARCHIVE_LOG")]
+    archive_log: Option<bool>,
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9410 [default: off]
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
     metrics_listen: Option<String>,
@@ -213,6 +216,7 @@ impl Run {
         file.set("election_timeout_ms", self.election_timeout_ms);
         file.set("commit_protocol", self.commit_protocol.clone());
         file.set("audit_log_max_mib", self.audit_log_max_mib);
+        file.set("archive_log", self.archive_log);
         file.set("audit_log_keep", self.audit_log_keep);
         if let Some(log) = server::path(&mut file, "audit_log", &self.audit_log)? {
             let log = std::path::absolute(log).context("invalid path for 'audit_log'")?;

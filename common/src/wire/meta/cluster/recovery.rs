@@ -6,6 +6,7 @@ use crate::wire::meta::CommittedChunk;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The limit on the chunks of one [`RecoveryOp::Referenced`].
 pub const REFERENCED_CHUNKS_MAX: usize = 256;
@@ -51,6 +52,9 @@ pub enum RecoveryOp {
     },
     /// A restored metaserver tells a former one to stop for good. Followers accept it too. → `Done`
     Supersede(Incarnation),
+    /// Open to all users, from revision 3 on. → `Archive`
+    #[doc(hidden)]
+    Archive,
 }
 
 /// The reply to a [`RecoveryOp`].
@@ -71,6 +75,9 @@ pub enum RecoveryReply {
     Follow(Orders),
     /// For each chunk, its committed length and CRC if it is referenced.
     Referenced(Vec<Option<CommittedChunk>>),
+    /// The state of the metadata archive, if there is one.
+    #[doc(hidden)]
+    Archive(Option<ArchiveStatus>),
 }
 
 /// A position in a checkpoint that is being read from the leader.
@@ -154,6 +161,18 @@ pub struct ScheduleStatus {
     pub last: Option<Checkpoint>,
     /// When and why its last run failed, if it did.
     pub failure: Option<(Nanos, String)>,
+}
+
+/// The progress of the metadata archive under the current leader.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveStatus {
+    /// Every change that was acknowledged before this time can be restored.
+    pub reaches: Option<Nanos>,
+    /// The time since then, or since this leader began to archive.
+    pub lag: Duration,
+    /// Why the last attempt failed, if it did.
+    pub failure: Option<String>,
 }
 
 /// The progress of the last restore.

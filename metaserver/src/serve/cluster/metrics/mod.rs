@@ -88,5 +88,8 @@ fn collect_stored(service: &ClusterService, out: &mut Series<'_>) -> Result<()> 
         let is_failing = schedule.failure.is_some();
         out.set(&catalog::CLUSTER_CHECKPOINT_FAILING, is_failing);
     }
+    if let Some(archive) = service.archive_status()? {
+        out.set(&catalog::CLUSTER_ARCHIVE_LAG, archive.lag.as_secs_f64());
+    }
     Ok(())
 }

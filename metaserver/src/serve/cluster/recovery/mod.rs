@@ -1,5 +1,6 @@
-//! Serves checkpoints, and leads a restored cluster until an admin confirms the restore.
+//! Serves checkpoints, writes the archive, and leads a restored cluster until an admin confirms the restore.
 
+pub(super) mod archiver;
 mod checkpoints;
 mod dataservers;
 pub(super) mod fencing;
@@ -24,6 +25,10 @@ impl ClusterService {
             RecoveryOp::Status => {
                 peer.user()?;
                 return Ok(RecoveryReply::Status(Box::new(self.recovery_status()?)));
+            }
+            RecoveryOp::Archive => {
+                peer.user()?;
+                return self.archive_status().map(RecoveryReply::Archive);
             }
             RecoveryOp::Export(at) => {
                 self.check_admin(peer)?;

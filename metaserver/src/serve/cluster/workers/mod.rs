@@ -9,6 +9,7 @@ mod retirement;
 mod rotation;
 
 use super::ClusterService;
+use super::recovery::archiver::archive_logs;
 use super::recovery::fencing::fence_former;
 use crate::serve::{place, reconcile_members};
 use pool_removal::remove_pools;
@@ -25,6 +26,7 @@ impl ClusterService {
         part.spawn_cancellable("pool removal", remove_pools(self.clone()));
         part.spawn_cancellable("keys", rotate_keys(self.clone()));
         part.spawn_cancellable("members", reconcile_members(Arc::clone(&self.shard)));
+        part.spawn_cancellable("archive", archive_logs(self.clone()));
         part.spawn_cancellable("fencing", fence_former(self.clone()));
     }
 }

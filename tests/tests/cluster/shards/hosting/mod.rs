@@ -1,6 +1,7 @@
 //! Metaservers host several shards: adding and moving them, their status, and checkpoints of all of them.
 
 mod long;
+mod restore;
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::processes::{Net, Processes};
@@ -271,6 +272,8 @@ fn a_checkpoint_during_renames_across_shards_restores_each_file_once() -> Result
         site.put("/two/later", "later")?;
 
         site.cluster.kill_all(&site.cluster.running())?;
+        // Without its archive, the checkpoint alone must be consistent.
+        fs::remove_dir_all(checkpoints.join("archive")).ok();
         site.restore(&checkpoints)?;
         wait_until("no transaction is in doubt", || {
             Ok(site.json(&["txn", "list"])? == json!([]))

@@ -1,4 +1,4 @@
-//! `quarry metaserver restore`: creates a metaserver's directory from a checkpoint or from a survivor.
+//! `quarry metaserver restore`: creates a metaserver's directory from a checkpoint and its archive, or from a survivor.
 
 mod origin;
 mod settings;
@@ -6,18 +6,19 @@ mod target;
 
 use crate::context::Context;
 use crate::error::UsageError;
-use crate::output::format::{counted, local, rfc3339};
+use crate::output::format::{counted, local_rounded_up, rfc3339};
 use anyhow::{Result, bail};
 use origin::Origin;
 use quarry_command::parse::address::{Address, METASERVER_PORT};
 use quarry_common::identity::{Authority, PeerName};
 use quarry_common::ids::{Epoch, ServerId};
 use quarry_common::net::{Dial, Endpoint};
+use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::MetaBody;
 use quarry_dataserver::metaservers::Metaservers;
 use quarry_deploy::server::config_dir::metaservers_toml;
-use quarry_metaserver::recovery::{self, Header, RestorePlan, Restored, Source};
+use quarry_metaserver::recovery::{self, ArchiveReport, Header, RestorePlan, Restored, Source};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,8 +31,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// A checkpoint, a directory of checkpoints (the newest is used), or the configuration file or directory of a
-    /// stopped metaserver
+    /// A directory of checkpoints (the newest is used, with the archived changes after it), one checkpoint, or the
+    /// configuration file or directory of a stopped metaserver
     #[arg(value_name = "SOURCE", value_parser = crate::parse::local::parser())]
     source: PathBuf,
     /// New or empty directory for the restored metaserver's configuration and state
@@ -41,6 +42,9 @@ pub struct Restore {
     /// themselves [default: that of the survivor, or of the only metaserver]
     #[arg(long, visible_alias = "advertise", value_name = "HOST:PORT")]
     address: Option<String>,
+    /// Restore the metadata as it was at this time, such as '2026-11-20 10:00:05' or '10min', from the archive
+    #[arg(long, value_name = "TIME", value_parser = crate::parse::value::past_time)]
+    until: Option<Nanos>,
     /// Id of the restored metaserver [default: the id that was at its address, or a new one]
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u32).range(1..1_000_000_000))]
     id: Option<u32>,
@@ -53,6 +57,8 @@ pub struct Restore {
     /// Only verify SOURCE and show what it contains
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    password: super::checkpoint::Password,
 }
 
 impl Restore {
@@ -66,18 +72,22 @@ impl Restore {
             .as_deref()
             .map(|text| Address::parse(text, METASERVER_PORT));
         let address = address.transpose()?;
-        let origin = Origin::find(&self.source, self.authority.as_deref())?;
+        let mut origin = Origin::find(&self.source, self.authority.as_deref())?;
+        if let Some(time) = self.until {
+            origin = origin.until(time)?;
+        }
+        let keys = self.password.keyring()?;
         let Some(out) = self.out.as_deref().filter(|_| !self.dry_run) else {
             let scratch =
                 std::env::temp_dir().join(format!("quarry-restore-{:016x}", rand::random::<u64>()));
-            let source = block_in_place(|| origin.open(|| Ok(scratch)))?;
+            let (source, archive) = block_in_place(|| origin.open(&keys, || Ok(scratch)))?;
             return match context.json {
-                true => context.print_json(&source_json(&origin, &source)),
-                false => context.print(&source_text(&origin, &source)),
+                true => context.print_json(&source_json(&origin, &source, archive.as_ref())),
+                false => context.print(&source_text(&origin, &source, archive.as_ref())),
             };
         };
         let mut target = Target::new(out)?;
-        let source = block_in_place(|| origin.open(|| target.scratch()))?;
+        let (source, archive) = block_in_place(|| origin.open(&keys, || target.scratch()))?;
         if source.header.level < FeatureLevel::V2 && !self.finalize_upgrade {
             bail!(
                 "this metadata is at feature level 1, and a restore needs level 2: upgrade the program on all \
@@ -98,8 +108,8 @@ impl Restore {
         let restored = Box::pin(recovery::restore(&source, &plan, &target.state()?)).await?;
         let (header, mut value, mut described) = (
             source.header.clone(),
-            source_json(&origin, &source),
-            source_text(&origin, &source),
+            source_json(&origin, &source, archive.as_ref()),
+            source_text(&origin, &source, archive.as_ref()),
         );
         drop(source);
         target.finish(&header, settings, &address, &restored)?;
@@ -169,7 +179,7 @@ async fn check_no_leader(header: &Header) -> Result<()> {
     Ok(())
 }
 
-fn source_json(origin: &Origin, source: &Source) -> Value {
+fn source_json(origin: &Origin, source: &Source, archive: Option<&ArchiveReport>) -> Value {
     let header = &source.header;
     let metaservers = header
         .metaservers
@@ -183,17 +193,22 @@ fn source_json(origin: &Origin, source: &Source) -> Value {
         "state_at": rfc3339(header.taken_at),
         "former_incarnation": header.epoch.incarnation(),
         "former_metaservers": metaservers.collect::<Vec<_>>(),
+        "archive": archive.map(|archive| json!({
+            "checkpoint_at": rfc3339(archive.checkpoint_at),
+            "entries": archive.entries,
+            "notes": archive.notes,
+        })),
         "log": source.log.map(|log| json!({ "term": log.term, "last_index": log.index, "replayed": log.entries })),
     })
 }
 
-fn source_text(origin: &Origin, source: &Source) -> String {
+fn source_text(origin: &Origin, source: &Source, archive: Option<&ArchiveReport>) -> String {
     let header = &source.header;
     let mut text = format!(
         "verified     {}\ncluster      {}\nmetadata     as of {}\nmetaservers  {}\n",
         origin.path().display(),
         header.cluster,
-        local(header.taken_at),
+        local_rounded_up(header.taken_at),
         former(header)
     );
     if header.shards > 1 {
@@ -202,8 +217,23 @@ fn source_text(origin: &Origin, source: &Source) -> String {
     if header.shards > 1 && source.log.is_some() {
         text.push_str(
             "note         each shard's log ends at its own point, so the last changes across shards may be \
-             incomplete: run 'quarry fsck' after the restore\n",
+             incomplete: the restore repairs them, and 'restore-status' lists the repairs\n",
         );
+    }
+    if let Some(archive) = archive {
+        text.push_str(&format!(
+            "archive      {} replayed after the checkpoint of {}\n",
+            counted(archive.entries, "entry", "entries"),
+            local_rounded_up(archive.checkpoint_at)
+        ));
+        for note in &archive.notes {
+            text.push_str(&format!("note         {note}\n"));
+        }
+    } else if source.log.is_none() {
+        text.push_str(match origin {
+            Origin::Checkpoint(_) => "archive      not used: to replay one, pass --until now\n",
+            _ => "archive      none\n",
+        });
     }
     if let Some(log) = source.log {
         let replayed = counted(log.entries, "entry", "entries");

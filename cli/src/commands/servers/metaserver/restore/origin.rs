@@ -1,11 +1,15 @@
 //! Finds out what the SOURCE of a restore is.
 
 use crate::commands::servers::metaserver::Run;
+use crate::error::UsageError;
 use anyhow::{Context as _, Result, bail};
 use quarry_command::parse::address::Address;
 use quarry_common::identity::Authority;
+use quarry_common::time::Nanos;
 use quarry_metaserver::has_state;
-use quarry_metaserver::recovery::{Header, Source, newest_checkpoint};
+use quarry_metaserver::recovery::{
+    ArchiveReport, Header, Keyring, Source, checkpoint_before, newest_checkpoint,
+};
 use std::path::{Path, PathBuf};
 use toml::Table;
 
@@ -13,6 +17,8 @@ use toml::Table;
 pub enum Origin {
     /// A checkpoint file.
     Checkpoint(PathBuf),
+    /// A checkpoint file and its archive, up to a time or to the end.
+    Archive(PathBuf, Option<Nanos>),
     /// The state directory of a metaserver.
     Survivor {
         dir: PathBuf,
@@ -64,13 +70,34 @@ impl Origin {
                 config: None,
             });
         }
-        newest_checkpoint(path)?.map(Origin::Checkpoint).with_context(|| {
+        newest_checkpoint(path)?.map(|newest| Origin::Archive(newest, None)).with_context(|| {
             format!(
                 "{} holds neither a complete checkpoint nor a metaserver: name a TARGET of 'quarry metaserver \
                  checkpoint', or a survivor's metaserver.toml",
                 path.display()
             )
         })
+    }
+
+    /// Applies `--until`. In a directory, that may select an older checkpoint.
+    ///
+    /// # Errors
+    /// This is a survivor, or no checkpoint is old enough.
+    pub fn until(self, time: Nanos) -> Result<Origin> {
+        let checkpoint = match self {
+            Origin::Checkpoint(path) => path,
+            Origin::Archive(newest, _) => {
+                checkpoint_before(newest.parent().unwrap_or(Path::new(".")), time)?
+            }
+            Origin::Survivor { dir, .. } => {
+                let text = format!(
+                    "--until needs a checkpoint or a directory of them, but {} holds a metaserver",
+                    dir.display()
+                );
+                return Err(UsageError::new(text).into());
+            }
+        };
+        Ok(Origin::Archive(checkpoint, Some(time)))
     }
 
     fn configured(config: &Path, authority: Option<&Path>) -> Result<Origin> {
@@ -85,20 +112,39 @@ impl Origin {
     /// The checkpoint or the state directory.
     pub fn path(&self) -> &Path {
         match self {
-            Origin::Checkpoint(path) | Origin::Survivor { dir: path, .. } => path,
+            Origin::Checkpoint(path)
+            | Origin::Archive(path, _)
+            | Origin::Survivor { dir: path, .. } => path,
         }
     }
 
-    /// Reads and verifies the source. `scratch` names a new directory for the copy of a survivor. Blocks.
+    /// Reads and verifies the source. `scratch` names a new directory for a temporary state. Blocks.
     ///
     /// # Errors
     /// The source is damaged or unreadable.
-    pub fn open(&self, scratch: impl FnOnce() -> Result<PathBuf>) -> Result<Source> {
+    pub fn open(
+        &self,
+        keys: &Keyring,
+        scratch: impl FnOnce() -> Result<PathBuf>,
+    ) -> Result<(Source, Option<ArchiveReport>)> {
         Ok(match self {
-            Origin::Checkpoint(path) => Source::checkpoint(path)?,
-            Origin::Survivor { dir, authority, .. } => {
-                Source::survivor(dir, &Authority::load(authority)?, &scratch()?)?
+            Origin::Checkpoint(path) => (Source::checkpoint_with(path, keys)?, None),
+            Origin::Archive(path, until) => {
+                let mut source = Source::checkpoint_with(path, keys)?;
+                let report = source.replay_archive(*until, &scratch()?)?;
+                if until.is_some() && report.is_none() {
+                    bail!(
+                        "--until needs the metadata archive, but there is none for {}: name that file without --until \
+                         to restore the checkpoint alone",
+                        path.display()
+                    );
+                }
+                (source, report)
             }
+            Origin::Survivor { dir, authority, .. } => (
+                Source::survivor(dir, &Authority::load(authority)?, &scratch()?)?,
+                None,
+            ),
         })
     }
 
@@ -108,7 +154,9 @@ impl Origin {
     /// The settings in a checkpoint are invalid.
     pub fn settings(&self, header: &Header, address: &Address) -> Result<(Table, Vec<String>)> {
         let mut settings = match self {
-            Origin::Checkpoint(_) => super::settings::in_header(header, address)?,
+            Origin::Checkpoint(_) | Origin::Archive(..) => {
+                super::settings::in_header(header, address)?
+            }
             Origin::Survivor {
                 config: Some(config),
                 ..

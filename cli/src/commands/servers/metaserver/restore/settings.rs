@@ -48,7 +48,7 @@ pub fn in_file(config: &Path) -> Result<Table> {
 /// An entry is not valid TOML.
 pub fn in_header(header: &Header, address: &Address) -> Result<Table> {
     let mut settings = Table::new();
-    for (key, number) in &header.settings {
+    for (key, number) in header.configuration() {
         let line = match key.contains('=') {
             true => key.clone(),
             false => format!("{key} = {number}"),

@@ -19,7 +19,7 @@ pub const CONFIG: &str = "metaserver.toml";
 pub const CLIENT_FILE: &str = "client.toml";
 
 const STATE: &str = "state";
-const SCRATCH: &str = "survivor";
+const SCRATCH: &str = "scratch";
 
 /// A new or empty directory. Its new files are removed unless [`Target::finish`] succeeds.
 pub struct Target {
@@ -66,7 +66,7 @@ impl Target {
         Ok(self.path.join(name))
     }
 
-    /// The path for a temporary copy of a survivor.
+    /// The path for a temporary state, to which a log is applied.
     ///
     /// # Errors
     /// The directory cannot be created, or is no longer empty.
