@@ -3,6 +3,7 @@
 pub mod balance;
 pub(crate) mod conversion;
 pub mod drains;
+pub mod protection;
 pub(crate) mod read_encryption;
 pub mod recovery;
 pub mod scrub;

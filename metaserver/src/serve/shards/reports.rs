@@ -32,6 +32,7 @@ impl ShardService {
         let mut warnings = Vec::from_iter(store::warning(&self.settings.dir));
         warnings.extend(self.consensus.warnings());
         warnings.extend(self.failed_schedules()?);
+        warnings.extend(self.retention_warning()?);
         Ok(warnings)
     }
 

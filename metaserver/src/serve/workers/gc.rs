@@ -19,12 +19,15 @@ use quarry_metaserver_state::sessions::session::OpenRanges;
 use quarry_metaserver_store::{Family, blocking};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
 /// The interval between scans for unreferenced chunks, normally and while disks are short of space.
 const EVERY: Duration = Duration::from_secs(5);
 const UNDER_PRESSURE_EVERY: Duration = Duration::from_secs(1);
+
+/// Every pass reads all retained chunks again. While there is space, the next one waits this long for each of them.
+const REST_PER_RETAINED: Duration = Duration::from_micros(200);
 
 /// The limit on the entries of the queue, about 250 MB. Beyond it, the disks' requests scan the state instead.
 const QUEUE_LEN_MAX: usize = 8_000_000;
@@ -76,7 +79,7 @@ impl Drop for FreeOnDrop<'_> {
 /// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
 pub async fn collect_garbage(service: Arc<ShardService>) {
     let _free = FreeOnDrop(&service.pending_deletes);
-    let mut swept_at = Epoch::ZERO;
+    let (mut swept_at, mut rest_until) = (Epoch::ZERO, Instant::now());
     let pace = quarry_common::worker::Pace::Every(EVERY);
     let worker = service.workers.register("garbage collection", pace);
     loop {
@@ -88,19 +91,24 @@ pub async fn collect_garbage(service: Arc<ShardService>) {
             swept_at = Epoch::ZERO;
             continue;
         }
-        worker.step(pass(&service, &mut swept_at)).await;
+        if Instant::now() < rest_until && service.pressure().is_none() {
+            worker.record(Ok(()));
+        } else if let Some(retained) = worker.step(pass(&service, &mut swept_at)).await {
+            rest_until = Instant::now() + REST_PER_RETAINED.mul_f64(retained as f64);
+        }
     }
 }
 
-async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<()> {
+/// Returns the number of chunks that are retained for a restore.
+async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
     if service.is_held()? {
-        return Ok(());
+        return Ok(0);
     }
     service.discard_incomplete_queue().await?;
-    let mut from = None;
+    let (mut from, mut retained) = (None, 0);
     loop {
         let page = blocking(|| candidates(service, from))?;
-        service.doom(page.chunks).await?;
+        retained += service.doom(page.chunks).await?.len();
         from = page.next;
         if from.is_none() {
             break;
@@ -121,11 +129,10 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<()> {
             *swept_at = epoch;
         }
     }
-    Ok(())
+    Ok(retained)
 }
 
-/// A page of what lost its references and nobody may commit any more, as far as can be seen from here: both are looked
-/// at again when the command is applied.
+/// A page of the unreferenced chunks that no session can commit. The state machine checks both conditions again.
 fn candidates(service: &ShardService, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
     let view = service.kv.view();
     let mut page = gc::unreferenced(&*view, from)?;
@@ -141,12 +148,17 @@ fn candidates(service: &ShardService, from: Option<(PoolId, ChunkId)>) -> Result
 }
 
 impl ShardService {
-    pub(super) async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
-        if chunks.is_empty() {
-            return Ok(());
+    /// Marks garbage for deletion. Returns the chunks that are retained for a restore instead.
+    pub(super) async fn doom(
+        &self,
+        chunks: Vec<(PoolId, ChunkId)>,
+    ) -> Result<Vec<(PoolId, ChunkId)>> {
+        if chunks.is_empty() || self.is_held()? {
+            return Ok(Vec::new());
         }
-        if self.is_held()? {
-            return Ok(());
+        let (chunks, retained) = Box::pin(self.split_retained(chunks)).await?;
+        if chunks.is_empty() {
+            return Ok(retained);
         }
         // The command may be applied although it fails or this future is dropped.
         let in_doubt = SetOnDrop(Some(&self.pending_deletes.is_incomplete));
@@ -168,7 +180,7 @@ impl ShardService {
         }
         loaded.take_if(|(_, queue)| queue.len() > QUEUE_LEN_MAX);
         in_doubt.disarm();
-        Ok(())
+        Ok(retained)
     }
 
     /// Discards the queue if it may lack chunks. The next request loads it again.

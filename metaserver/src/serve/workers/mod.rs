@@ -9,4 +9,5 @@ pub(super) mod maintenance;
 pub(super) mod merging;
 mod own_session;
 mod reclaim;
+mod retention;
 pub(super) mod schedules;

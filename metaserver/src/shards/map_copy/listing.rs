@@ -11,6 +11,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state;
 pub use quarry_metaserver_state::contents::group_listing::GroupPage;
+use quarry_metaserver_state::contents::group_listing::chunks_to_repair;
 pub use quarry_metaserver_state::contents::group_listing::group_chunks;
 pub use quarry_metaserver_state::contents::group_listing::listed;
 use quarry_metaserver_state::engine::sharding::shard_table;
@@ -82,7 +83,7 @@ pub async fn list_group(
     let view = host.read().await?;
     let (cursor, count) = (ShardCursor::of(from), shard_table::count(&*view)?);
     let (chunks, next) = if cursor.shard == ShardId::FIRST {
-        blocking(|| group_chunks(&*view, pool, (pg, pg_count), cursor.from))?
+        blocking(|| chunks_to_repair(&*view, pool, (pg, pg_count), cursor.from))?
     } else if cursor.shard.0 < count {
         let row: Option<RowRecord> = load(&*view, Family::Map, &keys::map(MapKey::Row(pool, pg)))?;
         drop(view);
@@ -122,7 +123,7 @@ pub async fn list_own_chunks(
         return Err(Error::new(Code::OldMap, text));
     }
     let group = (query.pg, query.pg_count);
-    blocking(|| group_chunks(&*view, query.pool, group, query.from))
+    blocking(|| chunks_to_repair(&*view, query.pool, group, query.from))
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ pub mod certificates;
 pub mod copies;
 pub mod join;
 pub mod map_state;
+#[doc(hidden)]
+pub mod protection;
 pub mod recovery;
 pub mod rotation;
 pub mod scrub;

@@ -1,6 +1,6 @@
 //! Reference counts of chunks. They must be exact, because garbage collection relies on them.
 
-use super::conversion;
+use super::{conversion, rewrites};
 use crate::engine::txn::Txn;
 use crate::format::data_records::Present;
 use crate::format::keys::{self, SystemKey};
@@ -145,6 +145,7 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
         None => {}
         Some(record) if record.references == 0 => {
             txn.delete(Family::Chunks, keys::chunk(pool, chunk));
+            rewrites::forget(txn, (pool, chunk))?;
             if let Some(target) = record.forwarded_to() {
                 conversion::release(txn, target)?;
             }

@@ -1,5 +1,7 @@
 //! Lists one shard's referenced chunks of a placement group.
 
+use super::rewrites;
+use crate::cluster::recovery;
 use crate::format::keys;
 use crate::format::records::{ChunkRecord, Record};
 use quarry_common::ids::{ChunkId, PgId, PoolId};
@@ -21,8 +23,36 @@ pub type GroupPage = (Vec<CodedChunk>, Option<ChunkId>);
 pub fn group_chunks(
     state: &dyn KvRead,
     pool: PoolId,
+    group: (PgId, u32),
+    from: Option<ChunkId>,
+) -> Result<GroupPage> {
+    page(state, pool, group, from, |_, record| Ok(record.is_stored()))
+}
+
+/// [`group_chunks`], and the fragments that may be retained for a checkpoint. Retained replicas need no entry, because
+/// backfill copies all that its sources have.
+#[doc(hidden)]
+pub fn chunks_to_repair(
+    state: &dyn KvRead,
+    pool: PoolId,
+    group: (PgId, u32),
+    from: Option<ChunkId>,
+) -> Result<GroupPage> {
+    // The lost history may have deleted what was rewritten before a restore.
+    let restored_at = recovery::last_restore(state)?.map(|restore| restore.incarnation.restored_at);
+    page(state, pool, group, from, |chunk, record| {
+        let is_coded = !record.fragment_crcs().is_empty();
+        Ok(record.is_stored()
+            || (is_coded && rewrites::needed_before(state, (pool, chunk))? > restored_at))
+    })
+}
+
+fn page(
+    state: &dyn KvRead,
+    pool: PoolId,
     (pg, pg_count): (PgId, u32),
     from: Option<ChunkId>,
+    is_wanted: impl Fn(ChunkId, &ChunkRecord) -> Result<bool>,
 ) -> Result<GroupPage> {
     let (first, end) = keys::chunks_of_pg(pool, pg, pg_count);
     let start = from.map_or(first.clone(), |chunk| keys::chunk(pool, chunk));
@@ -46,7 +76,7 @@ pub fn group_chunks(
             }
             let record = ChunkRecord::from_bytes(value)?;
             seen += 1 + record.fragment_crcs().len();
-            chunks.extend(listed(chunk, &record));
+            chunks.extend(is_wanted(chunk, &record)?.then(|| entry(chunk, &record)));
             Ok(ControlFlow::Continue(()))
         },
     )?;
@@ -55,10 +85,14 @@ pub fn group_chunks(
 
 /// The entry of a chunk in a listing, unless its members need not have it: it is unreferenced or was converted.
 pub fn listed(chunk: ChunkId, record: &ChunkRecord) -> Option<CodedChunk> {
-    record.is_stored().then(|| CodedChunk {
+    record.is_stored().then(|| entry(chunk, record))
+}
+
+fn entry(chunk: ChunkId, record: &ChunkRecord) -> CodedChunk {
+    CodedChunk {
         chunk,
         len: record.len,
         crc: record.crc,
         fragment_crcs: record.fragment_crcs().to_vec(),
-    })
+    }
 }

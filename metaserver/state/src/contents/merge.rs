@@ -4,7 +4,7 @@
 //! leader.
 
 use super::extents::Edit;
-use super::receipts;
+use super::{receipts, rewrites};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::OpResult;
@@ -65,8 +65,10 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         let text = format!("inode {inode} was overwritten while its extents were being merged");
         return Err(Error::new(Code::Changed, text).into());
     }
+    let sources = edit.merged_chunks();
     edit.finish()?;
-    // It stays as old as it is.
+    rewrites::note_merge(txn, (receipt.pool, receipt.chunk), sources)?;
+    // A merge changes none of the file's versions and times.
     txn.put(Family::Inodes, keys::inode(*inode), &file);
     Ok(Reply::Nothing)
 }

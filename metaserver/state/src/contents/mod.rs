@@ -9,3 +9,5 @@ pub mod history_release;
 pub mod merge;
 pub mod policies;
 pub mod receipts;
+#[doc(hidden)]
+pub mod rewrites;

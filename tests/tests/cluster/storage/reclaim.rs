@@ -167,6 +167,10 @@ async fn random_writes_to_a_volume_leave_bounded_dead_space() -> Result<()> {
         volume.write(at as u64, vec![1; MIB].into()).await?;
     }
     volume.flush().await?;
+    // A checkpoint must not retain the merged chunks of a file that keeps changing.
+    let dir = site.scratch.path().join("checkpoints");
+    site.cluster
+        .ok(["metaserver", "checkpoint", dir.to_str().context("utf-8")?])?;
     let write = async |at: u64, bytes: Bytes| -> Result<()> {
         volume.write(at, bytes).await?;
         // These reads race with the deletion of merged chunks.

@@ -238,6 +238,13 @@ async fn remove(context: &Context, name: &str, wait: bool) -> Result<()> {
     let remove = async |client: &Client| {
         let id = find_listed(&client.status().await?, name)?.0;
         client.pools(PoolsOp::Remove(id)).await?;
+        let protection = quarry_admin::subsystems::protection::status(client).await?;
+        if protection.is_some_and(|protection| protection.retained_from.is_some()) {
+            quarry_common::note!(
+                "fragments that older checkpoints need delay the removal: 'quarry metaserver checkpoint DIR \
+                 --release-older' frees them"
+            );
+        }
         loop {
             let status = client.status().await?;
             let Some((_, pool, _)) = status.pools.iter().find(|listed| listed.0 == id) else {

@@ -1,6 +1,8 @@
 //! Messages about the servers, their upgrade and the recovery of the metadata.
 
 pub(super) mod leader;
+#[doc(hidden)]
+pub mod protection;
 pub mod recovery;
 pub mod servers;
 pub mod upgrade;

@@ -35,6 +35,8 @@ struct Account {
     /// Bytes that clients and merges have replaced since the last collection, and the chunks that held them.
     replaced: u64,
     chunks: Chunks,
+    /// How many of them an earlier collection had to retain.
+    deferred: usize,
     changed_at: Instant,
 }
 
@@ -44,7 +46,7 @@ impl Account {
     }
 
     fn needs_collection(&self) -> bool {
-        self.replaced >= self.step || self.chunks.len() >= FILE_CHUNKS_MAX
+        self.replaced >= self.step || self.chunks.len() >= FILE_CHUNKS_MAX + self.deferred
     }
 }
 
@@ -73,6 +75,7 @@ impl Ledger {
             debt: 0,
             replaced: 0,
             chunks: Chunks::new(),
+            deferred: 0,
             changed_at: now,
         });
         (account.step, account.changed_at) = (step, now);
@@ -89,10 +92,18 @@ impl Ledger {
         }
     }
 
+    /// Like [`Ledger::list`], but these chunks do not make a collection due.
+    pub fn defer(&mut self, inode: InodeId, chunks: Chunks) {
+        if let Some(account) = self.accounts.get_mut(&inode) {
+            account.deferred += chunks.len();
+        }
+        self.list(inode, Vec::from_iter(chunks));
+    }
+
     /// Begins a collection. Returns the file's step and the chunks to examine.
     pub fn take_chunks(&mut self, inode: InodeId) -> Option<(u64, Chunks)> {
         let account = self.accounts.get_mut(&inode)?;
-        account.replaced = 0;
+        (account.replaced, account.deferred) = (0, 0);
         self.chunk_count -= account.chunks.len();
         Some((account.step, std::mem::take(&mut account.chunks)))
     }

@@ -11,6 +11,7 @@ mod watermarks;
 
 pub(super) use shortage::Purging;
 
+use super::retention::Retention;
 use crate::serve::ShardService;
 use crate::serve::shards::Pressure;
 use ledger::Ledger;
@@ -33,6 +34,7 @@ type Chunks = BTreeSet<(PoolId, ChunkId)>;
 #[derive(Debug, Default)]
 pub(super) struct ReclaimState {
     pub ledger: Ledger,
+    pub retention: Retention,
     /// The pending deletes that each disk gets without a grace period.
     expedited: HashMap<DiskId, Chunks>,
     pressure: Option<(Pressure, Instant)>,

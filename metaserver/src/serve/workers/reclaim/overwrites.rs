@@ -1,7 +1,7 @@
 //! Deletes the chunks that overwrites and merges have replaced, and applies backpressure while that lags behind.
 
 use super::backlog::chunk_len;
-use super::ledger;
+use super::{Chunks, ledger};
 use crate::serve::ShardService;
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, DiskId, InodeId, PoolId};
@@ -95,11 +95,15 @@ impl ShardService {
         let (mut left, mut progress_at) = (Vec::from_iter(chunks), Instant::now());
         while progress_at.elapsed() < STALL_TIMEOUT && !self.keeps_replaced()? {
             let begun = Instant::now();
-            let garbage = blocking(|| self.expedite(&left))?;
+            let mut garbage = blocking(|| self.expedite(&left))?;
             let pause = POLL_EVERY.max(begun.elapsed() * 4);
+            let mut retained = Chunks::new();
             for some in garbage.unmarked.chunks(GC_CHUNKS_MAX) {
-                self.doom(some.to_vec()).await?;
+                retained.extend(self.doom(some.to_vec()).await?);
             }
+            // Further overwrites release these, so the next collection tries again.
+            garbage.chunks.retain(|chunk| !retained.contains(chunk));
+            self.reclaim_state().ledger.defer(inode, retained);
             if garbage.chunks.len() < left.len() {
                 progress_at = Instant::now();
             }

@@ -1,7 +1,7 @@
 //! The command that switches a source to a new target, after the dataservers have stored and verified it.
 
 use super::{Location, locate, release, totals};
-use crate::contents::{chunks, receipts};
+use crate::contents::{chunks, receipts, rewrites};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
@@ -66,6 +66,7 @@ pub fn convert(txn: &mut Txn<'_>, session: SessionId, conversion: &Conversion) -
     };
     txn.put(Family::Chunks, keys::chunk(pool, chunk), &target);
     totals::add(txn, pool, &target)?;
+    rewrites::note_conversion(txn, conversion.source, conversion.from)?;
     match chunks::forward(txn, conversion.source, (pool, chunk))? {
         Some(former) => release(txn, former),
         None => Ok(()),

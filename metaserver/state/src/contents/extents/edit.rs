@@ -4,6 +4,7 @@ use super::chunk_use::is_mostly_dead;
 use super::cut;
 use super::fragments::LISTED_EVERY;
 use crate::contents::chunks;
+use crate::contents::rewrites::Moved;
 use crate::engine::extent_scan::{dead_since, is_dead, span_of, stored};
 use crate::engine::history::{self, Holders, Old};
 use crate::engine::txn::Txn;
@@ -36,6 +37,8 @@ pub struct Edit<'t, 'a> {
     before: u64,
     /// The snapshots that hold the file, once they were needed.
     holders: Option<Holders>,
+    /// The chunk, length and version of each piece that [`Edit::merge`] has replaced.
+    pub(super) merged: Vec<((PoolId, ChunkId), u64, Version)>,
 }
 
 impl<'t, 'a> Edit<'t, 'a> {
@@ -49,6 +52,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             references: BTreeMap::new(),
             overwritten: 0,
             holders: None,
+            merged: Vec::new(),
         }
     }
 
@@ -237,6 +241,20 @@ impl<'t, 'a> Edit<'t, 'a> {
         let (version, time) = (self.txn.version(), self.txn.time());
         self.file.data_version = version;
         (self.file.mtime, self.file.ctime) = (time, time);
+    }
+
+    /// What [`Edit::merge`] has taken from each chunk.
+    pub(crate) fn merged_chunks(&self) -> BTreeMap<(PoolId, ChunkId), Moved> {
+        // Removing an extent has looked up the holders if any snapshot could show it.
+        let holders = self.holders.as_ref().filter(|holders| !holders.is_empty());
+        let newest = holders.and_then(|holders| holders.list().last().copied());
+        let mut all: BTreeMap<_, Moved> = BTreeMap::new();
+        for &(chunk, len, modified_at) in &self.merged {
+            let moved = all.entry(chunk).or_default();
+            moved.len += len;
+            moved.is_in_snapshot |= newest >= Some(modified_at);
+        }
+        all
     }
 
     /// Lists the file for the leader to examine. Deciding here whether it needs merging would take a scan per write.

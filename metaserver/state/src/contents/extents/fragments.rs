@@ -163,6 +163,12 @@ pub fn plan(
     Ok(plan)
 }
 
+/// Whether a window with these extents is merged once it is quiet, provided that its file is listed.
+pub(crate) fn needs_merging(state: &dyn KvRead, window: &[Placed]) -> Result<bool> {
+    let uses = ChunkUses::of(state, window)?;
+    Ok(due(window, &uses, Version(u64::MAX)) != Due::Never)
+}
+
 /// Returns the visible extents of the first window at or after `from` that has any.
 fn next_window(
     state: &dyn KvRead,
@@ -375,6 +381,10 @@ impl Edit<'_, '_> {
             let Some(common) = common.filter(|_| extent.modified_at <= until) else {
                 continue;
             };
+            if let ExtentSource::Chunk { pool, chunk, .. } = extent.source {
+                self.merged
+                    .push(((pool, chunk), common.len(), extent.modified_at));
+            }
             match same.last_mut() {
                 Some((last, newest)) if last.end == common.start => {
                     last.end = common.end;

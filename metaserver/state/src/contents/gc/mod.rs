@@ -21,7 +21,7 @@ pub use query::{ChunkPage, due, forgettable, has_part, unreferenced};
 #[doc(hidden)]
 pub use queue::DeleteQueue;
 
-use super::{chunks, conversion};
+use super::{chunks, conversion, rewrites};
 use crate::cluster::map_state;
 use crate::engine::txn::{Txn, load};
 use crate::format::data_records::DoomedRecord;
@@ -107,6 +107,7 @@ pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpR
         };
         txn.put(Family::Doomed, keys::doomed(*pool, *chunk), &record);
         chunks::unlist(txn, *pool, *chunk)?;
+        rewrites::forget(txn, (*pool, *chunk))?;
     }
     let doomed = nobodys.len() as u32;
     count_doomed(txn, i64::from(doomed))?;
