@@ -4,10 +4,13 @@
 //! names of one cluster sort by age. A file gets its name only after it has been synced and read back.
 
 use super::failed;
-use super::format::{Frame, Header, Reader, Summary, Writer};
+use super::format::{CHECKPOINT, Frame, Header, Label, Reader, Summary, label};
+use super::frames::FrameWriter;
 use quarry_common::durable::{create_directory, sync_directory};
 use quarry_common::ids::ClusterId;
 use quarry_common::retention::Retention;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::protection::PublicKey;
 use quarry_common::{Code, Error, Result, codec};
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
@@ -15,8 +18,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const PREFIX: &str = "quarry-";
-const SUFFIX: &str = ".checkpoint";
+pub(super) const PREFIX: &str = "quarry-";
+pub(super) const SUFFIX: &str = ".checkpoint";
 const SCHEDULED: &str = "-auto.checkpoint";
 const PARTIAL: &str = ".partial";
 
@@ -31,7 +34,7 @@ pub struct NewCheckpoint {
     dir: PathBuf,
     path: PathBuf,
     partial: PathBuf,
-    writer: Writer,
+    writer: FrameWriter,
 }
 
 impl NewCheckpoint {
@@ -41,6 +44,17 @@ impl NewCheckpoint {
     /// # Errors
     /// The directory cannot be created or written; `Malformed` if `first` is not a header.
     pub fn begin(dir: &Path, first: &[u8], is_scheduled: bool) -> Result<NewCheckpoint> {
+        NewCheckpoint::begin_with_key(dir, first, is_scheduled, None)
+    }
+
+    /// Like [`NewCheckpoint::begin`], but encrypts the file if there is a `key`.
+    #[doc(hidden)]
+    pub fn begin_with_key(
+        dir: &Path,
+        first: &[u8],
+        is_scheduled: bool,
+        key: Option<&PublicKey>,
+    ) -> Result<NewCheckpoint> {
         let Frame::Header(header) = codec::decode("the header of a checkpoint", first)? else {
             return Err(Error::malformed(
                 "a checkpoint does not begin with its header",
@@ -55,7 +69,8 @@ impl NewCheckpoint {
             .mode(0o600)
             .open(&partial);
         let file = file.map_err(|error| failed("create a file in", dir, error))?;
-        let writer = Writer::new(file).map_err(|error| {
+        let label = codec::encode(&Label::of(&header));
+        let writer = FrameWriter::new(file, &CHECKPOINT, key, &label).map_err(|error| {
             fs::remove_file(&partial).ok();
             failed("write to", dir, error)
         })?;
@@ -92,7 +107,7 @@ impl NewCheckpoint {
         self.writer.file.sync_all().map_err(unwritten)?;
         // Only a hint. Where it is ignored, the verification reads the page cache.
         rustix::fs::fadvise(&self.writer.file, 0, None, rustix::fs::Advice::DontNeed).ok();
-        let summary = Reader::read_all(&self.partial, |_, _, _| check())?;
+        let summary = Reader::read_all(&self.partial, &self.writer.keyring(), |_, _, _| check())?;
         fs::rename(&self.partial, &self.path).map_err(unwritten)?;
         sync_directory(&self.dir).map_err(unwritten)?;
         let path = self.path.clone();
@@ -107,18 +122,18 @@ impl Drop for NewCheckpoint {
     }
 }
 
-fn create_private(dir: &Path) -> io::Result<()> {
+pub(super) fn create_private(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
     let dir = std::path::absolute(dir)?;
     let parent = dir.parent().unwrap_or(&dir);
     create_directory(parent)?;
-    DirBuilder::new().mode(0o700).create(&dir)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
     sync_directory(parent)
 }
 
-fn prefix(cluster: ClusterId) -> String {
+pub(super) fn prefix(cluster: ClusterId) -> String {
     format!("{PREFIX}{}-", &cluster.to_string()[..CLUSTER_DIGITS])
 }
 
@@ -136,7 +151,7 @@ fn name(header: &Header, is_scheduled: bool) -> String {
 }
 
 /// The names in `dir` that begin with `prefix`, in ascending order.
-fn names(dir: &Path, prefix: &str) -> Result<Vec<String>> {
+pub(super) fn names(dir: &Path, prefix: &str) -> Result<Vec<String>> {
     let unlisted = |error| failed("list", dir, error);
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(unlisted)? {
@@ -165,29 +180,47 @@ pub fn newest_checkpoint(dir: &Path) -> Result<Option<PathBuf>> {
     Ok(names.pop().map(|name| dir.join(name)))
 }
 
-/// Deletes the scheduled checkpoints next to `newest` that `rule` does not keep. A file is deleted only if both its name
-/// and its header say that it is an older checkpoint of the same cluster.
-pub(crate) fn prune(newest: &Summary, rule: &Retention) -> Result<()> {
-    let (own, dir) = (
-        &newest.header,
-        newest.path.parent().unwrap_or(Path::new(".")),
-    );
-    let remove = |path: &Path| fs::remove_file(path).map_err(|error| failed("delete", path, error));
+fn directory_of(checkpoint: &Summary) -> &Path {
+    checkpoint.path.parent().unwrap_or(Path::new("."))
+}
+
+/// The scheduled checkpoints next to `newest`, with their times. A file counts only if both its name and its label say
+/// that it is a checkpoint of the same cluster, and it is not newer.
+fn scheduled_until(newest: &Summary) -> Result<Vec<(PathBuf, Nanos)>> {
+    let (own, dir) = (&newest.header, directory_of(newest));
     let mut scheduled = Vec::new();
     for name in names(dir, &prefix(own.cluster))? {
+        let path = dir.join(&name);
+        if name.ends_with(SCHEDULED)
+            && let Ok(label) = label(&path)
+            && label.cluster == own.cluster
+            && label.epoch <= own.epoch
+            && label.taken_at <= own.taken_at
+        {
+            scheduled.push((path, label.taken_at));
+        }
+    }
+    Ok(scheduled)
+}
+
+/// The time of the oldest scheduled checkpoint next to `newest`.
+pub(crate) fn oldest_scheduled(newest: &Summary) -> Result<Nanos> {
+    let times = scheduled_until(newest)?.into_iter().map(|(_, time)| time);
+    Ok(times.fold(newest.header.taken_at, Nanos::min))
+}
+
+/// Deletes the older scheduled checkpoints next to `newest` that `rule` does not keep, and abandoned partial files.
+pub(crate) fn prune(newest: &Summary, rule: &Retention) -> Result<()> {
+    let dir = directory_of(newest);
+    let remove = |path: &Path| fs::remove_file(path).map_err(|error| failed("delete", path, error));
+    for name in names(dir, &prefix(newest.header.cluster))? {
         let path = dir.join(&name);
         let age = || fs::metadata(&path).ok()?.modified().ok()?.elapsed().ok();
         if name.ends_with(PARTIAL) && age().is_some_and(|age| age > ABANDONED_AFTER) {
             remove(&path)?;
-        } else if name.ends_with(SCHEDULED)
-            && let Ok((_, header)) = Reader::open(&path)
-            && header.cluster == own.cluster
-            && header.epoch <= own.epoch
-            && header.taken_at <= own.taken_at
-        {
-            scheduled.push((path, header.taken_at));
         }
     }
+    let scheduled = scheduled_until(newest)?;
     let kept = rule.kept(&scheduled);
     let paths = scheduled.iter().map(|(path, _)| path);
     let mut expired = paths.filter(|path| !kept.contains(*path) && **path != newest.path);

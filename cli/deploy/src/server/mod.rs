@@ -40,6 +40,7 @@ pub const METASERVER_KEYS: &[&str] = &[
     "heartbeat_interval_ms",
     "election_timeout_ms",
     "commit_protocol",
+    "archive_log",
     "dashboard_listen",
     "dashboard_url",
     "dashboard_cert",

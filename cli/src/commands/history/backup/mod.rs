@@ -5,7 +5,7 @@ mod drill;
 mod dry_run;
 mod init;
 mod list;
-mod password;
+pub mod password;
 pub mod place;
 mod prompt;
 mod prune;

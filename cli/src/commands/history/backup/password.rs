@@ -120,6 +120,23 @@ fn check_len(path: &Path, bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
+/// The first line of a password file, without surrounding white space.
+///
+/// # Errors
+/// The file cannot be read, or the line is too long.
+#[cfg(feature = "servers")]
+pub fn trimmed_first_line(path: &Path) -> Result<Vec<u8>> {
+    let supplied = Supplied::first_line(path.display(), &read_start(path)?);
+    check_len(path, &supplied.raw)?;
+    if supplied.has_more {
+        note(&format!(
+            "only the first line of {} is used as the password",
+            supplied.source
+        ));
+    }
+    Ok(supplied.text.trim_ascii().to_vec())
+}
+
 /// The entry for `place` in a TOML file of passwords.
 fn entry_in(path: &Path, place: &OsStr) -> Result<Option<String>> {
     let bytes = read_start(path)?;

@@ -1,16 +1,18 @@
 //! Serves checkpoints to admins frame by frame, and writes the scheduled ones.
 
-use crate::recovery::{NewCheckpoint, Summary, prune};
+use crate::recovery::{NewCheckpoint, Summary, oldest_scheduled, prune};
 use crate::serve::cluster::ClusterService;
 use crate::serve::shards::exports::EXPORTS_MAX;
 use bytes::Bytes;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::protection::PublicKey;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
 };
 use quarry_common::{Code, Error, Result, task};
+use quarry_metaserver_state::cluster::protection;
 use quarry_metaserver_state::cluster::recovery::{self, Change};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -49,6 +51,8 @@ impl ClusterService {
         let (payload, next) = match at {
             Some(at) => self.export_frame(at).await?,
             None => {
+                // Before the views open, so that no later rewrite loses its old copy.
+                self.change_protection(protection::Change::Begin).await?;
                 let (payload, at) = self.begin_export(EXPORTS_MAX).await?;
                 (payload, Some(at))
             }
@@ -56,7 +60,10 @@ impl ClusterService {
         Ok(RecoveryReply::Frame { payload, next })
     }
 
-    pub(super) fn check_checkpoint_schedule(&self, schedule: &CheckpointSchedule) -> Result<()> {
+    pub(in crate::serve::cluster) fn check_checkpoint_schedule(
+        &self,
+        schedule: &CheckpointSchedule,
+    ) -> Result<()> {
         check_path(&schedule.dir)?;
         schedule.keep.parse::<Retention>()?.zone()?;
         let resolve =
@@ -75,13 +82,30 @@ impl ClusterService {
     }
 
     pub(in crate::serve) async fn run_checkpoint_schedule(&self) -> Result<()> {
-        let status = recovery::checkpoints(&*self.kv)?.schedule;
-        let Some(status) = status.filter(|status| is_due(status, self.clock.now())) else {
+        let (status, key) = {
+            let view = self.kv.view();
+            (
+                recovery::checkpoints(&*view)?.schedule,
+                protection::load(&*view)?.key,
+            )
+        };
+        let is_requested = self.take_checkpoint_request();
+        let Some(status) = status.filter(|status| {
+            is_due(status, self.clock.now())
+                || (is_requested && status.failure.is_none())
+                || self.needs_early_checkpoint(status)
+        }) else {
             return Ok(());
         };
         self.consensus.read_barrier().await?;
         let own = self.identity.name().server_id()?;
-        let written = self.write_scheduled(&status.schedule).await;
+        let written = match self.write_scheduled(&status.schedule, key).await {
+            // Leaders are moving. A recorded failure would keep the archive waiting for a minute.
+            Err(error) if is_requested && matches!(error.code, Code::Changed | Code::Busy) => {
+                return Err(error);
+            }
+            written => written,
+        };
         let outcome = written.map_err(|error| format!("metaserver {own}: {error}"));
         if let Err(why) = &outcome {
             tracing::warn!("the scheduled checkpoint failed: {why}");
@@ -97,7 +121,11 @@ impl ClusterService {
             .await
     }
 
-    async fn write_scheduled(&self, schedule: &CheckpointSchedule) -> Result<Summary> {
+    async fn write_scheduled(
+        &self,
+        schedule: &CheckpointSchedule,
+        key: Option<PublicKey>,
+    ) -> Result<Summary> {
         let dir = PathBuf::from(&schedule.dir);
         // Until a restore is confirmed, the admin may want an older checkpoint.
         let may_prune = !self.is_held()? && !self.clock.is_in_doubt();
@@ -109,17 +137,21 @@ impl ClusterService {
         // The admins' checkpoints cannot take the schedule's place.
         let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
         let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
-        let writer = task::spawn_blocking(move || {
-            let summary = write(&dir, &first, queued, &cancel)?;
-            rule.map_or(Ok(()), |rule| prune(&summary, &rule))
-                .map(|()| summary)
+        let writer = task::spawn_blocking(move || -> Result<_> {
+            let summary = write(&dir, &first, key.as_ref(), queued, &cancel)?;
+            let found = oldest_scheduled(&summary)?;
+            rule.map_or(Ok(()), |rule| prune(&summary, &rule))?;
+            let kept = oldest_scheduled(&summary)?;
+            Ok((summary, protection::Change::Pruned { found, kept }))
         });
         let sent = self.send_frames(at, frames).await;
         self.end_export(number).await;
         let written = writer.await;
         // Without all frames the writer fails too, but does not know why.
         sent?;
-        written.map_err(|error| Error::bug(format!("the checkpoint task failed: {error}")))?
+        let (summary, pruned) = written
+            .map_err(|error| Error::bug(format!("the checkpoint task failed: {error}")))??;
+        self.change_protection(pruned).await.map(|()| summary)
     }
 
     /// Sends the frames from `at` on, unless the writer fails first.
@@ -139,6 +171,7 @@ impl ClusterService {
 fn write(
     dir: &Path,
     first: &[u8],
+    key: Option<&PublicKey>,
     mut frames: mpsc::Receiver<Bytes>,
     cancel: &CancellationToken,
 ) -> Result<Summary> {
@@ -149,7 +182,7 @@ fn write(
         )),
         false => Ok(()),
     };
-    let mut file = NewCheckpoint::begin(dir, first, true)?;
+    let mut file = NewCheckpoint::begin_with_key(dir, first, true, key)?;
     while let Some(payload) = frames.blocking_recv() {
         file.append(&payload)?;
     }
