@@ -93,6 +93,7 @@ admin 'quarry metaserver checkpoint /srv/checkpoints --every 1h
   quarry mkdir /projects; quarry put /etc/os-release /projects
   quarry schedule add /projects --every 1d --backup /srv/backup; quarry schedule run /projects'
 on_any_server() { on node1 "$1" || on node2 "$1" || on node3 "$1"; }
+on_any_server 'ls /var/lib/quarry/metaserver/checkpoints/*.checkpoint'
 eventually on_any_server 'find /srv/checkpoints -type f ! -name ".*" | grep .'
 eventually on_any_server 'quarry backup list /srv/backup | grep /projects'
 

@@ -33,6 +33,7 @@ pub struct View {
     pub(super) renewal: Option<RenewalStatus>,
     /// Advice, if the client file lists too few of the current metaservers.
     outdated: Option<String>,
+    checkpoints: Vec<Finding>,
 }
 
 impl View {
@@ -52,6 +53,7 @@ impl View {
                 status,
                 certificates: Box::pin(client.certificates()).await.ok(),
                 schedules: Box::pin(client.schedules(None)).await,
+                checkpoints: Box::pin(super::checkpoints::check(&client)).await,
                 file: client.renewed_file(),
                 renewal: client.renewal_status(),
                 outdated: client.outdated(),
@@ -80,7 +82,7 @@ impl View {
         metaservers.chain(dataservers).collect()
     }
 
-    /// The findings about the cluster's health, and about the client file at `path`.
+    /// The findings about the cluster's health and checkpoints, and about the client file at `path`.
     pub(super) fn findings(&self, path: &Path) -> Vec<Finding> {
         let model = self.status.health();
         let severity = model.verdict.severity();
@@ -111,7 +113,10 @@ impl View {
             let text = "the client file is out of date";
             Finding::warning(Check::Cluster, text, advice.as_str()).about(path.display())
         });
-        std::iter::once(health).chain(outdated).collect()
+        std::iter::once(health)
+            .chain(outdated)
+            .chain(self.checkpoints.clone())
+            .collect()
     }
 }
 

@@ -4,6 +4,7 @@
 //! renders.
 
 mod certificates;
+mod checkpoints;
 mod clocks;
 mod leader;
 mod limits;

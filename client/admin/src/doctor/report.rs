@@ -27,6 +27,7 @@ pub enum Check {
     Clocks,
     Versions,
     Certificates,
+    Checkpoints,
     Backups,
 }
 
@@ -43,6 +44,7 @@ impl Check {
             Check::Clocks => "clocks",
             Check::Versions => "versions",
             Check::Certificates => "certificates",
+            Check::Checkpoints => "checkpoints",
             Check::Backups => "backups",
         }
     }

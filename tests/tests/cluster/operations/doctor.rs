@@ -102,6 +102,7 @@ fn faults_are_named_with_their_remedies() -> Result<()> {
         ("clocks", "ok", "3 servers"),
         ("versions", "ok", ""),
         ("certificates", "ok", "3 servers"),
+        ("checkpoints", "warning", "no checkpoints are scheduled"),
         ("backups", "ok", "no files"),
     ];
     expect(&mut site.doctor(&[]), &healthy)?;

@@ -1,5 +1,6 @@
 //! `quarry cluster deploy`: installs the servers of a new cluster on their machines over SSH, and waits for them.
 
+use super::checkpoints::{Checkpoints, Plan};
 use super::server_files::{DEPLOYED, ServerFiles, Texts};
 use crate::context::runtime::run_client;
 use crate::context::{Context, interruptible};
@@ -33,6 +34,10 @@ const INSTALL_PACKAGE: &str = "sh -ec 'dir=$(mktemp -d); trap \"rm -r $dir\" EXI
 
 const INSTALL_SERVERS: &str = "quarry cluster install --stdin";
 
+/// Creates the directory named on standard input for the metaserver's user. An existing one keeps its owner.
+const CREATE_DIRECTORY: &str =
+    "sh -ec 'dir=$(cat); test -e \"$dir\" || install -d -m 700 -o quarry-metaserver \"$dir\"'";
+
 #[derive(Debug, clap::Args)]
 pub struct Deploy {
     /// Directory that 'quarry cluster init' created
@@ -43,6 +48,8 @@ pub struct Deploy {
     /// User to log in as; any other than root needs sudo without a password
     #[arg(long, value_name = "NAME", default_value = "root")]
     ssh_user: String,
+    #[command(flatten)]
+    checkpoints: Checkpoints,
 }
 
 /// A server of the cluster.
@@ -65,6 +72,7 @@ impl Deploy {
         if let Some(package) = &self.package {
             check_package(package)?;
         }
+        let checkpoints = self.checkpoints.plan()?;
         for (host, pending) in pending_by_host(&servers) {
             self.install(host, &pending).map_err(|error| {
                 anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
@@ -75,6 +83,12 @@ impl Deploy {
             &client_file,
             &servers,
         ))))?;
+        if let Some(plan) = &checkpoints {
+            self.schedule_checkpoints(plan, &servers, &client_file)
+                .map_err(|error| {
+                    anyhow!("the cluster is running, but cannot write checkpoints: {error:#}")
+                })?;
+        }
 
         if context.json {
             let mut objects = Vec::new();
@@ -92,6 +106,29 @@ impl Deploy {
             client_path.display(),
             self.dir.display()
         ))
+    }
+
+    fn schedule_checkpoints(
+        &self,
+        plan: &Plan,
+        servers: &[Server],
+        file: &ClientFile,
+    ) -> Result<()> {
+        if let Some(dir) = &plan.dir {
+            for Server { host, .. } in servers
+                .iter()
+                .filter(|server| server.files.name.role == Role::Metaserver)
+            {
+                self.ssh(host, CREATE_DIRECTORY, &mut dir.as_bytes())
+                    .with_context(|| format!("cannot create {dir} on {host}"))?;
+            }
+        }
+        run_client(interruptible(Box::pin(async {
+            let client = Client::connect(file.clone()).await?;
+            let applied = Box::pin(plan.apply(&client)).await;
+            client.close().await.ok();
+            applied
+        })))
     }
 
     fn install(&self, host: &str, servers: &[&Server]) -> Result<()> {

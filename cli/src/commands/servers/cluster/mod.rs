@@ -1,5 +1,6 @@
 //! `quarry cluster`, and its `init`, which generates the certificates and configuration of a new cluster.
 
+mod checkpoints;
 mod deploy;
 mod install;
 mod server_files;
@@ -55,8 +56,8 @@ enum Action {
     /// Start the servers of a new cluster on their machines, over SSH
     ///
     /// Logs in to each machine, installs its servers as 'quarry cluster install' does,
-    /// and waits until the cluster is ready. After a failure, run it again: it skips
-    /// the servers that it has deployed.
+    /// waits until the cluster is ready, and schedules checkpoints of the metadata.
+    /// After a failure, run it again: it skips the servers that it has deployed.
     ///
     /// Example:
     ///   quarry cluster init new --server a --server b --server c

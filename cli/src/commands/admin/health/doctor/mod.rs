@@ -12,9 +12,9 @@ use std::ffi::OsString;
 /// Check this machine and its cluster, and say what to fix
 ///
 /// Checks that each server can be reached from here over UDP and TCP, the path MTU, the socket buffers and open-file
-/// limits of this machine and of each server, clocks, versions, certificates, and when backups were last drilled. It
-/// also works while the cluster has no leader. Network paths are tested from this machine only, so run it on the machine
-/// that has the trouble.
+/// limits of this machine and of each server, clocks, versions, certificates, the schedule of checkpoints, and when
+/// backups were last drilled. It also works while the cluster has no leader. Network paths are tested from this machine
+/// only, so run it on the machine that has the trouble.
 ///
 /// Exits with code 1 if it finds a problem. Warnings and skipped checks leave the exit code at 0.
 #[derive(Debug, clap::Args)]
