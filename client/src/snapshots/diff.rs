@@ -327,7 +327,21 @@ impl Client {
         older: &Snapshot,
         newer: Option<&Snapshot>,
     ) -> Result<Vec<Difference>> {
-        self.diff_boxed(older, newer).await
+        self.diff_boxed(older, newer, Identity::Path).await
+    }
+
+    /// Like [`Client::diff`], for a program that replays the changes. A replaced entry is deleted and created, and a
+    /// modified file is reported under all its names.
+    ///
+    /// # Errors
+    /// Same as [`Client::diff`].
+    #[doc(hidden)]
+    pub async fn diff_by_inode(
+        &self,
+        older: &Snapshot,
+        newer: Option<&Snapshot>,
+    ) -> Result<Vec<Difference>> {
+        self.diff_boxed(older, newer, Identity::Inode).await
     }
 
     #[inline(never)]
@@ -335,6 +349,7 @@ impl Client {
         &'a self,
         older: &'a Snapshot,
         newer: Option<&'a Snapshot>,
+        identity: Identity,
     ) -> BoxFuture<'a, Result<Vec<Difference>>> {
         Box::pin(async move {
             if let Some(newer) = newer.filter(|newer| newer.at < older.at) {
@@ -369,10 +384,12 @@ impl Client {
                 dir: older.dir,
             };
             let comparison = Comparison {
+                identity,
                 old: side(self.in_snapshot(older, b"/")),
                 new: side(then),
                 found: BTreeMap::new(),
                 left: HashSet::new(),
+                arrived: HashSet::new(),
             };
             comparison.run(inodes, &names).await
         })
@@ -392,12 +409,27 @@ fn take_lost(lost: &mut Lost, inode: InodeId) -> Option<(Vec<u8>, Attr)> {
     first
 }
 
+/// What makes two entries the same file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Identity {
+    Path,
+    Inode,
+}
+
+/// Whether one of `dirs` is an ancestor of `path`.
+fn is_below(path: &[u8], dirs: &HashSet<Vec<u8>>) -> bool {
+    (0..path.len()).any(|end| path[end] == b'/' && dirs.contains(&path[..end]))
+}
+
 struct Comparison {
+    identity: Identity,
     old: Side,
     new: Side,
     found: BTreeMap<(Vec<u8>, Change), Difference>,
     /// Where those were that were renamed: other names that they had are gone.
     left: HashSet<Vec<u8>>,
+    /// The new paths of renamed entries.
+    arrived: HashSet<Vec<u8>>,
 }
 
 impl Comparison {
@@ -414,6 +446,7 @@ impl Comparison {
 
     fn add_renamed(&mut self, from: Vec<u8>, path: Vec<u8>, old: Attr, new: Attr) {
         self.left.insert(from.clone());
+        self.arrived.insert(path.clone());
         let key = (path.clone(), Change::Renamed);
         let difference = Difference {
             path,
@@ -468,7 +501,7 @@ impl Comparison {
             let listed = self.new.clone();
             listed
                 .walk(dir, &path, |path, attr| {
-                    let is_moved = lost.contains_key(&attr.inode);
+                    let is_moved = lost.contains_key(&attr.inode) || self.arrived.contains(path);
                     inside.push((path.to_vec(), attr.clone()));
                     !is_moved
                 })
@@ -483,12 +516,14 @@ impl Comparison {
             self.handle_gone(path, attr).await?;
         }
         self.compare(inodes.into_iter().collect()).await?;
-        self.join_replaced();
-        self.leave_out_copies().await?;
+        if self.identity == Identity::Path {
+            self.join_replaced();
+            self.leave_out_copies().await?;
+        }
         Ok(self.found.into_values().collect())
     }
 
-    /// A name that has another thing of its kind was modified, as people see it.
+    /// Reports an entry that was replaced by another of its kind as modified.
     fn join_replaced(&mut self) {
         let created = self
             .found
@@ -496,6 +531,10 @@ impl Comparison {
             .filter(|(_, change)| *change == Change::Created);
         let paths: Vec<Vec<u8>> = created.map(|(path, _)| path.clone()).collect();
         for path in paths {
+            // Below a renamed directory, an old and a new path that are equal name different places.
+            if is_below(&path, &self.left) || is_below(&path, &self.arrived) {
+                continue;
+            }
             let [is, was] = [Change::Created, Change::Deleted].map(|change| (path.clone(), change));
             let new = self.found.get(&is).and_then(|found| found.new.clone());
             let old = self.found.get(&was).and_then(|found| found.old.clone());
@@ -541,6 +580,10 @@ impl Comparison {
         lost: &mut Lost,
         created: &mut Vec<(Vec<u8>, InodeId)>,
     ) {
+        // The walk of a created directory visits its touched names again.
+        if self.arrived.contains(&path) {
+            return;
+        }
         if let Some((from, old)) = take_lost(lost, attr.inode) {
             self.add_renamed(from, path, old, attr);
             return;
@@ -601,16 +644,23 @@ impl Comparison {
         let paths = self
             .new
             .paths(modified.iter().map(|(old, _)| old.inode).collect());
-        let mut paths = paths.await?;
+        let first_names = paths.await?.into_iter();
+        let mut paths: HashMap<_, _> = first_names
+            .map(|(inode, path)| (inode, vec![path]))
+            .collect();
+        let wants_all = self.identity == Identity::Inode;
         // The metaserver tells the path by the first name of a file, which may be elsewhere.
         let unfound = modified.iter().filter(|(_, new)| {
-            new.kind != FileKind::Directory && new.links > 1 && !paths.contains_key(&new.inode)
+            new.kind != FileKind::Directory
+                && new.links > 1
+                && (wants_all || !paths.contains_key(&new.inode))
         });
         let unfound: HashSet<InodeId> = unfound.map(|(_, new)| new.inode).collect();
         if !unfound.is_empty() {
             let enter = |path: &[u8], attr: &Attr| {
-                if unfound.contains(&attr.inode) {
-                    paths.entry(attr.inode).or_insert_with(|| path.to_vec());
+                if unfound.contains(&attr.inode) && (wants_all || !paths.contains_key(&attr.inode))
+                {
+                    paths.entry(attr.inode).or_default().push(path.to_vec());
                 }
                 true
             };
@@ -618,8 +668,8 @@ impl Comparison {
         }
         for (old, new) in modified {
             // One that is not below the directory any more is told as deleted.
-            if let Some(path) = paths.get(&old.inode) {
-                self.add(path.clone(), Change::Modified, Some(old), Some(new));
+            for path in paths.remove(&old.inode).unwrap_or_default() {
+                self.add(path, Change::Modified, Some(old.clone()), Some(new.clone()));
             }
         }
         Ok(())
