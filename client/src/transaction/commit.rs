@@ -166,7 +166,7 @@ impl Plan {
             }
             Item::Step(step) => step,
             Item::Put(to, contents) => {
-                if let Upload::File(local) = &contents {
+                if let Upload::File(local) | Upload::Spooled(local) = &contents {
                     stage::check_local(local.clone()).await?;
                 }
                 self.uploads.push(Pending {
@@ -271,6 +271,7 @@ impl Pending {
         let copy = match &self.contents {
             Some(Upload::Bytes(bytes, mode)) => Some(Upload::Bytes(bytes.clone(), *mode)),
             Some(Upload::File(local)) => Some(Upload::File(local.clone())),
+            Some(Upload::Spooled(local)) => Some(Upload::Spooled(local.clone())),
             Some(Upload::Reader(..)) | None => None,
         };
         let contents = std::mem::replace(&mut self.contents, copy);

@@ -79,6 +79,9 @@ pub enum Upload {
     File(PathBuf),
     /// A stream, with these permissions. It cannot be read twice, so the upload is not repeated if the session is lost.
     Reader(Box<dyn AsyncRead + Send + Unpin>, NewMode),
+    /// Like `File`, but a file that it replaces keeps its mode, owner, group and ACL.
+    #[doc(hidden)]
+    Spooled(PathBuf),
 }
 
 /// The result of a transaction that was committed.
@@ -188,9 +191,10 @@ impl Transaction {
         self.push(Item::Put(to, contents))
     }
 
-    /// Creates or replaces the file at `path`, with mode 0644.
+    /// Creates the file at `path` with mode 0644, or replaces it and [keeps its access](NewMode::keeping_access).
     pub fn put(&mut self, path: &[u8], contents: impl Into<Bytes>) -> &mut Self {
-        self.upload(exactly(path), Upload::Bytes(contents.into(), 0o644.into()))
+        let mode = NewMode::from(0o644).keeping_access();
+        self.upload(exactly(path), Upload::Bytes(contents.into(), mode))
     }
 
     /// Creates or replaces the file at `path` with a copy of a [local file](Upload::File).

@@ -141,14 +141,20 @@ impl Staging {
                 Vec::new(),
             )
         };
+        let is_spooled = matches!(upload, Upload::Spooled(_));
         let (origin, mode, mtime, xattrs) = match upload {
             Upload::Bytes(bytes, mode) => stream(Box::new(Cursor::new(bytes)), mode),
             Upload::Reader(reader, mode) => stream(reader, mode),
-            Upload::File(local) => {
+            Upload::File(local) | Upload::Spooled(local) => {
                 let Opened {
                     file, meta, xattrs, ..
                 } = LocalFile::open(&local, false, None).await?;
                 let mode = NewMode::from((meta.mode() & 0o7777) as u16);
+                let mode = if is_spooled {
+                    mode.keeping_access()
+                } else {
+                    mode
+                };
                 let mtime = Nanos::from_parts(meta.mtime(), meta.mtime_nsec() as u32);
                 (
                     Origin::Local(Box::new(file), local),

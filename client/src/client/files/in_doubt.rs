@@ -133,7 +133,7 @@ fn is_like(attr: &Attr, size: u64, options: &PublishOptions) -> bool {
         && options.mtime.is_none_or(|mtime| mtime == attr.mtime)
         // Inherited ACLs change the requested mode and extended attributes.
         && (attr.has_acl
-            || attr.mode == options.mode.masked()
+            || (options.mode.keeps_access() || attr.mode == options.mode.masked())
                 && attr.has_xattrs != options.xattrs.is_empty())
 }
 

@@ -52,7 +52,8 @@ impl Destination<'_> {
 /// Options for [`Client::publish`].
 #[derive(Clone, Debug)]
 pub struct PublishOptions {
-    /// Permission bits of the new file.
+    /// Permission bits of the new file. The default is 0644 with [`NewMode::keeping_access`], so a file that is
+    /// replaced keeps its mode, owner, group and ACL.
     pub mode: NewMode,
     /// Modification time. Defaults to the time of publication.
     pub mtime: Option<Nanos>,
@@ -67,7 +68,7 @@ pub struct PublishOptions {
 impl Default for PublishOptions {
     fn default() -> PublishOptions {
         PublishOptions {
-            mode: 0o644.into(),
+            mode: NewMode::from(0o644).keeping_access(),
             mtime: None,
             replace: true,
             xattrs: Vec::new(),
@@ -326,7 +327,7 @@ impl Client {
             }
             if assembler.done_count() >= EXTENTS_AT_ONCE {
                 let written = assembler.take_done();
-                Box::pin(self.commit_unnamed(parent, options, unnamed, &written)).await?;
+                Box::pin(self.commit_unnamed(parent, unnamed, &written)).await?;
             }
         }
         let rest = assembler.take().await?;
@@ -358,7 +359,7 @@ impl Client {
         let early: Vec<_> = early
             .filter(|(name, _)| is_set_early(options, name))
             .collect();
-        self.commit_unnamed(parent, options, unnamed, rest).await?;
+        self.commit_unnamed(parent, unnamed, rest).await?;
         let inode = unnamed.ok_or_else(|| Error::bug("no inode to publish"))?;
         let begun = Instant::now();
         self.commit_invisible(inode, &[], Some(size)).await?;
@@ -422,7 +423,6 @@ impl Client {
     async fn commit_unnamed(
         &self,
         parent: InodeId,
-        options: &PublishOptions,
         unnamed: &mut Option<InodeId>,
         written: &[Written],
     ) -> Result<()> {
@@ -430,7 +430,8 @@ impl Client {
         let inode = match *unnamed {
             Some(inode) => inode,
             None => {
-                let mode = options.mode;
+                // The contents may be those of a private file. `Publish` sets the final mode.
+                let mode = NewMode::from(0o600);
                 let op = Op::CreateUnnamed { parent, mode };
                 let made = self.mutate(op).await;
                 let made = made.map_err(|error| self.unseen(error, begun))?;

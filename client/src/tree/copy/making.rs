@@ -291,11 +291,9 @@ impl Context {
             _ => None,
         };
         // An existing file keeps its permissions, as with cp(1).
-        let mode = match (&there, self.keep) {
-            (Some(there), Keep::Permissions { .. }) if there.kind == FileKind::File => {
-                there.mode.into()
-            }
-            _ => self.mode(attr),
+        let mode = match self.keep {
+            Keep::Permissions { .. } => self.mode(attr).keeping_access().replacing(there.as_ref()),
+            Keep::All => self.mode(attr),
         };
         let xattrs = match refused {
             Some(error) => Err(error),

@@ -91,7 +91,8 @@ fn put_one<'a>(
 }
 
 /// Uploads all of `source`, such as the contents of a pipe or device, to a file at `remote` with the given `mode`. A
-/// symbolic link at `remote` is followed. `local` names the source in events.
+/// symbolic link at `remote` is followed. `local` names the source in events. With [`NewMode::keeping_access`], an
+/// existing file keeps its mode, owner, group and ACL.
 ///
 /// # Errors
 /// As for [`Client::publish`]. The upload is not retried, because the source cannot be read again.
@@ -120,7 +121,7 @@ pub async fn put_stream(
             _ => {}
         }
         let options = PublishOptions {
-            mode,
+            mode: mode.replacing(place.attr.as_ref()),
             replace,
             progress: Some(progress.clone()),
             ..PublishOptions::default()

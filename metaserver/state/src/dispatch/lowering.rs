@@ -14,6 +14,7 @@ use crate::format::shard_set::ShardSet;
 use crate::format::step::{self, Ancestor, Attributes, DirectoryChange, Entry, Step, Target};
 use crate::namespace::shadows::{self, outdated};
 use crate::namespace::undelete;
+use crate::ops::files::overwrite::{Access, keeps_access};
 use crate::ops::history::schedules;
 use crate::ops::history::snapshot::has_snapshot;
 use quarry_common::acl::{ACCESS, DEFAULT};
@@ -202,12 +203,20 @@ impl Lowering<'_, '_> {
             return Ok(reply);
         }
         let is_elsewhere = is_remote(&at, inode);
-        if let Some(old) = before.filter(|old| is_elsewhere || is_remote(&at, old.inode)) {
-            self.push_removal(&at, &old, is_elsewhere)?;
+        let removed = before.filter(|old| is_elsewhere || is_remote(&at, old.inode));
+        if let Some(old) = &removed {
+            self.push_removal(&at, old, is_elsewhere)?;
         }
         let op = self.op;
         if !is_elsewhere {
             self.push_local(op.clone(), op.named_inode().is_none().then_some(inode));
+            // That step finds the name free, and so cannot keep the access itself.
+            if let (Op::Publish(file), Some(old)) = (op, &removed)
+                && keeps_access(self.txn, file, old.kind)
+            {
+                let access = Access::of(self.txn, inode, &self.txn.referred_inode(inode)?)?;
+                self.steps.push(Step::Update(access.to_update(inode)));
+            }
             return Ok(reply);
         }
         // Only an unnamed file can get a name in another shard this way.

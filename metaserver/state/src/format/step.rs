@@ -283,7 +283,7 @@ pub enum Update {
         inode: InodeId,
         /// The digest of its contents, if it has one. Its stamp contains the version of the commit.
         digest: Vec<u8>,
-        /// Names and values.
+        /// Names and values. From feature level 3, a single value without a name is the file's mode, owners and ACL.
         values: Vec<(Vec<u8>, Vec<u8>)>,
     },
     /// Adds to a counter.

@@ -27,7 +27,8 @@ use std::path::{Path, PathBuf};
 /// stored as it was read, unless it shrank.
 ///
 /// A pipe or device that is named as a source, such as <(COMMAND) or /dev/sda, is
-/// read to its end. With -r, special files are stored as such instead.
+/// read to its end. With -r, special files are stored as such instead. A file that
+/// is overwritten from a pipe or standard input keeps its mode, owner and ACL.
 ///
 /// As with cp, if REMOTE is an existing directory, the sources are placed inside
 /// it. When you upload a single file onto a symbolic link, the link is followed.
@@ -143,14 +144,14 @@ impl Put {
     }
 }
 
-/// Stores the contents of standard input, a pipe or a device as a new file.
+/// Stores the contents of standard input, a pipe or a device.
 async fn stream(
     client: &Client,
     from: &Path,
     to: &[u8],
     transfer: &Transfer,
 ) -> quarry_common::Result<()> {
-    let mode = new_mode(0o666);
+    let mode = new_mode(0o666).keeping_access();
     let Some(file) = regular_input(from).filter(is_sparse) else {
         let source = ReaderSource::new(named_input(from.to_path_buf()));
         let stored = put_stream(client, source, from, to, mode, transfer);

@@ -70,11 +70,43 @@ pub struct Attr {
 pub struct NewMode {
     /// The requested bits, 0 to 0o7777.
     pub bits: u16,
-    /// The bits to clear (umask(2)). Ignored if the parent directory has a default ACL.
+    /// The bits to clear (umask(2)). Ignored if the parent directory has a default ACL. The bits above 0o7777 are
+    /// reserved for [`NewMode::keeping_access`].
     pub umask: u16,
 }
 
+/// The value of a umask's reserved bits that asks to keep access. Older metaservers ignore those bits.
+const KEEPS_ACCESS: u16 = 0o10000;
+
 impl NewMode {
+    /// Makes this the mode of a new file only, as in open(2). A file that is published over a regular file then takes
+    /// over its mode, owner, group and ACL in the same step. This has no effect below feature level 3.
+    #[must_use]
+    pub fn keeping_access(self) -> NewMode {
+        let umask = self.umask & 0o7777 | KEEPS_ACCESS;
+        NewMode { umask, ..self }
+    }
+
+    /// Whether this comes from [`NewMode::keeping_access`].
+    #[doc(hidden)]
+    pub fn keeps_access(self) -> bool {
+        self.umask & !0o7777 == KEEPS_ACCESS
+    }
+
+    /// Adapts a mode that keeps access to the file that it will replace, so that a cluster below feature level 3 keeps
+    /// at least the permission bits. Such a cluster drops the ACL, whose mask must not become the group's permission.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replacing(self, old: Option<&Attr>) -> NewMode {
+        match old {
+            Some(old) if self.keeps_access() && old.kind == FileKind::File => {
+                let kept = if old.has_acl { 0o707 } else { 0o777 };
+                NewMode::from(old.mode & kept).keeping_access()
+            }
+            _ => self,
+        }
+    }
+
     /// The resulting mode if no default ACL applies.
     pub fn masked(self) -> u16 {
         self.bits & !self.umask

@@ -5,6 +5,7 @@ use super::Run;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::format::step::Update;
+use crate::ops::files::overwrite::Access;
 use crate::ops::gateway::calls;
 
 /// Applies an update in its shard.
@@ -16,6 +17,11 @@ pub(crate) fn run_update(txn: &mut Txn<'_>, actor: &Actor<'_>, update: &Update) 
             digest,
             values,
         } => {
+            if let [(name, value)] = &values[..]
+                && name.is_empty()
+            {
+                return Access::run_update(txn, *inode, value);
+            }
             let values = values.iter().map(|(name, value)| (&name[..], &value[..]));
             let values: Vec<_> = values.collect();
             Run::new(txn, actor)

@@ -1,6 +1,7 @@
 //! Creates or replaces a file together with its contents, atomically.
 
 use super::contents;
+use super::overwrite::{Access, keeps_access};
 use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
@@ -19,8 +20,7 @@ use quarry_common::wire::meta::{
     Contents, FileKind, NewExtent, NewMode, OpReply, Publish, XattrMode,
 };
 
-/// What had the name before loses it, and goes when it has no other and nobody has it open. A
-/// directory is never replaced.
+/// Publishes a file, and unlinks the inode that had its name. A directory is never replaced.
 pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpResult<OpReply> {
     let Publish { parent, name, .. } = publish;
     contents::check_session(txn, actor)?;
@@ -28,6 +28,7 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     names::check_may_add(txn, actor, *parent, &parent_record)?;
     depth::check(txn, *parent, 0)?;
     let replaced = dentry.as_ref().map(|dentry| dentry.inode);
+    let mut kept = None;
     if let Some(dentry) = dentry {
         if dentry.kind == FileKind::Directory {
             let name = Name::of(name);
@@ -38,6 +39,9 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
         }
         let mut old = txn.referred_inode(dentry.inode)?;
         names::check_may_remove(txn, actor, *parent, &parent_record, &old)?;
+        if keeps_access(txn, publish, old.kind) {
+            kept = Some(Access::after_overwrite(txn, actor, dentry.inode, &old)?);
+        }
         names::remove(
             txn,
             *parent,
@@ -83,6 +87,9 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
             value,
             XattrMode::Set,
         )?;
+    }
+    if let Some(access) = kept {
+        access.give(txn, inode, &mut record)?;
     }
     record.mtime = publish.mtime.unwrap_or(txn.time());
     record.ctime = txn.time();

@@ -188,7 +188,7 @@ impl Txn {
 
 /// Opens a pipe or a device as a stream. The library opens, or refuses, everything else.
 fn open(local: PathBuf, is_input_used: &mut bool) -> Result<Upload> {
-    let mode = new_mode(0o666);
+    let mode = new_mode(0o666).keeping_access();
     if is_standard_input(&local) {
         if std::mem::replace(is_input_used, true) {
             let text = "standard input can be read only once, for the script or for one file";
