@@ -13,6 +13,7 @@ import os
 import posixpath
 import shutil
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -393,6 +394,20 @@ class QuarryFileSystem(AbstractFileSystem):
                 if not retries_left or getattr(error, "code", None) not in _REPEATABLE:
                     raise
 
+    def touch(self, path: Path, truncate: bool = True, **kwargs: Any) -> None:
+        """Creates an empty file. Without `truncate`, an existing one keeps its contents and gets the current time."""
+        if truncate:
+            self.pipe_file(path, b"")
+        elif self._intrans:
+            self.transaction._touch(normalize(path))
+        else:
+            try:
+                self._connection().touch(native(path))
+            except FileNotFoundError:
+                # Another client may create it first, and its contents must stay.
+                with suppress(FileExistsError):
+                    self.pipe_file(path, b"", mode="create")
+
     def put_file(
         self, lpath: Path, rpath: Path, callback: Any = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
     ) -> None:
@@ -403,7 +418,7 @@ class QuarryFileSystem(AbstractFileSystem):
         name, size, replace = normalize(rpath), os.path.getsize(lpath), _replaces(mode)
         callback.set_size(size)
         if self._intrans:
-            self.transaction._put(name, lambda local: shutil.copy2(lpath, local), replace)
+            self.transaction._put("put_file", name, lambda local: shutil.copy2(lpath, local), replace)
         else:
             self._with_parents(name, lambda: self._connection().put_file(os.fsencode(lpath), encode(name), replace))
         callback.relative_update(size)
@@ -428,7 +443,7 @@ class QuarryFileSystem(AbstractFileSystem):
         if self.info(path1)["type"] == "directory":
             self.makedirs(path2, exist_ok=True)
         elif self._intrans:
-            self.transaction._put(normalize(path2), lambda local: self.get_file(path1, local), True)
+            self.transaction._put("put_spooled", normalize(path2), lambda local: self.get_file(path1, local), True)
         else:
             self._with_parents(path2, lambda: self._connection().copy_file(native(path1), native(path2), umask()))
 

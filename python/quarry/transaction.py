@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
     from .filesystem import QuarryFileSystem
 
+_REMOVALS = ("rmdir", "remove_tree", "unlink")
+
 
 class _Spool:
     """Collects the data of a file on the local disk until the commit."""
@@ -144,7 +146,7 @@ class Transaction(fsspec.transaction.Transaction):
                 return
             if kind == "makedirs":
                 self._directories.add(name)
-            elif kind in ("move", "rename", "rmdir", "remove_tree", "unlink"):
+            elif kind in ("move", "rename", *_REMOVALS):
                 self._directories = {kept for kept in self._directories if not f"{kept}/".startswith(f"{name}/")}
             self._items.append((kind, encode(name), argument, int(number)))
 
@@ -156,9 +158,25 @@ class Transaction(fsspec.transaction.Transaction):
         self._add(kind, path, argument, number)
 
     def _mode_for(self, path: str) -> int:
-        """A file that replaces another keeps its permissions, as it does outside of a transaction."""
+        """The mode of a new file. From feature level 3 on, the cluster keeps the access to a replaced one itself."""
         info = self.fs._info_or_none(path)
         return int(info["mode"]) & 0o777 if info and info["type"] == "file" else 0o666 & ~umask()
+
+    def _touch(self, path: str) -> None:
+        """Creates a missing file. A transaction cannot set times, so an existing one is only required to exist."""
+        name = encode(path)
+        for kind, item_path, argument, _ in reversed(self._items):
+            is_move = kind in ("move", "rename")
+            if (argument if is_move else item_path) == name and kind not in ("absent", *_REMOVALS):
+                return
+            if (is_move or kind in _REMOVALS) and (name + b"/").startswith(item_path + b"/"):
+                return self._pipe(path, b"", True)
+            if is_move and name.startswith(argument + b"/"):
+                raise NotImplementedError(f"{path}: this transaction moves entries there: touch it after the commit")
+        if self.fs.exists(path):
+            self.exists(path)
+        else:
+            self._pipe(path, b"", False)
 
     def _new_local(self) -> str:
         self._check_running()
@@ -171,17 +189,17 @@ class Transaction(fsspec.transaction.Transaction):
     def _pipe(self, path: str, data: ReadableBuffer, replace: bool) -> None:
         self._add_file("put", path, bytes(as_bytes(data)), self._mode_for(path), replace)
 
-    def _put(self, path: str, fill: Callable[[str], object], replace: bool) -> None:
+    def _put(self, kind: str, path: str, fill: Callable[[str], object], replace: bool) -> None:
         """Adds a file whose contents `fill` writes to a local path now, because their source may change."""
         local = self._new_local()
         fill(local)
-        self._add_file("put_file", path, os.fsencode(local), 0, replace)
+        self._add_file(kind, path, os.fsencode(local), 0, replace)
 
     def _open(self, path: str, mode: str) -> WriteFile:
         local = self._new_local()
 
         def finished() -> None:
-            self._add_file("put_file", path, os.fsencode(local), 0, mode == "wb")
+            self._add_file("put_spooled", path, os.fsencode(local), 0, mode == "wb")
             del self._unfinished[local]
 
         spool = _Spool(local, self._mode_for(path), finished)

@@ -16,7 +16,7 @@ use quarry_client::{
 use quarry_common::Error;
 use quarry_common::duration::parse_duration;
 use quarry_common::limits::CHUNK_LEN_MAX;
-use quarry_common::wire::meta::{NewMode, RenameMode, SnapshotChange};
+use quarry_common::wire::meta::{NewMode, RenameMode, SetAttr, SetTime, SnapshotChange};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,6 +153,19 @@ impl Connection {
         let client = self.client.get()?;
         run(py, async move {
             Box::pin(client.remove_tree(&path)).await.map(drop)
+        })
+    }
+
+    /// Sets the access and modification times of an existing entry to the current time.
+    fn touch(&self, py: Python<'_>, path: Vec<u8>) -> PyResult<()> {
+        let client = self.client.get()?;
+        let set = SetAttr {
+            mtime: Some(SetTime::Now),
+            atime: Some(SetTime::Now),
+            ..SetAttr::default()
+        };
+        run(py, async move {
+            Box::pin(client.set_attr(&path, true, set)).await.map(drop)
         })
     }
 

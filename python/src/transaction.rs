@@ -41,10 +41,13 @@ pub(crate) fn build(client: &Client, items: Vec<Item>, umask: u16) -> Result<Tra
                 transaction.unchanged(&path, version)
             }
             "put" => {
-                let exact = NewMode::from((number & 0o777) as u16);
-                transaction.upload(exactly(path), Upload::Bytes(Bytes::from(argument), exact))
+                let mode = NewMode::from((number & 0o777) as u16).keeping_access();
+                transaction.upload(exactly(path), Upload::Bytes(Bytes::from(argument), mode))
             }
             "put_file" => transaction.put_file(local_path(argument), &path),
+            "put_spooled" => {
+                transaction.upload(exactly(path), Upload::Spooled(local_path(argument)))
+            }
             "mkdir" => transaction.mkdir(&path, mode(0o777)),
             "makedirs" => transaction.mkdir_all(&path, mode(0o777)),
             "rename" => transaction.rename(&path, &argument),

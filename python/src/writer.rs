@@ -42,17 +42,16 @@ impl Upload {
     async fn start(client: Client, path: Vec<u8>, umask: u16, replace: bool) -> Result<Upload> {
         let name = escaped(&path);
         let place = client.resolve_through(&path).await?;
-        let mode = match &place.attr {
-            None => NewMode { bits: 0o666, umask },
+        match &place.attr {
             Some(_) if !replace => {
                 return Err(Error::new(Code::Exists, format!("{name}: already exists")));
             }
-            // A private file stays private when it is replaced.
-            Some(attr) if attr.kind == FileKind::File => NewMode::from(attr.mode & 0o777),
-            Some(attr) => return Err(not_a_file(&name, attr)),
-        };
+            Some(attr) if attr.kind != FileKind::File => return Err(not_a_file(&name, attr)),
+            _ => {}
+        }
+        let mode = NewMode { bits: 0o666, umask }.keeping_access();
         let options = PublishOptions {
-            mode,
+            mode: mode.replacing(place.attr.as_ref()),
             replace,
             ..PublishOptions::default()
         };

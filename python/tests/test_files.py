@@ -125,6 +125,40 @@ def test_the_umask_applies_and_a_replaced_file_keeps_its_mode(fs: QuarryFileSyst
     assert fs.info(f"{root}/private/f")["mode"] == 0o600
 
 
+def test_a_replaced_file_keeps_its_owner_and_acl(fs: QuarryFileSystem, root: str) -> None:
+    def quarry(*words: str) -> bytes:
+        return subprocess.check_output([os.environ.get("QUARRY_BINARY", "quarry"), *words, path])
+
+    path, source = f"{root}/f", f"{root}/source"
+    fs.pipe({path: b"old", source: b"copied"})
+    quarry("chown", "4001:4002")
+    quarry("acl", "set", "user:4003:r,group::-,other::-")
+    before = quarry("acl", "get")
+    for write in (lambda: fs.pipe(path, b"new"), lambda: fs.write_text(path, "new"), lambda: fs.cp_file(source, path)):
+        write()
+        assert quarry("acl", "get") == before
+        with fs.transaction:
+            write()
+        assert quarry("acl", "get") == before
+
+
+def test_touch_without_truncate_keeps_the_contents(fs: QuarryFileSystem, root: str) -> None:
+    old, new, staged, removed = (f"{root}/{name}" for name in ("old", "d/new", "staged", "removed"))
+    fs.pipe({old: b"old", removed: b"removed"})
+    before = fs.modified(old)
+    fs.touch(old, truncate=False)
+    fs.touch(new, truncate=False)
+    assert fs.modified(old) > before
+    with fs.transaction:
+        fs.pipe(staged, b"staged")
+        fs.rm(removed)
+        for path in (old, staged, removed):
+            fs.touch(path, truncate=False)
+    assert [fs.cat_file(path) for path in (old, new, staged, removed)] == [b"old", b"", b"staged", b""]
+    fs.touch(old)
+    assert fs.cat_file(old) == b""
+
+
 def test_paths_can_be_written_in_many_ways(fs: QuarryFileSystem, root: str) -> None:
     name = "é \udcff#?%20"
     fs.pipe_file(f"{root}/{name}", b"x")
