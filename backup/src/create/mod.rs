@@ -17,6 +17,7 @@ pub use source::snapshot_of;
 use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest};
 use crate::format::running::Task;
+use crate::format::settings::{self, Settings};
 use crate::repository::blobs::Blobs;
 use crate::repository::lookup::base::Base;
 use crate::repository::run::Run;
@@ -24,7 +25,7 @@ use crate::repository::writer::Writer;
 use crate::repository::{Repository, is_unreadable};
 use incremental::{Plan, PlanQuery, Planner};
 use jobs::Jobs;
-use quarry_client::{Client, Progress, SnapshotSelector};
+use quarry_client::{Client, Progress, SnapshotSelector, escaped};
 use quarry_common::error::{Code, Result};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::task::BoxFuture;
@@ -83,6 +84,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
     progress.bytes_total.store(bytes, Ordering::Relaxed);
     progress.walk_done.store(true, Ordering::Relaxed);
     let top = source.client.stat(&source.path).await?;
+    let settings = current_settings(source).await?;
     let cluster = source.client.file().cluster;
     // Nobody removes a backup that is there now before this run has ended. Its packs are looked for after it.
     let previous = repository.newest(cluster, top.inode).await?;
@@ -122,13 +124,26 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
         begun,
         added: writer.finish(&run.id).await?,
         ended: Nanos::now(),
-        root,
+        root: settings::with(root, &settings),
         unread: jobs.unread(),
         has_all_xattrs,
     };
     // Everything that it names is on stable storage by now.
     run.commit(&manifest).await?;
     Ok(manifest)
+}
+
+/// The settings of the directories that are backed up. Not all settings have a history, so these are the current ones.
+async fn current_settings(source: &Source) -> Result<Settings> {
+    let present = source.client.live();
+    match present.settings_below(source.snapshot.dir).await {
+        Err(error) if matches!(error.code, Code::AccessDenied | Code::TooBig) => {
+            let path = escaped(&source.path);
+            tracing::warn!("{path}: quotas, policies and schedules are not backed up: {error}");
+            Ok(Settings::new())
+        }
+        settings => settings,
+    }
 }
 
 /// Plans an incremental backup. Returns `None` if the changes since the previous backup are unknown.

@@ -13,3 +13,4 @@ pub mod manifest;
 pub mod pack;
 pub mod record;
 pub mod running;
+pub(crate) mod settings;

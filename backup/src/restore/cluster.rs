@@ -7,6 +7,8 @@ use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
+use crate::format::manifest::Manifest;
+use crate::format::settings::{self, Settings};
 use crate::repository::CONFIGURATIONS;
 use crate::repository::blobs::Blobs;
 use quarry_client::local::Aspect;
@@ -15,6 +17,7 @@ use quarry_client::{
 };
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::settings::Purpose;
 use quarry_common::wire::meta::{Attr, FileKind, NodeKind};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -31,6 +34,7 @@ const OWNER_READS: u16 = 0o400;
 pub struct Cluster {
     client: Client,
     settler: Settler,
+    settings: Settings,
     warnings: Warnings,
 }
 
@@ -50,8 +54,24 @@ impl Cluster {
         Cluster {
             settler: Settler::new(client.clone()),
             client,
+            settings: Settings::new(),
             warnings: Warnings::default(),
         }
+    }
+
+    /// Also restores the quotas, policies and schedules that a backup records. The schedules are paused.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_settings(mut self, manifest: &Manifest) -> Cluster {
+        match settings::of(&manifest.root) {
+            Ok(settings) => self.settings = settings,
+            // The files matter more.
+            Err(error) => {
+                let text = format!("quotas, policies and schedules are not restored: {error}");
+                self.warnings.add("/", Aspect::Xattr, text);
+            }
+        }
+        self
     }
 
     /// Refuses a destination that is the repository of `blobs` or lies inside it. The parent of `path` must exist.
@@ -202,12 +222,7 @@ impl Cluster {
 
     async fn settle(&self, now: Attr, entry: &Entry) -> Result<()> {
         let mismatches = self.settler.settle(now, entry).await?;
-        let name = if entry.name.is_empty() {
-            &b"/"[..]
-        } else {
-            &entry.name[..]
-        };
-        self.warnings.report(escaped(name), mismatches)
+        self.warnings.report(shown(entry), mismatches)
     }
 
     /// Lets the owner fill a directory. [`Destination::finish`] restores its mode.
@@ -222,6 +237,14 @@ fn folder(attr: &Attr, there: HashMap<Vec<u8>, Attr>) -> Folder {
         inode: attr.inode,
         there: Arc::new(there),
         is_closed: attr.mode & OWNER_ALL != OWNER_ALL,
+    }
+}
+
+/// The name of an entry in warnings.
+fn shown(entry: &Entry) -> String {
+    match entry.name.is_empty() {
+        true => "/".to_owned(),
+        false => escaped(&entry.name),
     }
 }
 
@@ -356,6 +379,12 @@ impl Destination for Cluster {
     }
 
     async fn finish(&self, folder: &Folder, entry: &Entry) -> Result<()> {
+        if let Some(settings) = self.settings.get(&entry.inode) {
+            let (taken, _) = settings.clone().split(Purpose::RestoreElsewhere);
+            for text in self.client.add_settings(folder.inode, taken).await? {
+                self.warnings.add(shown(entry), Aspect::Xattr, text);
+            }
+        }
         let made = self.client.stat_inode(folder.inode).await?;
         self.settle(made, entry).await
     }

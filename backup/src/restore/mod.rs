@@ -11,6 +11,7 @@ pub use warnings::Warnings;
 
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
+use crate::format::settings;
 use crate::repository::blobs::Blobs;
 use crate::repository::{each, failed_task};
 use guard::check_is_not_repository;
@@ -318,7 +319,7 @@ struct Restoring<D: Destination> {
 
 impl<D: Destination> Restoring<D> {
     async fn walk(&mut self, root: &Entry, top: D::Folder) -> Result<()> {
-        let mut stack = vec![(top, Vec::new(), 0, root.clone())];
+        let mut stack = vec![(top, Vec::new(), 0, settings::without(root.clone()))];
         while let Some((folder, path, depth, entry)) = stack.pop() {
             let entries = match &entry.node {
                 Node::Directory { contents, .. } => self.context.blobs.entries(contents).await,

@@ -6,6 +6,7 @@ mod by_inode;
 pub mod dir;
 pub mod escape;
 pub mod placement;
+mod settings;
 pub mod walk;
 
 use crate::client::Client;

@@ -11,11 +11,13 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LIST_NAMES_MAX, MUTATION_LEN_MAX};
 use quarry_common::task::BoxFuture;
+use quarry_common::wire::meta::quota::Quota;
+use quarry_common::wire::meta::settings::Purpose;
 use quarry_common::wire::meta::{
-    Attr, DirEntry, Expectation, FileKind, Op, RenameMode, SetAttr, SetTime,
+    Attr, DirEntry, Expectation, FileKind, Op, Read, RenameMode, SetAttr, SetTime, View,
 };
 use reopened::{Reopened, remove_own_tree};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// How the name begins under which copies are made. One that is left after an interruption can be removed.
@@ -23,6 +25,9 @@ const ASIDE: &str = ".quarry-restore-";
 
 /// What the owner of a directory needs to change its extended attributes.
 const OWNERS: u16 = 0o600;
+
+/// The access bits that it takes to add an entry to a directory.
+const WRITE_AND_SEARCH: u8 = 0o3;
 
 /// A directory that stays, since another one in its place would not have its settings.
 struct Staying {
@@ -43,7 +48,7 @@ struct Swap {
     place: (InodeId, Vec<u8>),
     /// Whether there is a copy.
     comes: bool,
-    /// What has the place, and whether that has settings, with which it is not removed.
+    /// The kind of the current entry, and whether it has snapshots in or below it, which prevent its removal.
     there: Option<(FileKind, bool)>,
     /// What the place has to lead to still, or nothing is changed; `None`: whatever is there is replaced.
     expected: Option<Expectation>,
@@ -64,7 +69,7 @@ impl Swap {
         };
         let away = match self.there {
             None => None,
-            Some((FileKind::Directory, is_settled)) if is_settled || !removes_trees => {
+            Some((FileKind::Directory, has_snapshots)) if has_snapshots || !removes_trees => {
                 return vec![match self.comes {
                     true => rename(&self.copy, &self.place, RenameMode::Exchange),
                     false => rename(&self.place, &self.copy, RenameMode::NoReplace),
@@ -140,6 +145,14 @@ fn undone(error: Error, to: &[u8]) -> Error {
     }
 }
 
+/// A path without its last name.
+fn above(path: &[u8]) -> &[u8] {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => &path[..=slash],
+        None => b"/",
+    }
+}
+
 fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let name = format!("{ASIDE}{:08x}", rand::random::<u32>()).into_bytes();
     (child_path(dir, &name), name)
@@ -148,10 +161,13 @@ fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
 impl Client {
     /// Restores `path` from this client's snapshot view to `to` in the live file system.
     ///
-    /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules or a policy
-    /// stay in place, as do the directories that lead to them, and get their old contents and attributes back. That is
+    /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules, a quota or
+    /// a policy keep these: they stay in place with their ancestors, and get their old contents and attributes. That is
     /// also atomic, unless more than 5,000 of their direct entries are added, removed or changed; every subdirectory
     /// counts as changed. The limit is lower with long names, many snapshots or deeply nested directories.
+    ///
+    /// A directory that is created anew gets the settings of its source, or a warning if the caller may not set them.
+    /// Its schedules are paused unless `to` is `path`.
     ///
     /// Returns the location of the replaced directories if they cannot be undeleted under their own names.
     ///
@@ -184,20 +200,15 @@ impl Client {
                 && let Some(there) = &there
                 && there.kind == FileKind::Directory
             {
-                let settled = present.settled(there.inode).await?;
+                let settled = Box::pin(present.irreplaceable(there.inode)).await?;
                 if !settled.is_empty() {
-                    let settled = settled.iter().map(|settled| settled.dir).collect();
                     return self
                         .restore_contents((path, attr), (to, there), &settled, transfer)
                         .await;
                 }
             }
             let place = present.resolve_parent(to).await?;
-            let above = match to.iter().rposition(|byte| *byte == b'/') {
-                Some(slash) => &to[..=slash],
-                None => b"/",
-            };
-            let (aside, aside_name) = aside(above);
+            let (aside, aside_name) = aside(above(to));
             let parent = place.parent.inode;
             let swap = Swap {
                 copy: (parent, aside_name),
@@ -210,7 +221,7 @@ impl Client {
             let mut reopened = Reopened::default();
             let restored = async {
                 reopened.open(&present, &place.parent).await?;
-                self.copy_aside(path, attr, &aside, transfer).await?;
+                self.copy_aside((path, to), attr, &aside, transfer).await?;
                 let are_aside = present.swap_all(to, &aside, &[swap]).await?;
                 present.remove_replaced(aside.clone(), are_aside).await
             };
@@ -222,7 +233,7 @@ impl Client {
 
     async fn copy_aside(
         &self,
-        path: &[u8],
+        (path, to): (&[u8], &[u8]),
         attr: Attr,
         aside: &[u8],
         transfer: &Arc<Transfer>,
@@ -230,7 +241,11 @@ impl Client {
         if attr.kind != FileKind::Directory {
             return copy_file(self, path, attr, aside, Keep::All, false, transfer).await;
         }
-        let copied = restore_tree(self, path, attr, aside, transfer).await;
+        let purpose = match path == to {
+            true => Purpose::RestoreInPlace,
+            false => Purpose::RestoreElsewhere,
+        };
+        let copied = restore_tree(self, path, attr, aside, purpose, transfer).await;
         let failed = match &copied {
             Ok(report) => report.failed.len() + report.skipped.len(),
             Err(_) => 0,
@@ -256,25 +271,53 @@ impl Client {
         }
     }
 
+    /// Whether the copy for the directory `there` is made in its parent. Inside, it would count against the directory's
+    /// quota together with the current contents.
+    async fn copies_beside(&self, to: &[u8], there: &Attr) -> Result<bool> {
+        let own = self
+            .settings_of(vec![there.inode])
+            .await?
+            .remove(&there.inode);
+        if own.unwrap_or_default().quota == Quota::NONE
+            || there.inode == InodeId::ROOT
+            || self.stat(above(to)).await?.inode != there.parent
+        {
+            return Ok(false);
+        }
+        let may_add = Read::Open {
+            view: View::Live,
+            inode: there.parent,
+            want: WRITE_AND_SEARCH,
+        };
+        match self.read(may_add).await {
+            Err(error) if error.code == Code::AccessDenied => Ok(false),
+            checked => checked.map(|_| true),
+        }
+    }
+
     /// Gives a directory that stays, and those in it that do, the contents and attributes that they had.
     async fn restore_contents(
         &self,
         (path, attr): (&[u8], Attr),
         (to, there): (&[u8], &Attr),
-        settled: &HashSet<InodeId>,
+        settled: &HashMap<InodeId, bool>,
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
         let present = self.live();
-        let (aside, aside_name) = aside(to);
+        let (holder, (aside, aside_name)) = match Box::pin(present.copies_beside(to, there)).await?
+        {
+            true => (there.parent, aside(above(to))),
+            false => (there.inode, aside(to)),
+        };
         let mut reopened = Reopened::default();
         let swapped = async {
             reopened.open(&present, there).await?;
-            self.copy_aside(path, attr.clone(), &aside, transfer)
+            self.copy_aside((path, to), attr.clone(), &aside, transfer)
                 .await?;
             let top = Staying {
                 path: to.to_vec(),
                 was: attr,
-                copy: present.lookup(there.inode, &aside_name).await?.inode,
+                copy: present.lookup(holder, &aside_name).await?.inode,
                 dir: there.inode,
             };
             let planned = self.plan(&present, top, &aside_name, settled, &mut reopened);
@@ -383,7 +426,7 @@ impl Client {
         present: &Client,
         top: Staying,
         aside_name: &[u8],
-        settled: &HashSet<InodeId>,
+        settled: &HashMap<InodeId, bool>,
         reopened: &mut Reopened,
     ) -> Result<Plan> {
         let (mut plan, mut waiting) = (Plan::default(), vec![top]);
@@ -420,7 +463,8 @@ impl Client {
                     copy: (copy, name.clone()),
                     place: (dir, name),
                     comes: copied.is_some(),
-                    there: there.map(|there| (there.kind, settled.contains(&there.inode))),
+                    there: there
+                        .map(|there| (there.kind, settled.get(&there.inode) == Some(&true))),
                 });
             };
             for (name, copied) in present.entries(copy).await? {
@@ -433,7 +477,9 @@ impl Client {
                         Some(DirEntry {
                             attr: Some(was), ..
                         }),
-                    ) if settled.contains(&there.inode) && copied.kind == FileKind::Directory => {
+                    ) if settled.contains_key(&there.inode)
+                        && copied.kind == FileKind::Directory =>
+                    {
                         waiting.push(Staying {
                             path: child_path(&path, &name),
                             was,
@@ -454,6 +500,8 @@ impl Client {
                 dir,
             });
         }
+        // If several steps are needed, removals first free the quota for the rest.
+        plan.swaps.sort_by_key(|swap| swap.comes);
         Ok(plan)
     }
 

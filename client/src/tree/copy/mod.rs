@@ -4,6 +4,7 @@
 mod crossing;
 mod directories;
 mod making;
+mod settings;
 mod sharing;
 mod steps;
 
@@ -20,6 +21,7 @@ use quarry_common::error::{Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::limits::{LIST_OPS_MAX, UNNAMED_FILES_MAX};
 use quarry_common::task::BoxFuture;
+use quarry_common::wire::meta::settings::Purpose;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +46,7 @@ pub struct CopyRules {
 /// The attributes that a copy preserves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Only the permission bits, reduced by a umask.
+    /// Only the permission bits, reduced by a umask. An existing file keeps its mode, owner, group and ACL.
     Permissions {
         /// The permission bits to clear.
         mask: u16,
@@ -188,16 +190,17 @@ pub async fn copy_tree(
         keep,
         keeps_shards: false,
     };
-    copy_directory(context, from, attr, to).await
+    copy_directory(context, from, attr, to, Purpose::Copy).await
 }
 
 /// Like [`copy_tree`] with [`Keep::All`], but creates each directory in the shard of its source, so that the files in it
-/// share their chunks.
+/// share their chunks, and gives it the settings that `purpose` calls for.
 pub(crate) async fn restore_tree(
     client: &Client,
     from: &[u8],
     attr: Attr,
     to: &[u8],
+    purpose: Purpose,
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
     let context = Context {
@@ -207,7 +210,7 @@ pub(crate) async fn restore_tree(
         keep: Keep::All,
         keeps_shards: true,
     };
-    copy_directory(context, from, attr, to).await
+    copy_directory(context, from, attr, to, purpose).await
 }
 
 #[inline(never)]
@@ -216,6 +219,7 @@ fn copy_directory<'a>(
     from: &'a [u8],
     attr: Attr,
     to: &'a [u8],
+    purpose: Purpose,
 ) -> BoxFuture<'a, Result<TreeReport>> {
     Box::pin(async move {
         let top = context.top(from, &attr, to).await?;
@@ -233,6 +237,15 @@ fn copy_directory<'a>(
         };
         copy.enter(top, &[]);
         let given_up = copy.work().await;
+        if copy.context.keep == Keep::All && given_up.is_none() && copy.report.failed.is_empty() {
+            let kept = Box::pin(copy.context.keep_settings(&copy.made, purpose)).await;
+            // A plain copy would lose only a warning.
+            if let Err(error) = kept
+                && purpose != Purpose::Copy
+            {
+                copy.fail(from, error);
+            }
+        }
         let unfinished = copy.finish().await;
         transfer.end(&mut copy.report, path_of(from), given_up.or(unfinished));
         Ok(copy.report)

@@ -149,6 +149,12 @@ pub enum Read {
     Quotas { dir: InodeId },
     /// A page of all quotas, in the order of their directories' ids (superuser only). → `Quotas`
     AllQuotas { after: InodeId },
+    /// The settings of up to 256 directories of one shard, apart from their redundancy policies. → `Settings`
+    #[doc(hidden)]
+    Settings { view: View, dirs: Vec<InodeId> },
+    /// All redundancy policies, which shard 0 stores. → `Redundancies`
+    #[doc(hidden)]
+    Redundancies,
 }
 
 impl Read {
@@ -170,6 +176,7 @@ impl Read {
             | Read::Gateway { view, .. }
             | Read::Files { view, .. }
             | Read::Border { view, .. }
+            | Read::Settings { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -178,6 +185,7 @@ impl Read {
             | Read::Policy { .. }
             | Read::Quotas { .. }
             | Read::AllQuotas { .. }
+            | Read::Redundancies
             | Read::Schedules { .. }
             | Read::Settled { .. } => View::Live,
         }
@@ -252,6 +260,12 @@ pub enum ReadReply {
     KeyEntries(Vec<super::key_listing::KeyEntry>),
     /// Quotas and their usage.
     Quotas(Vec<super::quota::QuotaStatus>),
+    /// The directories that have settings.
+    #[doc(hidden)]
+    Settings(Vec<(InodeId, super::settings::DirectorySettings)>),
+    /// Redundancy policies.
+    #[doc(hidden)]
+    Redundancies(Vec<super::convert::DirectoryPolicy>),
 }
 
 /// The result of resolving a path.

@@ -29,7 +29,8 @@ impl Read {
             | Read::Settled { dir: inode } => Some(*inode),
             Read::Stat { inodes, .. } | Read::Paths { inodes, .. } => inodes.first().copied(),
             Read::Schedules { dir } => *dir,
-            Read::AllQuotas { .. } => None,
+            Read::Settings { dirs, .. } => dirs.first().copied(),
+            Read::AllQuotas { .. } | Read::Redundancies => None,
             Read::Gateway { read, .. } => match read {
                 GatewayRead::Lease(inode) | GatewayRead::LeaseForBlock { inode, .. } => {
                     Some(*inode)

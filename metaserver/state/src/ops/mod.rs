@@ -9,4 +9,5 @@ pub mod history;
 pub mod lock;
 pub mod purge;
 pub mod set_attr;
+pub(crate) mod settings;
 pub mod xattrs;

@@ -16,6 +16,7 @@ pub mod part;
 mod path;
 mod quota;
 mod removed;
+mod settings;
 mod snapshots;
 pub mod usage;
 mod xattr;
@@ -197,6 +198,8 @@ impl Reader<'_> {
                 self.check(*dir, &self.directory(*dir)?, AccessMask::SEARCH)?;
                 self.part(read)
             }
+            Read::Settings { dirs, .. } => self.settings(dirs),
+            Read::Redundancies => self.redundancies(),
             Read::Policy { dir } => self.policy(*dir),
             Read::Quotas { dir } => self.quotas(*dir),
             Read::AllQuotas { after } => self.all_quotas(*after),

@@ -23,7 +23,8 @@ use std::sync::atomic::Ordering;
 /// Restore files from a backup
 ///
 /// Restores modes, times, links, extended attributes, access control lists, pipes and devices. Owners are restored when
-/// run as root or, into a cluster, as an admin. The source cluster is not needed.
+/// run as root or, into a cluster, as an admin. The source cluster is not needed. In a cluster, directories also get
+/// their quotas, policies and schedules; the schedules are paused.
 ///
 /// Existing files are never overwritten, and DEST keeps its mode and owner if it contains other entries. If DEST
 /// rejects a name, a file size, an owner or an attribute, the error is reported and the restore continues. Metadata that
@@ -73,7 +74,7 @@ impl Restore {
             let entry = find(&blobs, &manifest.root, &path).await?;
             match other_cluster(context, destination).await? {
                 Some((client, to)) => {
-                    let there = Arc::new(Cluster::new(client.clone()));
+                    let there = Arc::new(Cluster::new(client.clone()).with_settings(&manifest));
                     let done = into_cluster(&blobs, entry, &there, &to, &progress).await;
                     client.close().await?;
                     Ok((done?, warnings(&*there)))

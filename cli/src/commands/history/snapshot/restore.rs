@@ -16,6 +16,8 @@ use std::os::unix::ffi::OsStrExt;
 /// Files are restored atomically with their owners and attributes. They share their data with the snapshot, so a
 /// restore is fast and needs no extra space. Only a file that was moved in from another metadata shard is copied.
 ///
+/// Existing directories keep their current quotas, policies and schedules, and deleted ones get theirs back.
+///
 /// Restoring the whole of a directory that has snapshots takes several steps if more than 5,000 of its direct entries
 /// are added, removed or changed. Each subdirectory always counts as one entry. The limit is lower with long names,
 /// hundreds of snapshots or deeply nested directories.

@@ -5,4 +5,6 @@ pub mod files;
 pub mod key_listing;
 pub mod object;
 pub mod quota;
+#[doc(hidden)]
+pub mod settings;
 pub mod transaction;
