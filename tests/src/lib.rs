@@ -21,6 +21,7 @@ pub mod model;
 pub mod mounts;
 pub mod packaged;
 pub mod processes;
+pub mod python;
 pub mod releases;
 pub mod run;
 pub mod runbook;

@@ -6,8 +6,9 @@
 
 mod drives;
 mod fault;
+mod status;
 
-pub use drives::Disks;
+pub use drives::{Disks, fill};
 pub use fault::{Fault, Injected};
 
 use crate::hosts::Hosts;
@@ -18,9 +19,7 @@ use crate::run::quarry;
 use anyhow::{Context, Result, bail, ensure};
 use drives::Drives;
 use quarry_client::ClientFile;
-use quarry_common::map::{DiskState, Pool};
 use quarry_common::telemetry;
-use quarry_common::wire::meta::{DiskStatus, Liveness, MetaserverStatus, Status};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rustix::process::{Pid, Signal, kill_process};
@@ -38,9 +37,6 @@ pub const GAP_MAX: Duration = Duration::from_secs(30);
 
 /// An operation that takes longer is named.
 const SLOW: Duration = Duration::from_secs(5);
-
-/// Everything is repaired by then: a disk that went down several times waits for minutes before it takes part again.
-const CLEAN_WITHIN: Duration = Duration::from_secs(240);
 
 /// The length of the system disk; the image is sparse.
 const DISK_LEN: u64 = 24 << 30;
@@ -111,10 +107,7 @@ pub fn run_with(
     // They measure time, and each takes the whole machine.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _one = ONE_AT_A_TIME.lock();
-    let seed = match std::env::var("QUARRY_DRILL_SEED") {
-        Ok(seed) => seed.parse().context("QUARRY_DRILL_SEED is no number")?,
-        Err(_) => 1,
-    };
+    let seed = seed()?;
     // What the clients of the load say, if anybody wants to know.
     if std::env::var_os(telemetry::LOG_VARIABLE).is_some() {
         telemetry::init(false);
@@ -148,13 +141,13 @@ impl Drill {
             let address = |server: &String| Ok(format!("{}:{port}", hosts.address(server)?));
             servers.iter().map(address).collect()
         };
-        let mut drives = Drives::new(scratch.path());
+        let mut drives = Drives::new(scratch.path(), disks);
         let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Hosts(hosts.clone()));
         cluster.set_program(program);
         let names: Vec<String> = servers("disk", disks.count());
         let flags: Vec<&str> = names.iter().flat_map(|name| ["--disk", name]).collect();
         cluster.create(&at(&metaservers, 7410)?, &at(&dataservers, 7420)?, &flags)?;
-        if disks == Disks::TwoHalfFull {
+        if disks != Disks::OneDirectory {
             for server in &dataservers {
                 for name in &names {
                     drives.install(&cluster.folder(server).join(name))?;
@@ -256,70 +249,6 @@ impl Drill {
     /// A folder on the host of the clients, for whatever the drill needs.
     pub fn local(&self) -> PathBuf {
         self._scratch.path().join("local")
-    }
-
-    /// The metaservers as the leader sees them; waits until there is one.
-    pub fn metaserver_status(&self) -> Result<Vec<MetaserverStatus>> {
-        let client = self.load.client();
-        let status = self
-            .load
-            .on_host(async move { client.metaservers().await })??;
-        Ok(status)
-    }
-
-    /// The metaserver that leads, and its term.
-    pub fn leader(&self) -> Result<(String, u64)> {
-        let until = Instant::now() + GAP_MAX;
-        loop {
-            let all = self.metaserver_status()?;
-            if let Some(leader) = all.iter().find(|server| server.leads) {
-                let term = leader.standing.as_ref().map_or(0, |standing| standing.term);
-                return Ok((format!("metaserver-{}", leader.id), term));
-            }
-            ensure!(Instant::now() < until, "nobody leads: {all:?}");
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-
-    /// Waits until another metaserver leads than this one.
-    pub fn wait_for_another_leader(&self, old: &str) -> Result<()> {
-        let until = Instant::now() + GAP_MAX;
-        loop {
-            let (leader, term) = self.leader()?;
-            if leader != old {
-                self.say(&format!("{leader} leads in term {term}"));
-                return Ok(());
-            }
-            ensure!(
-                Instant::now() < until,
-                "{old} still leads: the fault took no effect"
-            );
-            std::thread::sleep(Duration::from_millis(100));
-        }
-    }
-
-    /// Waits until the leader counts a dataserver as down.
-    pub fn wait_until_down(&self, server: &str) -> Result<()> {
-        let until = Instant::now() + GAP_MAX;
-        loop {
-            let status = self.status()?;
-            let mut servers = status.servers.iter();
-            let found = servers.find(|one| format!("dataserver-{}", one.server) == server);
-            if found.is_some_and(|server| {
-                server
-                    .disks
-                    .iter()
-                    .all(|disk| disk.serves == Liveness::Down)
-            }) {
-                self.say(&format!("{server} is down for the leader"));
-                return Ok(());
-            }
-            ensure!(
-                Instant::now() < until,
-                "{server} is not down: the fault took no effect"
-            );
-            std::thread::sleep(Duration::from_millis(100));
-        }
     }
 
     /// Injects a fault and says so.
@@ -424,122 +353,6 @@ impl Drill {
         }
     }
 
-    /// Waits until all metaservers follow, all dataservers are up and all placement groups clean.
-    ///
-    /// # Errors
-    /// They are not; or bytes are lost.
-    pub fn wait_until_clean(&self) -> Result<()> {
-        let begun = Instant::now();
-        loop {
-            let missing = self.missing(self.dataservers())?;
-            if missing.is_empty() {
-                self.say(&format!(
-                    "all is clean again after {:.1} s",
-                    begun.elapsed().as_secs_f64()
-                ));
-                return Ok(());
-            }
-            ensure!(
-                begun.elapsed() < CLEAN_WITHIN,
-                "not clean within {CLEAN_WITHIN:?}: {missing:?}"
-            );
-            std::thread::sleep(Duration::from_millis(500));
-        }
-    }
-
-    /// Waits until all placement groups are clean without one dataserver, which is out.
-    ///
-    /// # Errors
-    /// They are not; or bytes are lost.
-    pub fn wait_until_clean_without(&self, gone: &str) -> Result<()> {
-        let mut rest = self.dataservers();
-        rest.retain(|server| server != gone);
-        let begun = Instant::now();
-        loop {
-            let mut missing = self.missing(rest.clone())?;
-            if self
-                .disk_state(gone)?
-                .is_some_and(|state| state == DiskState::In)
-            {
-                missing.push(format!("{gone} is not out"));
-            }
-            if missing.is_empty() {
-                let took = begun.elapsed().as_secs_f64();
-                self.say(&format!(
-                    "{gone} is out, all is clean without it after {took:.1} s"
-                ));
-                return Ok(());
-            }
-            ensure!(
-                begun.elapsed() < CLEAN_WITHIN,
-                "not clean within {CLEAN_WITHIN:?}: {missing:?}"
-            );
-            std::thread::sleep(Duration::from_millis(500));
-        }
-    }
-
-    /// The cluster's health.
-    pub fn status(&self) -> Result<Status> {
-        let client = self.load.client();
-        Ok(self.load.on_host(async move { client.status().await })??)
-    }
-
-    /// Whether a dataserver's disk takes part in placement.
-    fn disk_state(&self, server: &str) -> Result<Option<DiskState>> {
-        let status = self.status()?;
-        let mut servers = status.servers.iter();
-        let server = servers.find(|one| format!("dataserver-{}", one.server) == server);
-        // The newest: those before it are gone for good.
-        Ok(server.and_then(|server| {
-            server
-                .disks
-                .iter()
-                .max_by_key(|disk| disk.disk)
-                .map(|disk| disk.state)
-        }))
-    }
-
-    /// What is not as it should be, if these dataservers are to be up.
-    fn missing(&self, dataservers: Vec<String>) -> Result<Vec<String>> {
-        let status = self.status()?;
-        let mut missing = Vec::new();
-        for server in self.metaserver_status()? {
-            let good = server.votes && server.standing.is_some_and(|standing| !standing.is_new);
-            if !good {
-                missing.push(format!("metaserver-{}", server.id));
-            }
-        }
-        for name in dataservers {
-            let mut servers = status.servers.iter();
-            let server = servers.find(|one| format!("dataserver-{}", one.server) == name);
-            let up = |disk: &DiskStatus| {
-                disk.serves == Liveness::Up
-                    && disk.state == DiskState::In
-                    && disk.returns_in_ms.is_none()
-            };
-            let up = server.map_or(0, |server| {
-                server.disks.iter().filter(|disk| up(disk)).count()
-            });
-            if up < self.disks.count() {
-                missing.push(name);
-            }
-        }
-        for (pool, Pool { pg_count, .. }, counts) in &status.pools {
-            if counts.clean != *pg_count {
-                missing.push(format!("pool {pool}: {counts:?} of {pg_count}"));
-            }
-        }
-        for disk in status.servers.iter().flat_map(|server| &server.disks) {
-            ensure!(
-                disk.report.lost == 0,
-                "disk {} reports {} lost chunks",
-                disk.disk,
-                disk.report.lost
-            );
-        }
-        Ok(missing)
-    }
-
     /// The ends of the servers' logs.
     fn logs(&self) -> String {
         let servers = self.metaservers().into_iter().chain(self.dataservers());
@@ -594,6 +407,13 @@ impl std::fmt::Debug for Drill {
             .field("setup", &self.setup)
             .finish_non_exhaustive()
     }
+}
+
+/// The seed of this run.
+pub fn seed() -> Result<u64> {
+    std::env::var("QUARRY_DRILL_SEED").map_or(Ok(1), |seed| {
+        seed.parse().context("QUARRY_DRILL_SEED is not a number")
+    })
 }
 
 /// Whether all durations and shapes are wanted, not those that fit into a few minutes.

@@ -12,7 +12,6 @@ mod growth;
 mod metaserver_damage;
 mod metaservers;
 mod nbd;
-mod power;
 mod rebuild;
 mod restore;
 mod scrub;

@@ -1,42 +1,19 @@
 //! Runs the tests of the Python package, in `python/tests`, with the native module of the workspace's build.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use quarry_tests::cluster::Sandbox;
+use quarry_tests::python;
 use quarry_tests::run::{ok, quarry};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-
-/// The interpreter that `scripts/setup/python.sh` has installed.
-fn interpreter() -> Result<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
-    let cache = cache.or_else(home).context("HOME is not set")?;
-    let python = cache.join("quarry/python-tools/bin/python");
-    ensure!(
-        python.exists(),
-        "{} is missing: run scripts/setup/python.sh first",
-        python.display()
-    );
-    Ok(python)
-}
 
 /// Runs the tests that match a `-k` expression of pytest against a new cluster. pytest fails if none matches.
 fn pytest(selection: &str) -> Result<()> {
-    let library = quarry().with_file_name("libquarry_python.so");
-    ensure!(
-        library.exists(),
-        "{} is missing: run 'cargo build --workspace' first, as scripts/test.sh does",
-        library.display()
-    );
-    let python = interpreter()?;
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests");
     let sandbox = Sandbox::start(3)?;
     let scratch = sandbox.scratch.path();
     let packages = scratch.join("packages");
-    ok(Command::new(&python)
-        .arg(tests.join("stage.py"))
-        .args([&library, &packages]))?;
-    ok(Command::new(&python)
+    ok(Command::new(python::stage(&packages)?)
         .args(["-m", "pytest", "--quiet", "--tb=short", "-k", selection])
         .arg(&tests)
         .current_dir(scratch)

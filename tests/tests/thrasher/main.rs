@@ -1,0 +1,92 @@
+//! The whole-system test: all interfaces work on one tree while servers, disks and the network fail.
+//!
+//! This program builds the cluster and injects the faults. The model of the tree and the clients are in
+//! `tests/thrasher`. `docs/internals/thrasher.md` describes both, and `scripts/thrash.sh` runs many seeds.
+
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
+mod admin;
+mod faults;
+mod frontends;
+mod restore;
+mod rounds;
+mod shape;
+mod verdict;
+mod workers;
+
+use anyhow::{Context, Result};
+use frontends::Frontends;
+use quarry_tests::drill::{self, Drill};
+use quarry_tests::run::quarry;
+use rand::seq::SliceRandom;
+use rounds::Round;
+use shape::Shape;
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use workers::Workers;
+
+/// A running test. The fields are dropped in this order, so that no worker waits for a mount when it is killed.
+struct Thrasher<'a> {
+    frontends: Frontends,
+    workers: Workers,
+    drill: &'a mut Drill,
+    shape: Shape,
+}
+
+#[test]
+fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
+    let seconds = std::env::var("QUARRY_THRASH_SECONDS").map_or(Ok(120), |text| text.parse());
+    let duration = Duration::from_secs(seconds.context("QUARRY_THRASH_SECONDS is not a number")?);
+    let shape = Shape::choose(drill::seed()?);
+    drill::run_with(quarry(), shape.disks, shape.setup(), |drill| {
+        let result = thrash(drill, shape, duration);
+        if let Err(error) = &result {
+            drill.say(&format!("failed: {error:#}"));
+        }
+        if let Some(out) = std::env::var_os("QUARRY_THRASH_LOGS") {
+            save_logs(drill, out.as_ref())?;
+        }
+        result
+    })
+}
+
+fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
+    shape.prepare(drill)?;
+    let baseline = verdict::Stored::measure(drill)?;
+    let mut thrasher = Thrasher {
+        frontends: Frontends::start(drill)?,
+        workers: Workers::start(drill, shape)?,
+        drill,
+        shape,
+    };
+    thrasher.workers.ask("progress")?;
+    let end = Instant::now() + duration;
+    let mut deck = Vec::new();
+    while Instant::now() < end {
+        match deck.pop() {
+            Some(round) => thrasher.play(round)?,
+            None => {
+                deck = Round::deck()?;
+                deck.shuffle(&mut thrasher.drill.random);
+            }
+        }
+    }
+    thrasher.check_the_end(baseline)
+}
+
+/// Copies the logs of all processes, and the cluster's status, to the directory `out`.
+fn save_logs(drill: &Drill, out: &Path) -> Result<()> {
+    fs::create_dir_all(out)?;
+    let status = drill.cluster.quarry(["status", "--workers"]).output()?;
+    fs::write(out.join("status"), [status.stdout, status.stderr].concat())?;
+    for server in [drill.metaservers(), drill.dataservers()].concat() {
+        // A metaserver has no directory during a restore.
+        fs::copy(drill.cluster.folder(&server).join("log"), out.join(server)).ok();
+    }
+    for entry in fs::read_dir(drill.local().join("logs"))? {
+        let entry = entry?;
+        fs::copy(entry.path(), out.join(entry.file_name()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! The rounds of faults. A round starts without waiting for the repairs after the previous one.
+
+use crate::faults::{self, DriveFault};
+use crate::frontends::Frontends;
+use crate::{Thrasher, admin};
+use anyhow::{Context, Result, ensure};
+use quarry_tests::drill::Fault;
+use rand::Rng;
+use rand::seq::IndexedRandom;
+use std::ops::Range;
+use std::time::Duration;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Round {
+    /// A metaserver and a dataserver are killed, paused or partitioned.
+    Servers,
+    /// A drive hangs while a metaserver fails.
+    HungDrive,
+    /// One drive or all of them fill up.
+    FullDrives,
+    /// All servers lose power, sometimes during a rebuild.
+    PowerCut,
+    /// So many servers stop that data cannot be read.
+    Outage,
+    /// All gateways and mounts are killed.
+    Frontends,
+    /// All metaservers are destroyed, and restored from the archive.
+    Restore,
+}
+
+impl Round {
+    /// These are played in random order, again and again.
+    const DECK: [Round; 8] = [
+        Round::Servers,
+        Round::Servers,
+        Round::HungDrive,
+        Round::FullDrives,
+        Round::PowerCut,
+        Round::Outage,
+        Round::Frontends,
+        Round::Restore,
+    ];
+
+    /// The rounds that `QUARRY_THRASH_ROUNDS` names, or all.
+    pub fn deck() -> Result<Vec<Round>> {
+        let Ok(names) = std::env::var("QUARRY_THRASH_ROUNDS") else {
+            return Ok(Round::DECK.to_vec());
+        };
+        let named = |name: &str| {
+            let round = Round::DECK
+                .into_iter()
+                .find(|round| format!("{round:?}") == name);
+            round.with_context(|| format!("'{name}' is not one of {:?}", Round::DECK))
+        };
+        names.split(',').map(named).collect()
+    }
+
+    /// Whether operations may fail. Wrong results are never allowed.
+    fn allows_errors(self) -> bool {
+        !matches!(self, Round::Servers | Round::HungDrive)
+    }
+}
+
+impl Thrasher<'_> {
+    pub fn play(&mut self, round: Round) -> Result<()> {
+        self.drill.say(&format!("round: {round:?}"));
+        if round.allows_errors() {
+            self.workers.ask(&format!("tolerate {round:?}"))?;
+        }
+        let undo = self.start_maintenance()?;
+        match round {
+            Round::Servers => {
+                let fault = faults::of_a_dataserver(self.drill);
+                self.during(&fault, Self::fail_a_metaserver)?;
+            }
+            Round::HungDrive => {
+                let drives = faults::drives(self.drill)?;
+                let hung =
+                    DriveFault::hang(drives.choose(&mut self.drill.random).context("no drive")?)?;
+                self.drill.say(&format!("{hung:?}"));
+                self.fail_a_metaserver()?;
+            }
+            Round::FullDrives => self.fill_drives()?,
+            Round::PowerCut => self.cut_power()?,
+            Round::Outage => self.stop_too_many()?,
+            Round::Frontends => {
+                self.sleep(0.5..3.0);
+                self.frontends = Frontends::default();
+                self.frontends = Frontends::start(self.drill)?;
+            }
+            Round::Restore => self.restore()?,
+        }
+        if let Some(undo) = undo {
+            self.try_command(&undo)?;
+        }
+        if round.allows_errors() {
+            self.wait_until_writable()?;
+        }
+        self.workers.ask("progress").map(drop)
+    }
+
+    pub fn sleep(&mut self, seconds: Range<f64>) {
+        std::thread::sleep(Duration::from_secs_f64(
+            self.drill.random.random_range(seconds),
+        ));
+    }
+
+    fn during(
+        &mut self,
+        fault: &Fault,
+        action: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let injected = self.drill.inject(fault)?;
+        action(self)?;
+        self.drill.heal(fault, injected)
+    }
+
+    fn inject_for(&mut self, fault: &Fault, seconds: Range<f64>) -> Result<()> {
+        self.during(fault, |this| {
+            this.sleep(seconds);
+            Ok(())
+        })
+    }
+
+    fn fail_a_metaserver(&mut self) -> Result<()> {
+        self.sleep(0.0..7.0);
+        let fault = faults::of_a_metaserver(self.drill);
+        self.inject_for(&fault, 0.5..8.0)
+    }
+
+    fn fill_drives(&mut self) -> Result<()> {
+        let drives = faults::drives(self.drill)?;
+        let random = &mut self.drill.random;
+        let count = if random.random_ratio(1, 3) {
+            1
+        } else {
+            drives.len()
+        };
+        let percent = [93, 97, 100][random.random_range(0..3)];
+        let chosen = drives.choose_multiple(random, count);
+        let full = chosen
+            .map(|drive| DriveFault::fill(drive, percent))
+            .collect::<Result<Vec<_>>>()?;
+        self.drill
+            .say(&format!("{} drives are {percent}% full", full.len()));
+        self.sleep(6.0..14.0);
+        Ok(())
+    }
+
+    fn cut_power(&mut self) -> Result<()> {
+        if self.drill.random.random() {
+            let all = self.drill.dataservers();
+            let victim = all
+                .choose(&mut self.drill.random)
+                .context("no dataserver")?;
+            self.drill.cluster.kill(victim)?;
+            self.drill.say(&format!("SIGKILL of {victim}"));
+            self.sleep(5.0..11.0);
+        }
+        self.sleep(0.5..3.0);
+        self.drill.cut_power()
+    }
+
+    /// Lasts longer than a session's lease, and long enough for `health.py` to judge the cluster's verdict.
+    fn stop_too_many(&mut self) -> Result<()> {
+        let servers = match self.drill.random.random_ratio(1, 3) {
+            true => self.drill.metaservers().split_off(1),
+            false => self.drill.dataservers(),
+        };
+        let fault = match self.drill.random.random() {
+            true => Fault::Killed(servers),
+            false => Fault::Paused(servers),
+        };
+        self.inject_for(&fault, 18.0..20.0)
+    }
+
+    /// Starts work that runs during a round. Returns the command that ends it, if it needs one.
+    fn start_maintenance(&mut self) -> Result<Option<String>> {
+        let disks = self.shape.dataservers * self.shape.disks.count();
+        let disk = self.drill.random.random_range(1..=disks);
+        let pools = self.drill.status()?.pools;
+        let (pool, layout, _) = pools.choose(&mut self.drill.random).context("no pool")?;
+        let (start, undo) = match self.drill.random.random_range(0..12) {
+            0..4 => (
+                format!("disk drain {disk}"),
+                Some(format!("disk undrain {disk}")),
+            ),
+            4 => ("scrub start".into(), None),
+            5 => ("keys rotate".into(), None),
+            6 => ("fsck --repair".into(), None),
+            7 if layout.pg_count < 512 => (format!("pg split --pool {pool}"), None),
+            _ => return Ok(None),
+        };
+        self.try_command(&start)?;
+        Ok(undo)
+    }
+
+    /// Runs a command that the cluster may refuse in its present state.
+    fn try_command(&self, words: &str) -> Result<()> {
+        let output = admin::command(self.drill, "root", words).output()?;
+        ensure!(
+            matches!(output.status.code(), Some(0 | 1)),
+            "quarry {words}: {output:?}"
+        );
+        let message = String::from_utf8_lossy(&output.stderr);
+        self.drill.say(&format!(
+            "quarry {words}: {} {}",
+            output.status,
+            message.trim()
+        ));
+        Ok(())
+    }
+
+    /// Waits until the leader knows that all disks are up and have space.
+    fn wait_until_writable(&self) -> Result<()> {
+        admin::eventually(|| {
+            let disks = admin::json(self.drill, "disk list")?;
+            for disk in disks.as_array().context("no disks")? {
+                let has_space =
+                    disk["free"].as_u64() > disk["total"].as_u64().map(|total| total / 10);
+                ensure!(disk["up"] == true && has_space, "not writable: {disk}");
+            }
+            Ok(())
+        })
+    }
+}

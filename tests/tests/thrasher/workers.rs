@@ -1,0 +1,110 @@
+//! The Python processes that use the cluster. `tests/thrasher/worker.py` lists the requests that they answer.
+
+use crate::admin::{self, PATIENCE};
+use crate::shape::{Shape, USERS};
+use anyhow::{Context, Result};
+use quarry_tests::drill::{self, Drill};
+use quarry_tests::processes::CLIENTS;
+use quarry_tests::python;
+use quarry_tests::run::quarry;
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::sync::mpsc;
+
+/// The lines of a failed worker's log that are shown.
+const LOG_SHOWN: usize = 60;
+
+struct Worker {
+    name: &'static str,
+    process: Child,
+    replies: mpsc::Receiver<String>,
+    log: PathBuf,
+}
+
+/// One worker for each user's part of the tree, and one that watches the cluster's health.
+pub struct Workers(Vec<Worker>);
+
+impl Workers {
+    pub fn start(drill: &Drill, shape: Shape) -> Result<Workers> {
+        let packages = drill.local().join("packages");
+        let interpreter = python::stage(&packages)?;
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("thrasher");
+        let owners = USERS.into_iter().map(|(user, _)| ("worker.py", user));
+        let mut workers = Vec::new();
+        for (script, name) in owners.chain([("health.py", "health")]) {
+            let mut process = drill
+                .hosts
+                .on(CLIENTS, &interpreter)
+                .arg(scripts.join(script))
+                .args([name, &drill::seed()?.to_string(), &shape.shards.to_string()])
+                .args(shape.erasure)
+                .current_dir(drill.local())
+                // The user's own credentials, profiles and proxies must not reach the clients.
+                .env_clear()
+                .env("AWS_EC2_METADATA_DISABLED", "true")
+                .env("HOME", drill.local())
+                .env("PATH", "/usr/sbin:/usr/bin")
+                .env("QUARRY_BINARY", quarry())
+                .env("PYTHONPATH", &packages)
+                .env("PYTHONDONTWRITEBYTECODE", "1")
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .stderr(admin::log(drill, name)?)
+                .spawn()?;
+            let output = BufReader::new(process.stdout.take().context("no pipe")?);
+            let (send, replies) = mpsc::channel();
+            std::thread::spawn(move || {
+                output
+                    .lines()
+                    .map_while(Result::ok)
+                    .try_for_each(|line| send.send(line))
+            });
+            let log = drill.local().join("logs").join(name);
+            workers.push(Worker {
+                name,
+                process,
+                replies,
+                log,
+            });
+        }
+        Ok(Workers(workers))
+    }
+
+    /// Sends a request to all workers, and returns the replies that are not empty. Fails if one has found a defect.
+    pub fn ask(&self, request: &str) -> Result<Vec<String>> {
+        for worker in &self.0 {
+            let mut input = worker.process.stdin.as_ref().context("no pipe")?;
+            let line = format!("{request}\n");
+            input
+                .write_all(line.as_bytes())
+                .with_context(|| worker.failure(request))?;
+        }
+        let mut replies = Vec::new();
+        for worker in &self.0 {
+            let reply = worker.replies.recv_timeout(PATIENCE);
+            let reply = reply.with_context(|| worker.failure(request))?;
+            if !reply.is_empty() {
+                replies.push(format!("{}: {reply}", worker.name));
+            }
+        }
+        Ok(replies)
+    }
+}
+
+impl Worker {
+    fn failure(&self, request: &str) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        let end = lines[lines.len().saturating_sub(LOG_SHOWN)..].join("\n");
+        format!("worker {} did not answer '{request}':\n{end}\n", self.name)
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        // It exits by itself when it finds a defect.
+        self.process.kill().ok();
+        self.process.wait().ok();
+    }
+}

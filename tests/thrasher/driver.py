@@ -1,0 +1,136 @@
+"""Makes calls through random interfaces, and keeps the model in step with their outcomes."""
+
+import collections
+import re
+import sys
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from posixpath import basename
+
+import interfaces
+from model import UIDS, Change, Contents, Tree
+from observe import observe
+
+# The changes of this many seconds may be lost with all metaservers.
+ARCHIVE_LAG = 5
+
+DENIED = "may not|only the owner|permission denied|not permitted|AccessDenied|AccessControlException|server policy prevents"
+OVER_QUOTA = "quota"
+
+
+def log(text):
+    print(f"{datetime.now(UTC):%T.%f}"[:-3], text, file=sys.stderr, flush=True)
+
+
+class CallFailed(Exception):
+    """An interface has returned an error. Wrong results raise AssertionError instead."""
+
+
+class Driver:
+    def __init__(self, owner, random):
+        self.owner = owner
+        self.random = random
+        self.root = f"/tree/{owner}"
+        self.interfaces = {user: interfaces.of_user(user) for user in UIDS}
+        self.tree = Tree()
+        # The latest changes, to which a restore may go back.
+        self.history = collections.deque()
+        # A change whose outcome is unknown.
+        self.pending = None
+        self.calls = collections.Counter()
+
+    def offering(self, user, call, path=""):
+        """The user's interfaces that have this call, for this path."""
+        usable = (one for one in self.interfaces[user].values() if one.shows_snapshots or "/.snapshot" not in path)
+        return [one for one in usable if hasattr(one, call)]
+
+    def pick(self, user, call, path=""):
+        offering = self.offering(user, call, path)
+        return self.random.choices(offering, [interface.weight for interface in offering])[0]
+
+    def call(self, interface, call, *arguments):
+        log(f"{interface} {call} {' '.join(map(repr, arguments))}")
+        self.calls[type(interface).__name__] += 1
+        try:
+            return interface.call(call, *arguments)
+        except (AssertionError, AttributeError, KeyError, TypeError):
+            raise
+        except Exception as error:
+            raise CallFailed(f"{type(error).__name__}: {error}") from None
+
+    def change(self, after, interface, call, *arguments, atomic=True):
+        """Makes a call that turns the tree into `after`."""
+        self.pending = Change(self.tree, after, atomic and call not in interface.partial)
+        self.call(interface, call, *arguments)
+        self.settle(after)
+
+    def settle(self, tree):
+        if self.pending:
+            self.pending.ended = time.time()
+            self.history.append(self.pending)
+            while self.history[0].ended < self.pending.ended - ARCHIVE_LAG:
+                self.history.popleft()
+        self.tree, self.pending = tree, None
+
+    def expect_refusal(self, reason, interface, call, *arguments):
+        try:
+            self.call(interface, call, *arguments)
+        except CallFailed as error:
+            if not re.search(reason, str(error), re.IGNORECASE):
+                raise
+        else:
+            raise AssertionError(f"the call was not refused: {self.tree.get(arguments[0])}")
+
+    def check_read(self, interface, path):
+        """Reads a file or lists a directory. That must be refused unless the user may read it."""
+        node = self.tree[path]
+        if not self.tree.may_read(interface.user, path):
+            return self.expect_refusal(DENIED, interface, "list" if node.is_dir else "read", path)
+        if node.is_dir:
+            children = {basename(child): self.tree[child] for child in self.tree.children(path)}
+            expected = {name: None if child.is_dir else len(child.data) for name, child in children.items()}
+            found = self.call(interface, "list", path)
+        else:
+            expected, found = node.data, Contents(self.call(interface, "read", path))
+        assert found == expected, f"expected {expected!r}, found {found!r}"
+
+    def check_usage(self, interface, path):
+        expected, found = self.tree.usage(path), self.call(interface, "usage", path)
+        assert found == expected, f"expected {expected}, found {found}"
+
+    def check_copy(self, local):
+        """Compares the modes and contents in a local directory with the live tree."""
+        expected = Tree({path: (node.mode, node.data) for path, node in self.tree.below(self.root).items()})
+        found = {}
+        for path in [Path(local), *Path(local).rglob("*")]:
+            data = None if path.is_dir() else Contents(path.read_bytes())
+            found[self.root + str(path).removeprefix(local)] = path.stat().st_mode & 0o7777, data
+        assert found == expected, f"the copy differs from the model:{expected.differences(found)}"
+
+    def observe(self):
+        log("reading the whole tree")
+        try:
+            return observe(self.root)
+        except OSError as error:
+            raise CallFailed(str(error)) from error
+
+    def compare(self):
+        """Compares the whole tree with the model, and learns the outcome of a change that has failed."""
+        found = self.observe()
+        change = self.pending or Change(self.tree, self.tree, True)
+        assert change.explains(found), f"the tree differs from the model:{change.after.differences(found)}"
+        self.settle(found if self.pending else self.tree)
+
+    def follow_restore(self, lost_at):
+        """Checks that a restore has lost only the latest changes. Returns the age of the oldest lost one."""
+        found = self.observe()
+        age = 0
+        if found != self.tree:
+            recent = (change for change in reversed(self.history) if change.ended > lost_at - ARCHIVE_LAG)
+            first_lost = next((change for change in recent if change.explains(found)), None)
+            assert first_lost, f"the tree is not one of the last {ARCHIVE_LAG} s:{self.tree.differences(found)}"
+            age = lost_at - first_lost.ended
+        self.history.clear()
+        self.settle(found)
+        return age

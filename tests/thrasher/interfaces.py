@@ -1,0 +1,383 @@
+"""One class for each way to use the cluster. An instance acts as one user, and has a method for each call it offers.
+
+`overwrite` says what `put` and `copy` do with an existing file. `partial` names the calls that are not atomic.
+"""
+
+import contextlib
+import ctypes
+import enum
+import functools
+import io
+import json
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+from posixpath import basename
+
+import boto3
+import hdfs_native
+import quarry
+from boto3.s3.transfer import TransferConfig
+from botocore.config import Config
+from model import ADMIN, UIDS
+
+
+class Overwrite(enum.Enum):
+    IN_PLACE = enum.auto()
+    # A new inode with the owner, mode and ACL of the old one.
+    SAME_ACCESS = enum.auto()
+    NEW_FILE = enum.auto()
+
+
+class Interface:
+    overwrite = Overwrite.SAME_ACCESS
+    partial = ("put_tree", "remove_tree")
+    serves_admins = True
+    shows_snapshots = True
+    # How often it is chosen.
+    weight = 1
+
+    def __init__(self, user):
+        self.user = user
+
+    def __str__(self):
+        return f"{type(self).__name__}({self.user})"
+
+    def call(self, name, *arguments):
+        return getattr(self, name)(*arguments)
+
+
+class CommandLine(Interface):
+    # Each call starts a process, and many operations have no other interface.
+    weight = 0.4
+
+    def run(self, *words, stdin=b""):
+        command = [os.environ["QUARRY_BINARY"], "--cluster", f"{self.user}.toml", *map(str, words)]
+        done = subprocess.run(command, input=stdin, capture_output=True, check=False)
+        assert done.returncode in (0, 1, 3, 5), done
+        if done.returncode:
+            raise OSError(done.stderr.decode().strip())
+        return done.stdout
+
+    def json(self, *words):
+        return json.loads(self.run("--json", *words))
+
+    def read(self, path):
+        return self.run("cat", path)
+
+    def list(self, path):
+        return {basename(e["path"]): e["size"] if e["kind"] == "file" else None for e in self.json("ls", "-A", path)}
+
+    def usage(self, path):
+        [total] = self.json("du", "-s", path)
+        return total["bytes"], total["files"]
+
+    def put(self, path, data):
+        self.run("put", "-", path, stdin=data)
+
+    def put_tree(self, path, files):
+        self.mkdir(path)
+        with tempfile.TemporaryDirectory(dir=".") as local:
+            for name, data in files.items():
+                Path(local, name).write_bytes(data)
+            self.run("put", *Path(local).iterdir(), path)
+
+    def append(self, path, data):
+        self.run("append", path, stdin=data)
+
+    def truncate(self, path, size):
+        self.run("truncate", "-s", size, path)
+
+    def copy(self, source, target):
+        self.run("cp", source, target)
+
+    def link(self, source, target):
+        self.run("ln", source, target)
+
+    def rename(self, source, target):
+        self.run("mv", "-T", source, target)
+
+    def mkdir(self, path):
+        self.run("mkdir", path)
+
+    def remove(self, path):
+        self.run("rm", path)
+
+    def remove_tree(self, path):
+        self.run("rm", "-r", path)
+
+    def chmod(self, path, mode):
+        self.run("chmod", f"{mode:o}", path)
+
+    def chown(self, path, owner):
+        self.run("chown", f"{UIDS[owner]}:{UIDS[owner]}", path)
+
+    def grant(self, path, reader):
+        self.run("acl", "set", f"user:{reader}:r", path)
+
+    def take_snapshot(self, path, name):
+        self.run("snapshot", "create", path, name)
+
+    def delete_snapshot(self, path, name):
+        self.run("snapshot", "delete", path, name)
+
+
+class Python(Interface):
+    @functools.cached_property
+    def fs(self):
+        return quarry.QuarryFileSystem(cluster=f"{self.user}.toml", auto_mkdir=False, same_host_reads=False)
+
+    def read(self, path):
+        return self.fs.cat_file(path)
+
+    def list(self, path):
+        return {basename(e["name"]): e["size"] if e["type"] == "file" else None for e in self.fs.ls(path, detail=True)}
+
+    def put(self, path, data):
+        self.fs.pipe_file(path, data)
+
+    def put_tree(self, path, files):
+        with self.fs.transaction:
+            self.mkdir(path)
+            for name, data in files.items():
+                self.put(f"{path}/{name}", data)
+
+    def append(self, path, data):
+        with self.fs.open(path, "ab") as file:
+            file.write(data)
+
+    def copy(self, source, target):
+        self.fs.cp_file(source, target)
+
+    def rename(self, source, target):
+        self.fs.mv(source, target)
+
+    def mkdir(self, path):
+        self.fs.mkdir(path, create_parents=False)
+
+    def remove(self, path):
+        self.fs.rm_file(path)
+
+    def remove_tree(self, path):
+        self.fs.rm(path, recursive=True)
+
+    def take_snapshot(self, path, name):
+        self.fs.take_snapshot(path, name)
+
+    def delete_snapshot(self, path, name):
+        self.fs.delete_snapshot(path, name)
+
+
+class Mount(Interface):
+    overwrite = Overwrite.IN_PLACE
+    partial = (*Interface.partial, "put", "append", "write")
+    point = "mount"
+
+    def call(self, name, *arguments):
+        arguments = [Path(self.point + one) if isinstance(one, str) and one[0] == "/" else one for one in arguments]
+        # Unlike seteuid, these affect only the calling thread.
+        libc = ctypes.CDLL(None)
+        libc.setfsgid(UIDS[self.user])
+        libc.setfsuid(UIDS[self.user])
+        try:
+            return super().call(name, *arguments)
+        finally:
+            libc.setfsuid(0)
+            libc.setfsgid(0)
+
+    read = staticmethod(Path.read_bytes)
+    put = staticmethod(Path.write_bytes)
+    truncate = os.truncate
+    link = os.link
+    rename = os.rename
+    mkdir = os.mkdir
+    remove = os.remove
+    remove_tree = staticmethod(shutil.rmtree)
+    chmod = os.chmod
+
+    def list(self, path):
+        return {entry.name: None if entry.is_dir() else entry.stat().st_size for entry in os.scandir(path)}
+
+    def put_tree(self, path, files):
+        path.mkdir()
+        for name, data in files.items():
+            self.put(path / name, data)
+
+    def append(self, path, data):
+        with open(path, "ab") as file:
+            file.write(data)
+
+    def write(self, path, offset, data):
+        with open(path, "r+b") as file:
+            file.seek(offset)
+            file.write(data)
+
+    def chown(self, path, owner):
+        os.chown(path, UIDS[owner], UIDS[owner])
+
+
+class WritebackMount(Mount):
+    point = "writeback"
+
+    def call(self, name, *arguments):
+        # Opened first, so that it belongs to the same mount if that is replaced meanwhile.
+        root = os.open(self.point, os.O_RDONLY)
+        try:
+            return super().call(name, *arguments)
+        finally:
+            try:
+                os.fsync(root)
+            finally:
+                os.close(root)
+
+
+class S3(Interface):
+    overwrite = Overwrite.NEW_FILE
+    serves_admins = False
+    shows_snapshots = False
+
+    def __init__(self, user):
+        super().__init__(user)
+        key = CommandLine(ADMIN).json("user", "key", "add", user)
+        self.client = boto3.client(
+            "s3",
+            endpoint_url="http://127.0.0.1:9000",
+            region_name="us-east-1",
+            aws_access_key_id=key["access_key"],
+            aws_secret_access_key=key["secret_key"],
+            config=Config(retries={"total_max_attempts": 1}, read_timeout=600),
+        )
+
+    @staticmethod
+    def name(path):
+        return {"Bucket": "tree", "Key": path.removeprefix("/tree/")}
+
+    def read(self, path):
+        return self.client.get_object(**self.name(path))["Body"].read()
+
+    def list(self, path):
+        prefix = self.name(path)["Key"] + "/"
+        page = self.client.list_objects_v2(Bucket="tree", Prefix=prefix, Delimiter="/")
+        files = {basename(entry["Key"]): entry["Size"] for entry in page.get("Contents", []) if entry["Key"] != prefix}
+        return files | {basename(entry["Prefix"][:-1]): None for entry in page.get("CommonPrefixes", [])}
+
+    def put(self, path, data):
+        parts = TransferConfig(multipart_threshold=5 << 20, multipart_chunksize=5 << 20, use_threads=False)
+        self.client.upload_fileobj(io.BytesIO(data), **self.name(path), Config=parts)
+
+    def copy(self, source, target):
+        self.client.copy_object(**self.name(target), CopySource=self.name(source))
+
+    def remove(self, path):
+        self.client.delete_object(**self.name(path))
+
+    def abort_uploads(self, path):
+        page = self.client.list_multipart_uploads(Bucket="tree", Prefix=self.name(path)["Key"])
+        for upload in page.get("Uploads", []):
+            self.client.abort_multipart_upload(Bucket="tree", Key=upload["Key"], UploadId=upload["UploadId"])
+
+
+class Hdfs(Interface):
+    overwrite = Overwrite.NEW_FILE
+    partial = (*Interface.partial, "put", "append")
+    serves_admins = False
+
+    def call(self, name, *arguments):
+        # The library reads the name whenever it connects, so only one user's client exists at a time.
+        os.environ["HADOOP_USER_NAME"] = self.user
+        self.client = hdfs_native.Client("hdfs://127.0.0.1:8020")
+        try:
+            return super().call(name, *arguments)
+        finally:
+            del self.client
+
+    def read(self, path):
+        return self.client.read(path).read()
+
+    def list(self, path):
+        return {basename(entry.path): None if entry.isdir else entry.length for entry in self.client.list_status(path)}
+
+    def usage(self, path):
+        summary = self.client.get_content_summary(path)
+        return summary.length, summary.file_count
+
+    def put(self, path, data):
+        self.send(self.client.inner.create(path, hdfs_native.WriteOptions(permission=0o644, overwrite=True)), data)
+
+    def append(self, path, data):
+        # A writer that failed may still have the lease.
+        self.client.recover_lease(path)
+        self.send(self.client.inner.append(path), data)
+
+    @staticmethod
+    def send(writer, data):
+        """Takes the raw writer, because the wrapper would close a failed file again when it is garbage collected."""
+        writer.write(data)
+        writer.close()
+
+    def rename(self, source, target):
+        self.client.rename(source, target, True)
+
+    def mkdir(self, path):
+        self.client.mkdirs(path)
+
+    def remove(self, path):
+        if not self.client.delete(path, True):
+            raise FileNotFoundError(path)
+
+    remove_tree = remove
+
+    def chmod(self, path, mode):
+        self.client.set_permission(path, mode)
+
+    def grant(self, path, reader):
+        self.client.modify_acl_entries(path, [hdfs_native.AclEntry("user", "access", "r--", reader)])
+
+
+class Nbd(Interface):
+    """The gateway serves any regular file as a volume."""
+
+    partial = ("write",)
+    serves_admins = False
+
+    library = ctypes.CDLL("libnbd.so.0")
+    library.nbd_create.restype = ctypes.c_void_p
+    library.nbd_get_error.restype = ctypes.c_char_p
+
+    @contextlib.contextmanager
+    def attach(self, path):
+        handle = ctypes.c_void_p(self.library.nbd_create())
+
+        def request(name, *arguments):
+            arguments = [ctypes.c_uint64(one) if isinstance(one, int) else one for one in arguments]
+            result = getattr(self.library, f"nbd_{name}")(handle, *arguments)
+            if result < 0:
+                raise OSError(self.library.nbd_get_error().decode())
+            return result
+
+        try:
+            request("connect_uri", f"nbd+unix://{path}?socket={self.user}.sock".encode())
+            yield request
+        finally:
+            # This waits until the gateway has flushed and closed the connection.
+            self.library.nbd_shutdown(handle, 0)
+            self.library.nbd_close(handle)
+
+    def read(self, path):
+        with self.attach(path) as request:
+            buffer = ctypes.create_string_buffer(request("get_size"))
+            if len(buffer):
+                request("pread", buffer, len(buffer), 0, 0)
+            return buffer.raw
+
+    def write(self, path, offset, data):
+        with self.attach(path) as request:
+            request("pwrite", data, len(data), offset, 0)
+            request("flush", 0)
+
+
+def of_user(user):
+    kinds = (CommandLine, Python, Mount, WritebackMount, S3, Hdfs, Nbd)
+    return {kind: kind(user) for kind in kinds if kind.serves_admins or user != ADMIN}

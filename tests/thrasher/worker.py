@@ -1,0 +1,137 @@
+"""Works on one user's directory until its input ends: worker.py OWNER SEED SHARDS [SCHEME]
+
+Between two operations it reads a request from standard input, which names a method of Worker and its arguments. It
+answers with one line. It exits with a traceback when it finds a defect.
+"""
+
+import os
+import random
+import re
+import select
+import sys
+import time
+
+from driver import DENIED, CallFailed, log
+from interfaces import S3
+from model import ADMIN, is_live
+from operations import Operations
+
+# The mean pause between operations, in seconds.
+PACE = 0.02
+
+# So many operations in a row must succeed after a fault.
+PROGRESS = 5
+
+# The errors that each kind of round may cause. An outage must not look like a missing file or permission.
+UNAVAILABLE = f"^(?!.*({DENIED}|NotFound|no ?such))"
+TOLERATED = {
+    # Deleted files are purged early, and the HDFS protocol cannot give the cause of a failed write.
+    "FullDrives": "space|full|InsufficientStorage|nothing to restore|DataTransferError",
+    "PowerCut": UNAVAILABLE,
+    "Outage": UNAVAILABLE,
+    "Restore": UNAVAILABLE,
+    "Frontends": ".",
+}
+
+
+class Worker:
+    def __init__(self, operations):
+        self.operations = operations
+        self.running = True
+        self.tolerated = None
+        self.errors = 0
+
+    def attempt(self, action):
+        """Returns whether the action has succeeded."""
+        try:
+            action()
+        except CallFailed as error:
+            if not (self.tolerated and re.search(self.tolerated, str(error), re.IGNORECASE)):
+                raise
+            log(f"tolerated: {error}")
+            self.errors += 1
+            time.sleep(0.5)
+            return False
+        return True
+
+    def retry(self, action):
+        while not self.attempt(action):
+            pass
+
+    def step(self):
+        if self.attempt(self.operations.run_one):
+            return True
+        if self.operations.pending:
+            self.retry(self.learn_outcome)
+        return False
+
+    def learn_outcome(self):
+        self.abort_uploads()
+        self.operations.compare()
+
+    def abort_uploads(self):
+        ops = self.operations
+        ops.call(ops.interfaces[ops.owner][S3], "abort_uploads", ops.root)
+
+    # Requests
+
+    def tolerate(self, kind):
+        """Calls may fail until the next `progress`."""
+        self.tolerated = TOLERATED[kind]
+
+    def progress(self):
+        """Waits until operations succeed. From then on, every call must."""
+        while not all(self.step() for _ in range(PROGRESS)):
+            pass
+        self.tolerated = None
+
+    def pause(self):
+        self.running = False
+
+    def restored(self, lost_at):
+        """Continues after the metadata was lost at that time, and restored."""
+        ages = []
+        self.retry(self.abort_uploads)
+        self.retry(lambda: ages.append(self.operations.follow_restore(float(lost_at))))
+        self.running = True
+        return f"the restore lost the changes of {ages[0]:.1f} s"
+
+    def verify(self):
+        """Stops, and reads the live tree through every interface, and each entry of a snapshot through one."""
+        self.pause()
+        ops = self.operations
+        calls = dict(sorted(ops.calls.items()))
+        ops.compare()
+        for path, node in ops.tree.items():
+            user = ops.owner if ops.tree.may_read(ops.owner, path) else ADMIN
+            offering = ops.offering(user, "list" if node.is_dir else "read", path)
+            for interface in offering if is_live(path) else [ops.random.choice(offering)]:
+                ops.check_read(interface, path)
+        for interface in ops.offering(ADMIN, "usage"):
+            ops.check_usage(interface, ops.root)
+        return f"{sum(calls.values())} calls, {self.errors} tolerated errors: {calls}"
+
+    def clear(self):
+        ops = self.operations
+        for snapshot in ops.pick(ADMIN, "json").json("snapshot", "list", ops.root):
+            for hold in snapshot["holds"]:
+                ops.run(ADMIN, "snapshot", "hold", ops.root, snapshot["name"], hold, "--release")
+        ops.run(ADMIN, "rm", "-r", "--snapshots", ops.root)
+
+
+def main(owner, seed, shards, erasure=None):
+    os.umask(0o022)
+    os.setgroups([])
+    worker = Worker(Operations(owner, random.Random(f"{owner} {seed}"), int(shards), erasure))
+    while True:
+        if not select.select([sys.stdin], [], [], random.uniform(0, 2 * PACE) if worker.running else None)[0]:
+            worker.step()
+        elif request := sys.stdin.readline().split():
+            log(f"request: {request}")
+            print(getattr(worker, request[0])(*request[1:]) or "", flush=True)
+        else:
+            return
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
