@@ -24,6 +24,7 @@ use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
+use quarry_common::wire::meta::fsck::Reconciliation;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply, not_leader};
 use quarry_dataserver::DataserverConfig;
@@ -41,6 +42,8 @@ use quarry_metaserver::state::{accounts, certificates, data_records, gateway, jo
 use quarry_metaserver::state::{commit, copies, prepared};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig, gather, intershard, transaction};
 use quarry_metaserver_state::cluster::map_state::pool_changes::PoolsRecord;
+use quarry_metaserver_state::cluster::protection::ProtectionRecord;
+use quarry_metaserver_state::contents::rewrites::RewritesRecord;
 use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -169,6 +172,9 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<prepared::LockSetRecord>("LockSetRecord"),
         record::<prepared::SummaryRecord>("SummaryRecord"),
         record::<Cancellations>("Cancellations"),
+        record::<ProtectionRecord>("ProtectionRecord"),
+        record::<RewritesRecord>("RewritesRecord"),
+        record::<Reconciliation>("Reconciliation"),
         record::<PoolsRecord>("PoolsRecord"),
         state_keys(),
     ];

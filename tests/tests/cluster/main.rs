@@ -3,6 +3,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod cli;
+mod combined;
 mod coordination;
 mod drills;
 mod hdfs;

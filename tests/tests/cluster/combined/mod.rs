@@ -1,0 +1,7 @@
+//! Features in combination.
+
+mod archive;
+mod checkpoints;
+mod erasure;
+mod settings;
+mod shards;
