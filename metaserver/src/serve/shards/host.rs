@@ -1,5 +1,6 @@
 //! Connects the code that works across shards to this leader's log, state, network and clock.
 
+use super::calls::{Call, LONG_CALL};
 use crate::serve::ShardService;
 use crate::shards::commit;
 use crate::shards::link::{BoxFuture, Host};
@@ -7,8 +8,10 @@ use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
 use quarry_common::wire::meta::txn::InDoubt;
+use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::KvRead;
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,6 +86,10 @@ impl Host for ShardService {
 
     fn recall(&self, roots: Vec<quarry_common::ids::InodeId>) -> BoxFuture<'_, ()> {
         Box::pin(async move { self.recall_briefly(&roots).await })
+    }
+
+    fn forecast(&self, to: ShardId, part: Part) -> BoxFuture<'_, Result<Vec<Demand>>> {
+        Box::pin(self.ask_shard(to, Call::Forecast(Box::new(part)), LONG_CALL))
     }
 
     fn now(&self) -> Duration {

@@ -13,8 +13,10 @@ use crate::shards::commit::FaultPoint;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
+use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::KvRead;
 use std::pin::Pin;
 use std::time::Duration;
@@ -71,6 +73,14 @@ pub trait Host: Send + Sync {
     ) -> BoxFuture<'_, Result<Bytes>> {
         let code = quarry_common::Code::NotSupported;
         let error = quarry_common::Error::new(code, "this leader has no data plane");
+        Box::pin(std::future::ready(Err(error)))
+    }
+
+    /// Asks the leader of `to` what a part would add to its quotas. This changes and locks nothing.
+    #[doc(hidden)]
+    fn forecast(&self, _to: ShardId, _part: Part) -> BoxFuture<'_, Result<Vec<Demand>>> {
+        let code = quarry_common::Code::NotSupported;
+        let error = quarry_common::Error::new(code, "this leader cannot divide quotas");
         Box::pin(std::future::ready(Err(error)))
     }
 

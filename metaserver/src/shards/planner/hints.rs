@@ -116,7 +116,7 @@ impl Hints<'_> {
             | Op::PublishPath(_)
             | Op::MkdirInShard { .. }
             | Op::SetQuota { .. }
-            | Op::Object(ObjectOp::Delete { .. }) => {
+            | Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => {
                 op.main_inode().map_or(Ok(()), |inode| self.inode(inode))
             }
         }

@@ -3,19 +3,23 @@
 
 use super::ids::Pool;
 use super::message::{self, Request, unexpected};
-use super::plan::{Job, Planned, plan};
-use super::reply;
+use super::plan::{Job, Planned, plan, system_part};
+use super::{quotas, reply};
 use crate::shards::commit::{Completion, Driver, Plan};
 use crate::shards::link::{BoxFuture, Host, back_off};
 use quarry_common::ids::{InodeId, RequestNumber, SessionId, ShardId, Version};
-use quarry_common::wire::meta::{Caller, Op, OpReply};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::{Caller, Op, OpReply, Transaction};
 use quarry_common::{Code, Error, Result, codec};
+use quarry_metaserver_state::engine::level;
 use quarry_metaserver_state::engine::sharding::crossing::shadowing_shards;
+use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::{Answer, Reply, Veto};
 use quarry_metaserver_state::format::step;
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_state::sessions::session;
 use quarry_metaserver_state::shards::prepared;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -30,6 +34,8 @@ const TRANSACTIONS_MAX: usize = 256;
 pub struct Planner {
     ids: Pool,
     slots: Semaphore,
+    /// Held while a quota is divided. The commands that exceed a share together need only one division.
+    dividing: Semaphore,
 }
 
 impl Default for Planner {
@@ -37,6 +43,7 @@ impl Default for Planner {
         Planner {
             ids: Pool::default(),
             slots: Semaphore::new(TRANSACTIONS_MAX),
+            dividing: Semaphore::new(1),
         }
     }
 }
@@ -93,6 +100,8 @@ enum Attempt {
     Failed(Result<OpReply>),
     /// It has changed nothing for this reason, and a later attempt may succeed.
     Blocked(Error),
+    /// It has prepared the next attempt, which follows at once, however long this one took.
+    Again,
     /// Another transaction for the same request has not finished.
     Pending,
 }
@@ -103,6 +112,10 @@ struct Retries {
     count: u32,
     /// The code with which a participant refused a step of the previous attempt.
     refused: Option<Code>,
+    /// Whether a participant was short of a quota, so that the next attempt must provide shares.
+    needs_shares: bool,
+    /// Whether an attempt has ended with [`Attempt::Again`].
+    has_repeated: bool,
 }
 
 impl Retries {
@@ -111,6 +124,16 @@ impl Retries {
             until: host.now() + RETRY_FOR,
             count: 0,
             refused: None,
+            needs_shares: false,
+            has_repeated: false,
+        }
+    }
+
+    /// Repeats the job at once the first time, and after that only with a backoff.
+    fn again(&mut self, cause: Error) -> Attempt {
+        match std::mem::replace(&mut self.has_repeated, true) {
+            false => Attempt::Again,
+            true => Attempt::Blocked(cause),
         }
     }
 
@@ -146,7 +169,12 @@ impl Leader<'_> {
         let mut is_local = !names_other_shard(self.host.shard(), mutation.op);
         loop {
             let attempt = match is_local {
-                true => Attempt::Done(propose().await),
+                true => match propose().await {
+                    Ok(Reply::NeedsQuota(demands)) => {
+                        Box::pin(self.enlarge_shares(mutation.op, demands, &mut retries)).await?
+                    }
+                    answer => Attempt::Done(answer),
+                },
                 // Boxed, because most mutations never get here.
                 false => Box::pin(self.attempt(Job::Request(mutation), &mut retries)).await?,
             };
@@ -159,6 +187,7 @@ impl Leader<'_> {
                     self.retry(mutation, prepared::locked(), &mut retries).await
                 }
                 Attempt::Blocked(cause) => self.retry(mutation, cause, &mut retries).await,
+                Attempt::Again => None,
                 Attempt::Done(answer) => Some(answer),
                 Attempt::Failed(result) => Some(self.answer(mutation, result).await),
                 Attempt::Pending => Some(Ok(Reply::Pending)),
@@ -230,6 +259,7 @@ impl Leader<'_> {
                 Attempt::Done(answer) => return answer.map(drop),
                 Attempt::Failed(result) => return result.map(drop),
                 Attempt::Blocked(cause) => cause,
+                Attempt::Again => continue,
                 Attempt::Pending => prepared::pending(),
             };
             if !retries.wait(self.host).await {
@@ -252,11 +282,20 @@ impl Leader<'_> {
             Ok(()) => plan(self.host, &self.planner.ids, job).await,
             Err(error) => Err(error),
         };
-        let parts = match planned {
+        let mut parts = match planned {
             Ok(Planned::Parts(parts)) => parts,
             Ok(Planned::Failed(result)) => return Ok(Attempt::Failed(result)),
             Err(error) => return not_started(error),
         };
+        if let Job::Request(mutation) = job {
+            let provided = match std::mem::take(&mut retries.needs_shares) {
+                true => quotas::provide(self.host, &mut parts).await,
+                false => Box::pin(self.check_dry_run(mutation)).await,
+            };
+            if let Err(error) = provided {
+                return without_shares(mutation.op, error);
+            }
+        }
         let (seen, request) = match job {
             Job::Request(mutation) => (mutation.seen, Some((mutation.session, mutation.number))),
             Job::Schedule(..) => (Version::default(), None),
@@ -278,6 +317,64 @@ impl Leader<'_> {
         }
     }
 
+    /// Obtains the shares of quotas that a command of this shard lacks, or refuses the command.
+    async fn enlarge_shares(
+        self,
+        op: &Op,
+        demands: Vec<Demand>,
+        retries: &mut Retries,
+    ) -> Result<Attempt> {
+        let shard = self.host.shard();
+        let mut parts = BTreeMap::from([(shard, system_part())]);
+        if let Err(error) = quotas::divide(self.host, [(shard, demands)].into(), &mut parts).await {
+            return without_shares(op, error);
+        }
+        let text = "other writers compete for a quota that spans shards: try again";
+        let contended = Error::new(Code::Overloaded, text);
+        let Ok(_dividing) = self.planner.dividing.try_acquire() else {
+            return Ok(Attempt::Blocked(contended));
+        };
+        let plan = Plan {
+            seen: Version::default(),
+            request: None,
+            parts,
+        };
+        match self.driver.coordinate(self.host, plan).await {
+            Ok(Completion::Committed { .. }) => Ok(retries.again(contended)),
+            Ok(Completion::Vetoed(_)) => Ok(Attempt::Blocked(contended)),
+            // Whatever has become of the division, the command has not run.
+            Ok(Completion::Aborted(error)) | Err(error) => not_started(error),
+        }
+    }
+
+    /// Checks the quotas for the dry run of a user's transaction, which has no steps that a participant could check.
+    async fn check_dry_run(self, mutation: &Mutation<'_>) -> Result<()> {
+        let Op::Transact(transaction) = mutation.op else {
+            return Ok(());
+        };
+        if !transaction.dry_run || !self.divides_quotas() {
+            return Ok(());
+        }
+        let op = &Op::Transact(Transaction {
+            dry_run: false,
+            ..transaction.clone()
+        });
+        let real = Mutation { op, ..*mutation };
+        let planned = plan(self.host, &self.planner.ids, Job::Request(&real)).await?;
+        let Planned::Parts(mut parts) = planned else {
+            return Ok(());
+        };
+        match quotas::provide(self.host, &mut parts).await {
+            Err(error) if error.code.is_quota() => Err(error),
+            // The votes report everything else.
+            _ => Ok(()),
+        }
+    }
+
+    fn divides_quotas(self) -> bool {
+        level::load(&*self.host.view()).is_ok_and(|level| level >= FeatureLevel::V3)
+    }
+
     /// Gives the write-back mounts in the other shards a moment to flush before a snapshot.
     async fn recall_for_snapshot(self, job: Job<'_>) -> Result<()> {
         let dir = match job {
@@ -295,6 +392,7 @@ impl Leader<'_> {
 
     async fn after_vetoes(self, vetoes: Vec<(ShardId, Veto)>, retries: &mut Retries) -> Attempt {
         let (mut recalls, mut cause, mut refusal) = (Vec::new(), None, None);
+        let mut shortage = None;
         for (shard, veto) in vetoes {
             match veto {
                 Veto::Answered(answer) => return Attempt::Done(answer.map(Reply::Op)),
@@ -309,6 +407,9 @@ impl Leader<'_> {
                     recalls.push((shard, Request::Recall(roots)));
                 }
                 Veto::Refused(error) if error.code == Code::Changed => cause = Some(error),
+                Veto::Refused(error) if error.code.is_quota() && self.divides_quotas() => {
+                    shortage = Some(error);
+                }
                 Veto::Refused(error) => refusal = Some(error),
             }
         }
@@ -316,6 +417,7 @@ impl Leader<'_> {
             cause = Some(error);
         }
         let previous = retries.refused.take();
+        retries.needs_shares = shortage.is_some() && refusal.is_none();
         match (cause, refusal) {
             (Some(cause), _) => Attempt::Blocked(cause),
             // Every fact held twice, so the step is refused for something that a dry run does not see, such as the
@@ -325,8 +427,16 @@ impl Leader<'_> {
                 retries.refused = Some(error.code);
                 Attempt::Blocked(error)
             }
-            (None, None) => Attempt::Blocked(unexpected(&"no veto")),
+            (None, None) => retries.again(shortage.unwrap_or_else(|| unexpected(&"no veto"))),
         }
+    }
+}
+
+/// Classifies the failure to obtain shares of a quota.
+fn without_shares(op: &Op, error: Error) -> Result<Attempt> {
+    match error.code.is_quota() {
+        true => Ok(Attempt::Failed(quotas::refuse(op, error))),
+        false => not_started(error),
     }
 }
 

@@ -12,6 +12,7 @@ mod ids;
 mod leader;
 mod message;
 mod plan;
+mod quotas;
 mod reply;
 mod shadows;
 #[cfg(test)]
@@ -23,3 +24,4 @@ mod view;
 pub use fetch::{Fetched, Want};
 pub use leader::{Leader, Mutation, Planner};
 pub use message::{Request, Response, handle};
+pub(crate) use quotas::forecast;

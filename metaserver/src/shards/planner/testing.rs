@@ -15,9 +15,11 @@ use quarry_metaserver_state::cluster::copies::{self, Stamp, Update};
 use quarry_metaserver_state::engine::sharding::{locks, shard_table};
 use quarry_metaserver_state::engine::txn::load;
 use quarry_metaserver_state::format::keys;
+use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::records::{DentryRecord, InodeRecord};
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::{Family, KvRead, Memory};
 use std::future::{poll_fn, ready};
 use std::pin::pin;
@@ -87,6 +89,14 @@ impl Host for Node {
             }
             let (shared, shard) = (self.shared.clone(), to);
             link::handle(&Node { shared, shard }, &request).await
+        })
+    }
+
+    fn forecast(&self, to: ShardId, part: Part) -> BoxFuture<'_, Result<Vec<Demand>>> {
+        Box::pin(async move {
+            self.sleep(TICK).await;
+            let view = self.shared().worlds[to.0 as usize].kv.view();
+            super::forecast(&*view, &part)
         })
     }
 

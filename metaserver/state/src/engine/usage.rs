@@ -14,6 +14,7 @@ use crate::format::records::{InodeRecord, UsageRecord};
 use crate::format::removed_record::RemovedRecord;
 use crate::format::{hidden, keys};
 use quarry_common::ids::InodeId;
+use quarry_common::version::FeatureLevel;
 use quarry_metaserver_store::Family;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -72,6 +73,15 @@ impl UsageChange {
             files: self.files.wrapping_neg(),
             directories: self.directories.wrapping_neg(),
             removed: self.removed.wrapping_neg(),
+        }
+    }
+
+    fn increases(self) -> UsageChange {
+        UsageChange {
+            bytes: self.bytes.max(0),
+            files: self.files.max(0),
+            directories: self.directories.max(0),
+            removed: self.removed.max(0),
         }
     }
 
@@ -138,13 +148,22 @@ impl UsageChanges {
     }
 
     /// For each directory, the sum of the changes directly in it, and the sum of those that a quota may refuse.
-    pub(crate) fn pending(&self) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
+    ///
+    /// From level 3 on the second sum has only increases. A removed directory subtracts a file whose usage merely moves
+    /// to another hard link, and that must not offset real growth in the same command.
+    pub(crate) fn pending(
+        &self,
+        level: FeatureLevel,
+    ) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
         let mut pending: BTreeMap<InodeId, (UsageChange, UsageChange)> = BTreeMap::new();
         for (directory, change, is_charged) in &self.noted {
             let (all, charged) = pending.entry(*directory).or_default();
             all.add(*change);
             if *is_charged {
-                charged.add(*change);
+                charged.add(match level >= FeatureLevel::V3 {
+                    true => change.increases(),
+                    false => *change,
+                });
             }
         }
         pending

@@ -10,6 +10,7 @@ pub mod history_records;
 pub mod keys;
 pub mod op_error;
 pub mod place;
+pub mod quota_demand;
 pub mod records;
 pub(crate) mod refusal;
 pub mod removed_record;

@@ -1,5 +1,6 @@
 //! The replies to commands. Sessions store them in encoded form.
 
+use super::quota_demand::Demand;
 use crate::protocol::{Horizon, Status};
 use bytes::Bytes;
 use quarry_common::ids::{DiskId, InodeId, ServerId, SessionId, Version};
@@ -51,6 +52,9 @@ pub enum Reply {
     Inodes(InodeId),
     /// To `Commit`.
     Commit(Response),
+    /// To `Mutate`, from feature level 3 on: it was not run, because it exceeds this shard's shares of these quotas.
+    #[doc(hidden)]
+    NeedsQuota(Vec<Demand>),
 }
 
 /// The reply to a [`Command`](crate::shards::commit::Command).

@@ -25,10 +25,10 @@ fn commands_set_show_and_obey_quotas(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["quota", "set", "/team", "--bytes", "1.5M"])?;
     dev.ok(["quota", "set", "/team", "--files", "1M"])?;
     dev.ok(["quota", "set", "/apart", "--files", "0"])?;
+    dev.ok(["put", local, "/team/far/first"])?;
     for dir in ["/team", "/team/far"] {
-        let (first, second) = (format!("{dir}/first"), format!("{dir}/second"));
-        dev.ok(["put", local, first.as_str()])?;
-        for command in [["put", local], ["cp", first.as_str()]] {
+        let second = format!("{dir}/second");
+        for command in [["put", local], ["cp", "/team/far/first"]] {
             let said = dev.refused([&command[..], &[second.as_str()]].concat())?;
             ensure!(said.contains("quota of '/team' exceeded"), "{said}");
         }
@@ -36,12 +36,24 @@ fn commands_set_show_and_obey_quotas(dev: &Dev, scratch: &Path) -> Result<()> {
     let said = dev.refused(["mv", "/team/far/first", "/apart/first"])?;
     ensure!(said.contains("quota of '/apart' exceeded"), "{said}");
 
+    for path in ["/team", "/team/far/first"] {
+        let space: Value = serde_json::from_slice(&dev.ok(["df", "--json", "/", path])?.stdout)?;
+        let shown = json!([space["total"], space["used"], space["available"]]);
+        assert_eq!(shown, json!([3 * MIB / 2, MIB, MIB / 2]));
+    }
+    let table = String::from_utf8(dev.ok(["df", "-i", "/", "/team"])?.stdout)?;
+    ensure!(
+        table.lines().count() == 3 && table.contains(" 999998 "),
+        "{table}"
+    );
+
+    dev.ok(["quota", "set", "/team", "--bytes", "0.5M"])?;
     let team = json!({
         "path": "/team",
-        "bytes_limit": 3 * MIB / 2,
-        "bytes_used": 2 * MIB,
+        "bytes_limit": MIB / 2,
+        "bytes_used": MIB,
         "files_limit": 1_000_000,
-        "files_used": 3,
+        "files_used": 2,
         "spans_shards": true,
     });
     assert_eq!(quotas(dev, &["get", "/team/far"])?, json!([team]));

@@ -11,6 +11,7 @@ use quarry_client::{Client, escaped};
 use quarry_common::note;
 use quarry_common::size::{self as sizes, Kilobyte};
 use quarry_common::typed::clean;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::quota::{LimitChange, QuotaChange, QuotaStatus};
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -116,9 +117,12 @@ async fn change(context: &Context, dir: &RemotePath, limits: QuotaChange) -> Res
     let apply = async |client: &Client| {
         client.set_quota(dir.bytes(), limits).await?;
         let inode = client.stat(dir.bytes()).await?.inode;
-        Ok((inode, client.quotas_inode(inode).await?))
+        let quotas = client.quotas_inode(inode).await?;
+        let is_per_shard = quotas.iter().any(|it| it.dir == inode && it.spans_shards)
+            && (client.servers().await).is_ok_and(|servers| servers.level < FeatureLevel::V3);
+        Ok((inode, quotas, is_per_shard))
     };
-    let (inode, quotas) = context.with_client(apply).await?;
+    let (inode, quotas, is_per_shard) = context.with_client(apply).await?;
     if let Some(own) = quotas.iter().find(|status| status.dir == inode) {
         if is_over(own) {
             note!(
@@ -126,9 +130,10 @@ async fn change(context: &Context, dir: &RemotePath, limits: QuotaChange) -> Res
                 dir.shown()
             );
         }
-        if own.spans_shards {
+        if is_per_shard {
             note!(
-                "quarry quota: {} spans several shards, and each enforces the limits on its own part",
+                "quarry quota: {} spans several shards, and each enforces the limits on its own part until \
+                 'quarry upgrade finalize'",
                 dir.shown()
             );
         }
@@ -173,9 +178,6 @@ fn table(quotas: &[QuotaStatus]) -> String {
         let mut directory = escaped(&status.path);
         if is_over(status) {
             directory.push_str("  (over quota)");
-        }
-        if status.spans_shards {
-            directory.push_str("  (enforced per shard)");
         }
         table.row(vec![
             human(status.bytes),

@@ -83,8 +83,8 @@ pub struct QuotaStatus {
     pub bytes: u64,
     /// The inodes in use, including subdirectories.
     pub files: u64,
-    /// Whether the tree lies in several shards, each of which enforces the limits on its own part. A metaserver then
-    /// reports only the usage in its shard, and the client library adds the rest.
+    /// Whether the tree lies in several shards. A metaserver then reports only the usage in its shard, and the client
+    /// library adds the rest.
     pub spans_shards: bool,
 }
 

@@ -1,6 +1,8 @@
 //! Tests of what only a transaction across shards has: round trips, races, retries and shards that are down.
 
 mod oracle;
+mod quotas;
+mod restores;
 mod snapshots;
 
 use super::testing::Cluster;
@@ -435,7 +437,7 @@ fn the_shadows_of_a_removed_directory_are_dropped() {
 }
 
 #[test]
-fn every_shard_enforces_the_quota_on_its_own_part() {
+fn at_level_2_every_shard_enforces_the_whole_quota_on_its_own_part() {
     let cluster = Cluster::new(3);
     let run = |op| cluster.op(&root(), op);
     let dir = cluster.mkdir(ROOT, "q", 0);

@@ -1,8 +1,10 @@
 //! Applies random operations to three shards and to a single one. Both must answer alike and end with the same tree.
 
+use super::quotas::{limit, raise_level};
 use super::{Cluster, ROOT, chmod, delete_object, put_object, to};
 use crate::testing::{World, publish, root, user};
 use quarry_common::ids::{InodeId, ShardId, Version};
+use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{
     Condition, Expectation, Expected, FileKind, Op, OpReply, Outcome, PLACEMENT_SPREAD,
     PLACEMENT_XATTR, Removal, RenameMode, Staged, Step, Transaction, XattrMode,
@@ -334,7 +336,7 @@ impl Generator {
     }
 }
 
-fn generate(seed: u64, states: &[Box<dyn KvRead>]) -> Op {
+pub(super) fn generate(seed: u64, states: &[Box<dyn KvRead>]) -> Op {
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
         nodes: tree(states),
@@ -343,8 +345,20 @@ fn generate(seed: u64, states: &[Box<dyn KvRead>]) -> Op {
     generator.op()
 }
 
-/// Returns how many operations changed the log of more than one shard.
-fn run(seed: u64) -> usize {
+/// Whether an operation may prune an empty directory. At level 3, one that was placed in another shard stays.
+fn may_prune(op: &Op, states: &[Box<dyn KvRead>]) -> bool {
+    let Op::Object(ObjectOp::Put(put)) = op else {
+        return matches!(op, Op::Object(_));
+    };
+    let path = format!("/{}", String::from_utf8_lossy(&put.path.key));
+    let nodes = tree(states);
+    nodes
+        .iter()
+        .any(|node| node.path == path && node.record.is_directory())
+}
+
+/// Returns how many operations changed the log of more than one shard, and how many a quota refused.
+fn run(seed: u64, has_quota: bool) -> (usize, usize) {
     let (cluster, mut oracle) = (Cluster::new(3), World::in_memory());
     oracle.act(Action::RaiseFeatureLevel(2)).unwrap();
     let seconds = Some(100_000);
@@ -352,7 +366,14 @@ fn run(seed: u64) -> usize {
         cluster.op(&root(), op.clone()).unwrap();
         oracle.op(&root(), op).unwrap();
     }
-    let (mut rng, mut crossing) = (StdRng::seed_from_u64(seed), 0);
+    if has_quota {
+        raise_level(&cluster);
+        oracle.act(Action::RaiseFeatureLevel(3)).unwrap();
+        let op = limit(ROOT, 6 + seed % 10, 15 + seed % 20);
+        cluster.op(&root(), op.clone()).unwrap();
+        oracle.op(&root(), op).unwrap();
+    }
+    let (mut rng, mut crossing, mut exceeding) = (StdRng::seed_from_u64(seed), 0, 0);
     for at in 0..150 {
         let caller = if rng.random_range(0..4) == 0 {
             user(7, &[7])
@@ -361,12 +382,16 @@ fn run(seed: u64) -> usize {
         };
         let op_seed = rng.random();
         let op = generate(op_seed, &cluster.views());
+        if has_quota && may_prune(&op, &cluster.views()) {
+            continue;
+        }
         let context = format!("seed {seed}, operation {at} by {}: {op:?}", caller.uid);
         cluster.pass(Duration::from_millis(100));
         cluster.shared().entries.clear();
         let answer = cluster.op(&caller, op);
         let entries = std::mem::take(&mut cluster.shared().entries);
         crossing += usize::from(entries.iter().any(|shard| *shard != entries[0]));
+        exceeding += usize::from(gist(&answer).0.is_some_and(Code::is_quota));
         // Hard links across shards, and the removal of a tree that spans them in one step, are refused by design.
         if !matches!(
             gist(&answer).0,
@@ -390,13 +415,20 @@ fn run(seed: u64) -> usize {
             cluster.check();
         }
     }
-    crossing
+    (crossing, exceeding)
+}
+
+#[test]
+fn three_shards_enforce_a_quota_like_one() {
+    let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
+    let exceeding: usize = (0..seeds).map(|seed| run(seed, true).1).sum();
+    assert!(exceeding as u64 >= 5 * seeds, "only {exceeding} refusals");
 }
 
 #[test]
 fn three_shards_answer_like_one() {
     let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
-    let crossing: usize = (0..seeds).map(run).sum();
+    let crossing: usize = (0..seeds).map(|seed| run(seed, false).0).sum();
     assert!(
         crossing as u64 >= 10 * seeds,
         "only {crossing} operations spanned shards"

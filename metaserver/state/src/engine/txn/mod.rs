@@ -20,6 +20,7 @@ use crate::format::hidden;
 use crate::format::history_records::CoverId;
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
+use crate::format::quota_demand::Demand;
 use crate::format::records::{
     AtimeRecord, DentryRecord, ExtentRecord, Flags, InodeRecord, NumberRecord, OrphanRecord, Record,
 };
@@ -82,6 +83,8 @@ pub struct Txn<'a> {
     pub(crate) shard_state: ShardState,
     /// Whether the present command has met an inode or shadow that needs another shard.
     crosses_border: Cell<bool>,
+    /// The shares of quotas for lack of which the present command was stopped.
+    pub(crate) shortages: Vec<Demand>,
     usage: UsageChanges,
     /// What the present command may still look at.
     looks: ScanBudget,
@@ -164,6 +167,7 @@ impl<'a> Txn<'a> {
             level: FeatureLevel::V1,
             shard_state: ShardState::default(),
             crosses_border: Cell::new(false),
+            shortages: Vec::new(),
             usage: UsageChanges::default(),
             looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
@@ -257,6 +261,7 @@ impl<'a> Txn<'a> {
     pub fn begin(&mut self, version: Version) {
         self.looks = ScanBudget::OF_A_COMMAND;
         self.names_seen = 0;
+        self.shortages.clear();
         self.touched.clear();
         self.go_on(version);
         if let Some(journal) = &mut self.journal {

@@ -1,14 +1,17 @@
 //! Refuses the commands that would take a directory over its quota.
 
 use super::record::{self, ancestry, path_of};
+use super::shares::{self, Share};
 use crate::engine::txn::Txn;
 use crate::engine::usage::{self, UsageChange};
 use crate::format::op_error::{OpError, OpResult};
+use crate::format::quota_demand::{Demand, Unit};
 use crate::format::records::InodeRecord;
 use crate::format::refusal::Subject;
+use crate::format::reply::Reply;
+use crate::format::step::Step;
 use crate::format::text::quoted;
 use quarry_common::ids::InodeId;
-use quarry_common::size::format_size;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::quota::Quota;
 use quarry_common::{Code, Error};
@@ -45,15 +48,102 @@ pub(crate) fn check_so_far(txn: &mut Txn<'_>) -> OpResult<()> {
     }
 }
 
-/// Refuses a command that has increased a usage which is now over its limit. Usage must have been settled before it.
+/// Refuses a command that has increased a usage which is now over its limit, and stops one that only exceeds this
+/// shard's share. Usage must have been settled before it.
 pub(crate) fn check(txn: &mut Txn<'_>) -> OpResult<()> {
+    let shortages = shortages(txn)?;
+    if shortages.is_empty() {
+        return Ok(());
+    }
+    txn.shortages = shortages;
+    Err(txn.needs_transaction())
+}
+
+/// The reply to a command that was stopped because it needs other shards.
+pub(crate) fn deferral(txn: &mut Txn<'_>) -> Reply {
+    match txn.shortages.is_empty() {
+        true => Reply::NeedsTransaction,
+        false => Reply::NeedsQuota(std::mem::take(&mut txn.shortages)),
+    }
+}
+
+/// As [`check`], after the steps of a transaction. The shares that they set must cover the usage, which may have grown
+/// since they were planned.
+pub(crate) fn check_part(txn: &mut Txn<'_>, steps: &[Step]) -> OpResult<()> {
+    let too_small = |dir: InodeId, unit: Unit| -> OpResult<()> {
+        let text = format!("the quota of directory {dir} must be divided among its shards again");
+        Err(Error::new(unit.code(), text).into())
+    };
+    if let Some(demand) = shortages(txn)?.first() {
+        return too_small(demand.dir, demand.unit);
+    }
+    let shares = steps.iter().filter_map(|step| Share::of_step(txn, step));
+    let shares: Vec<Share> = shares.collect();
+    if shares.is_empty() {
+        return Ok(());
+    }
+    let pending = pending(txn);
+    let changed = quotas_above(txn, pending)?;
+    for Share { dir, unit, amount } in shares {
+        let added = changed.get(&dir).map_or(0, |it| measure(unit, it.change));
+        if unit.used(usage::stored(txn, dir)?) + added > i128::from(amount) {
+            return too_small(dir, unit);
+        }
+    }
+    Ok(())
+}
+
+/// The effect of the pending changes on every limit above them.
+pub(crate) fn demands(txn: &mut Txn<'_>) -> OpResult<Vec<Demand>> {
+    let (pending, mut demands) = (pending(txn), Vec::new());
+    for (dir, directory) in quotas_above(txn, pending)? {
+        for (unit, limit) in directory.limits() {
+            let is_short = directory.is_short(txn, dir, unit, limit)?;
+            demands.push(directory.demand(txn, dir, unit, is_short)?);
+        }
+    }
+    Ok(demands)
+}
+
+/// The shares that the pending changes exceed. Refuses the changes if they exceed a quota that is not divided.
+fn shortages(txn: &mut Txn<'_>) -> OpResult<Vec<Demand>> {
+    let mut shortages = Vec::new();
     if !may_have_quotas(txn) {
-        return Ok(());
+        return Ok(shortages);
     }
-    let pending = txn.usage().pending();
+    let pending = pending(txn);
     if !pending.values().any(|(_, charged)| grows(*charged)) {
-        return Ok(());
+        return Ok(shortages);
     }
+    for (dir, directory) in quotas_above(txn, pending)? {
+        if grows(directory.charged) && (txn.level() < FeatureLevel::V3 || grows(directory.change)) {
+            txn.lock_quota(dir);
+        }
+        for (unit, limit) in directory.limits() {
+            if !directory.is_short(txn, dir, unit, limit)? {
+                continue;
+            }
+            let demand = directory.demand(txn, dir, unit, true)?;
+            if !directory.is_divided {
+                let used = unit.used(usage::stored(txn, dir)?);
+                return Err(demand.refusal(limit, used, demand.added).into());
+            }
+            shortages.push(demand);
+        }
+    }
+    Ok(shortages)
+}
+
+fn pending(txn: &mut Txn<'_>) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
+    let level = txn.level();
+    txn.usage().pending(level)
+}
+
+/// Sums the pending changes for each directory with a quota above them.
+fn quotas_above(
+    txn: &Txn<'_>,
+    pending: BTreeMap<InodeId, (UsageChange, UsageChange)>,
+) -> OpResult<BTreeMap<InodeId, Directory>> {
     let mut directories: BTreeMap<InodeId, Directory> = BTreeMap::new();
     for (dir, (change, charged)) in pending {
         let mut next = Some(dir);
@@ -67,21 +157,19 @@ pub(crate) fn check(txn: &mut Txn<'_>) -> OpResult<()> {
             next = directory.parent;
         }
     }
-    for (dir, directory) in directories {
-        if directory.quota != Quota::NONE && grows(directory.charged) {
-            txn.lock_quota(dir);
-            directory.check(txn, dir)?;
-        }
-    }
-    Ok(())
+    directories.retain(|_, directory| directory.quota != Quota::NONE);
+    Ok(directories)
 }
 
-fn inodes(usage: UsageChange) -> i128 {
-    i128::from(usage.files) + i128::from(usage.directories)
+fn measure(unit: Unit, change: UsageChange) -> i128 {
+    match unit {
+        Unit::Bytes => change.bytes,
+        Unit::Files => i128::from(change.files) + i128::from(change.directories),
+    }
 }
 
 fn grows(change: UsageChange) -> bool {
-    change.bytes > 0 || inodes(change) > 0
+    Unit::ALL.iter().any(|unit| measure(*unit, change) > 0)
 }
 
 /// A directory at or above the changes of a command.
@@ -89,6 +177,8 @@ fn grows(change: UsageChange) -> bool {
 struct Directory {
     parent: Option<InodeId>,
     quota: Quota,
+    /// Whether this shard has only a share of it.
+    is_divided: bool,
     /// The sum of the changes below it.
     change: UsageChange,
     /// The same without the changes that are never refused.
@@ -101,36 +191,37 @@ impl Directory {
         Ok(record.map_or_else(Directory::default, |record| Directory {
             parent: (record.parent != dir).then_some(record.parent),
             quota: record.quota(),
+            is_divided: shares::is_divided(txn, &record),
             ..Directory::default()
         }))
     }
 
-    fn check(&self, txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
-        let used = UsageChange::from(usage::stored(txn, dir)?);
-        // The limit, the usage before the command and its increase.
-        let exceeded = |limit: Option<u64>, measure: fn(UsageChange) -> i128| {
-            let (limit, used, added) = (limit?, measure(used), measure(self.change));
-            let is_over = used.saturating_add(added) > i128::from(limit);
-            let shown = |number: i128| u64::try_from(number).unwrap_or(u64::MAX);
-            (is_over && added > 0 && measure(self.charged) > 0)
-                .then(|| (limit, shown(used), shown(added)))
+    fn limits(&self) -> impl Iterator<Item = (Unit, u64)> {
+        let limit = |unit: Unit| Some((unit, unit.limit(self.quota)?));
+        Unit::ALL.map(limit).into_iter().flatten()
+    }
+
+    /// Whether the changes increase the usage beyond what this shard may use of a limit.
+    fn is_short(&self, txn: &Txn<'_>, dir: InodeId, unit: Unit, limit: u64) -> OpResult<bool> {
+        let added = measure(unit, self.change);
+        if added <= 0 || measure(unit, self.charged) <= 0 {
+            return Ok(false);
+        }
+        let allowed = match self.is_divided {
+            true => shares::amount(txn, dir, unit)?,
+            false => limit,
         };
-        let (code, what) = if let Some(bytes) = exceeded(self.quota.bytes, |usage| usage.bytes) {
-            let [limit, used, added] = <[u64; 3]>::from(bytes).map(format_size);
-            let what = format!("{used} of {limit} in use, and {added} more needed");
-            (Code::QuotaExceeded, what)
-        } else if let Some((limit, used, added)) = exceeded(self.quota.files, inodes) {
-            let what =
-                format!("{used} of {limit} files and directories in use, and {added} more needed");
-            (Code::FileQuotaExceeded, what)
-        } else {
-            return Ok(());
-        };
-        let text = format!(
-            "quota of {} exceeded: {what}; delete files, or raise the limit with 'quarry quota set'",
-            name_of(txn, dir)?
-        );
-        Err(Error::new(code, text).into())
+        Ok(unit.used(usage::stored(txn, dir)?).saturating_add(added) > i128::from(allowed))
+    }
+
+    fn demand(&self, txn: &Txn<'_>, dir: InodeId, unit: Unit, is_short: bool) -> OpResult<Demand> {
+        Ok(Demand {
+            dir,
+            name: name_of(txn, dir)?,
+            unit,
+            added: measure(unit, self.change),
+            is_short,
+        })
     }
 }
 

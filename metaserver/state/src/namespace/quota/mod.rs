@@ -3,17 +3,20 @@
 //! A command is checked once, after it has run, on its net effect. That covers every operation that changes usage, and
 //! lets a list replace files within a full quota. A shard without quotas checks nothing.
 //!
-//! Shadows copy the quota of their directory, so each shard enforces the whole limit on its own part of a tree. A
-//! transaction across shards is checked when it is prepared. It locks the directories whose quota it uses until it
-//! commits, so the commit needs no check.
+//! Shadows copy the quota of their directory. Each shard enforces its [`Share`] of the limit on its own part of a
+//! tree, or the whole limit below feature level 3. A transaction across shards is checked when it is prepared. It locks
+//! the directories whose quota it uses until it commits, so the commit needs no check.
 
 mod enforce;
 mod record;
+mod shares;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use enforce::{begin, check, check_link, check_so_far};
+pub(crate) use enforce::{begin, check, check_link, check_part, check_so_far, deferral, demands};
 pub(crate) use record::{ancestry, any, indexed_after, path_of, store};
+pub use shares::Share;
+pub(crate) use shares::revoke as revoke_shares;
 
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};

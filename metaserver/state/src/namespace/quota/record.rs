@@ -2,6 +2,7 @@
 //!
 //! Other inodes keep the released format, and whatever reads or locks a directory also reads or locks its quota.
 
+use super::shares;
 use crate::engine::txn::{Txn, load};
 use crate::format::data_records::Present;
 use crate::format::records::InodeRecord;
@@ -28,6 +29,7 @@ pub(crate) fn store(txn: &mut Txn<'_>, dir: InodeId, record: &mut InodeRecord, q
         return;
     }
     record.set_quota(quota);
+    shares::revoke(txn, dir);
     txn.shard_state.has_quotas = None;
     if quota == Quota::NONE {
         txn.delete(Family::System, key(dir));

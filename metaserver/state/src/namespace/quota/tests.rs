@@ -331,3 +331,93 @@ fn the_list_has_full_pages_and_omits_removed_directories() {
     let indexed = super::indexed_after(&*world.kv, InodeId(0), 1).unwrap();
     assert_eq!(indexed, [page[0].dir]);
 }
+
+/// A shard at level 3 with undelete. `/q` has room for 5 bytes, and has one such file as `a/f`, `b/f` and `c/f`.
+fn linked_thrice() -> (World, InodeId, [InodeId; 3], InodeId) {
+    let (mut world, dir) = World::with_quota(5, 10_000);
+    world.act(Action::RaiseFeatureLevel(3)).unwrap();
+    let seconds = Some(3_600);
+    world.must_accept(Op::SetUndelete { dir, seconds });
+    let trees = ["a", "b", "c"].map(|name| world.subdirectory(dir, name));
+    let file = world.put(trees[0], "f", b"12345").inode;
+    for tree in &trees[1..] {
+        world.link(&root(), file, *tree, "f").unwrap();
+    }
+    (world, dir, trees, file)
+}
+
+fn remove_tree(parent: InodeId, name: &str) -> Op {
+    Op::RemoveTree {
+        parent,
+        name: name.into(),
+        snapshots: false,
+    }
+}
+
+/// Undeletes the last deleted name of a directory.
+fn undelete_last(world: &World, dir: InodeId) -> Op {
+    let read = world.read(&root(), Read::Removed { dir, after: None });
+    let Ok(ReadReply::Removed(mut removed)) = read else {
+        panic!("{read:?}");
+    };
+    let last = removed.pop().unwrap();
+    Op::Undelete {
+        dir,
+        name: last.name.clone(),
+        at: last.at,
+        to: dir,
+        to_name: last.name,
+    }
+}
+
+#[test]
+fn a_linked_file_counts_while_any_of_its_trees_is_live() {
+    let (mut world, dir, _, file) = linked_thrice();
+    let name = b"s".to_vec();
+    world.must_accept(Op::TakeSnapshot { dir, name });
+    for name in ["a", "c"] {
+        world.must_accept(remove_tree(dir, name));
+        assert_eq!(world.quota_usage(dir).0, 5);
+        world.must_refuse(resize(file, 6), Code::QuotaExceeded);
+    }
+    world.must_accept(remove_tree(dir, "b"));
+    assert_eq!(world.quota_usage(dir), (0, 0));
+    let undelete = undelete_last(&world, dir);
+    world.put(dir, "other", b"1");
+    world.must_refuse(undelete.clone(), Code::QuotaExceeded);
+    world.must_accept(unlink(dir, "other"));
+    world.must_accept(undelete);
+    assert_eq!(world.quota_usage(dir), (5, 2));
+}
+
+#[test]
+fn a_name_in_a_removed_tree_is_primary_only_if_there_is_no_other() {
+    let (mut world, dir, [a, b, c], _) = linked_thrice();
+    world.must_accept(remove_tree(dir, "b"));
+    let mut bytes_after = |op| {
+        world.must_accept(op);
+        world.quota_usage(dir).0
+    };
+    assert_eq!(bytes_after(unlink(a, "f")), 5);
+    assert_eq!(bytes_after(rename((c, "f"), (b, "g"))), 0);
+    assert_eq!(bytes_after(rename((b, "f"), (c, "f"))), 5);
+    assert_eq!(bytes_after(unlink(c, "f")), 0);
+    let undelete = undelete_last(&world, a);
+    world.must_accept(undelete);
+    assert_eq!(world.quota_usage(dir).0, 5);
+}
+
+#[test]
+fn the_links_of_a_large_tree_are_found_in_bounded_commands() {
+    let (mut world, dir, [a, ..], _) = linked_thrice();
+    let sub = world.subdirectory(a, "before f");
+    for number in 0..600 {
+        world.put(sub, &number.to_string(), b"");
+    }
+    world.must_accept(remove_tree(dir, "a"));
+    world.restart();
+    let commands = (1..100).find(|_| !world.purge(Vec::new(), 20).1);
+    assert!(commands > Some(2), "{commands:?}");
+    assert_eq!(world.quota_usage(dir), (5, 3));
+    assert_eq!(faults(&*world.kv), Vec::<String>::new());
+}

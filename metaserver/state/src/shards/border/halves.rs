@@ -17,6 +17,7 @@ use crate::format::removed_record::RemovedRecord;
 use crate::format::shard_set::ShardSet;
 use crate::format::step::{Attributes, Entry, Step, Target};
 use crate::namespace::names::{entry, links};
+use crate::namespace::quota::Share;
 use crate::namespace::shadows::{self, outdated, require};
 use crate::namespace::{retired_directories, undelete, xattr_store};
 use crate::ops::entries::{remove_tree, rename};
@@ -40,6 +41,11 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, steps: &[Step]) -> OpResult<()>
 }
 
 fn run_step(txn: &mut Txn<'_>, actor: &Actor<'_>, step: &Step) -> OpResult<()> {
+    if let Some(share) = Share::of_step(txn, step) {
+        require(txn.find_ancestor(share.dir)?.is_some())?;
+        share.store(txn);
+        return Ok(());
+    }
     match step {
         Step::Local {
             session,

@@ -10,6 +10,7 @@ use crate::format::records::{DentryRecord, Flags, InodeRecord, XattrRecord};
 use crate::format::span::Span;
 use crate::ops::gateway::calls;
 use quarry_common::ids::{InodeId, Uid, Version};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{CallKey, Expectation};
 use quarry_common::{Code, Error, codec};
 use quarry_metaserver_store::Family;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 pub enum Fact {
     /// A name or a version is as expected. The plan has checked the permission to know that.
     Expected(Expectation),
-    /// An inode has the same permissions and the same place in the tree.
+    /// An inode has the same permissions and the same place in the tree, or else the same quota and shadows.
     Inode {
         /// The inode.
         inode: InodeId,
@@ -54,6 +55,13 @@ impl Fact {
         Fact::Inode { inode, digest }
     }
 
+    /// The fact that a directory keeps the quota and the shadows that `record` shows. It needs feature level 3.
+    #[doc(hidden)]
+    pub fn quota(inode: InodeId, record: &InodeRecord) -> Fact {
+        let digest = quota_digest(record);
+        Fact::Inode { inode, digest }
+    }
+
     /// The inode whose entry count or version this fact states. Every change of a directory's entries changes those.
     pub fn versioned_inode(&self) -> Option<InodeId> {
         match self {
@@ -70,7 +78,10 @@ impl Fact {
             Fact::Expected(expectation) => is_as_expected(txn, expectation)?,
             Fact::Inode { inode, digest: old } => {
                 let record = txn.find_inode(*inode)?;
-                record.is_some_and(|record| digest(&record) == *old)
+                record.is_some_and(|record| {
+                    digest(&record) == *old
+                        || (txn.level() >= FeatureLevel::V3 && quota_digest(&record) == *old)
+                })
             }
             Fact::Xattr {
                 inode,
@@ -108,6 +119,11 @@ fn digest(record: &InodeRecord) -> u64 {
     let access = (record.mode, record.uid, record.gid, flags);
     let place = (record.parent, &record.name, record.links, record.undelete);
     xxhash_rust::xxh3::xxh3_64(&codec::encode(&(access, place)))
+}
+
+fn quota_digest(record: &InodeRecord) -> u64 {
+    let fields = ("quota", record.quota(), record.shadowed_by());
+    xxhash_rust::xxh3::xxh3_64(&codec::encode(&fields))
 }
 
 fn is_as_expected(txn: &mut Txn<'_>, expectation: &Expectation) -> OpResult<bool> {

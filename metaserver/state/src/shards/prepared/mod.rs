@@ -12,6 +12,8 @@ mod reads;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::namespace::quota::Share;
 pub use facts::Fact;
 pub use reads::{is_changing, read, unless_changing};
 
@@ -22,6 +24,7 @@ use crate::engine::sharding::locks::{self, Lock, Mode, Resource};
 use crate::engine::txn::{Actor, Txn, load};
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
+use crate::format::quota_demand::Demand;
 use crate::format::records::Record;
 use crate::format::reply::{Answer, Reply, Veto};
 use crate::format::step::Step;
@@ -182,6 +185,14 @@ pub fn prepare(txn: &mut Txn<'_>, id: TxnId, part: Part) -> Result<Result<(), Ve
     Ok(Ok(()))
 }
 
+/// Runs a part in a `txn` that the caller discards, and returns its effect on quotas.
+#[doc(hidden)]
+pub fn demands(txn: &mut Txn<'_>, part: &Part) -> OpResult<Vec<Demand>> {
+    facts::check(txn, &part.facts)?;
+    part.run_steps(txn)?;
+    quota::demands(txn)
+}
+
 /// Runs a part and rolls it back. Returns what it must lock, the delegations that it entered, and its result.
 fn rehearse(txn: &mut Txn<'_>, part: &Part) -> Result<(Footprint, Vec<InodeId>, Result<()>)> {
     // Snapshots and removed trees store the usage of their directory.
@@ -195,7 +206,7 @@ fn rehearse(txn: &mut Txn<'_>, part: &Part) -> Result<(Footprint, Vec<InodeId>, 
     let (result, entered) = delegation::entered_by(txn, |txn| {
         facts::check(txn, &part.facts)?;
         part.run_steps(txn)?;
-        quota::check(txn)
+        quota::check_part(txn, &part.steps)
     });
     let reads = txn.take_reads();
     let result = match result {
