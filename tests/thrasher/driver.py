@@ -38,6 +38,8 @@ class Driver:
         self.history = collections.deque()
         # A change whose outcome is unknown.
         self.pending = None
+        # A pattern for the errors that the current fault may cause.
+        self.tolerated = None
         self.calls = collections.Counter()
 
     def offering(self, user, call, path=""):

@@ -197,6 +197,13 @@ class Mount(Interface):
     remove_tree = staticmethod(shutil.rmtree)
     chmod = os.chmod
 
+    def open(self, path):
+        return open(path, "rb", buffering=0)
+
+    def read_again(self, file):
+        file.seek(0)
+        return file.readall()
+
     def list(self, path):
         return {entry.name: None if entry.is_dir() else entry.stat().st_size for entry in os.scandir(path)}
 
@@ -272,6 +279,14 @@ class S3(Interface):
 
     def remove(self, path):
         self.client.delete_object(**self.name(path))
+
+    def remove_prefix(self, path):
+        prefix = {"Bucket": "tree", "Prefix": self.name(path)["Key"]}
+        keys = [{"Key": entry["Key"]} for entry in self.client.list_objects_v2(**prefix)["Contents"]]
+        if errors := self.client.delete_objects(Bucket="tree", Delete={"Objects": keys}).get("Errors"):
+            raise OSError(errors)
+        left = self.client.list_objects_v2(**prefix, Delimiter="/")
+        assert left["KeyCount"] == 0, left
 
     def abort_uploads(self, path):
         page = self.client.list_multipart_uploads(Bucket="tree", Prefix=self.name(path)["Key"])

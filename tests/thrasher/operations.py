@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from collections import deque
 from dataclasses import replace
 from posixpath import basename, dirname
 from unittest.mock import ANY
@@ -47,6 +48,7 @@ class Operations(Driver):
         self.erasure = erasure
         # For each snapshot, the settings of its directories. Only a restore shows them.
         self.saved_settings = {}
+        self.open_files = deque(maxlen=3)
         shard = UIDS[owner] % shards
         self.run(ADMIN, "mkdir", "--shard", shard, self.root)
         self.change(self.tree.plus({self.root: Node(owner, 0o755)}), self.pick(ADMIN, "run"), "chown", self.root, owner)
@@ -229,6 +231,14 @@ class Operations(Driver):
         self.change(before.minus(path), self.pick(ADMIN, "run"), "remove_tree", path)
         self.change(before, self.pick(ADMIN, "run"), "run", "undelete", path, atomic=self.shards == 1)
 
+    @operation(1)
+    def remove_prefix(self):
+        """S3 hides the directories that it must keep. The model has no such state, so they are removed at once."""
+        path = self.a_directory()
+        require(not self.tolerated and self.actor(path) == self.owner and len(self.tree.children(dirname(path))) > 1)
+        self.change(self.tree.minus(path), self.interfaces[self.owner][S3], "remove_prefix", path, atomic=False)
+        self.run(self.owner, "rm", "-rf", path)
+
     # Access
 
     @operation(6)
@@ -328,6 +338,21 @@ class Operations(Driver):
     def read(self):
         path = self.an_entry() if self.random.random() < 0.6 else self.one_of(self.tree)
         self.check_read(self.pick(self.one_of(UIDS), "list" if self.tree[path].is_dir else "read", path), path)
+
+    @operation(2)
+    def keep_open(self):
+        require(not self.tolerated)
+        path, mount = self.a_file(), self.pick(ADMIN, "open")
+        self.open_files.append((path, self.tree[path].inode, mount, self.call(mount, "open", path)))
+
+    @operation(6)
+    def read_an_open_file(self):
+        require(self.open_files)
+        path, inode, mount, file = self.random.choice(self.open_files)
+        # A file that was moved or deleted must stay readable, but the model has lost track of it.
+        found = Contents(self.call(mount, "read_again", file))
+        if path in self.tree and self.tree[path].inode == inode:
+            assert found == self.tree[path].data, f"expected {self.tree[path]}, found {found!r}"
 
     @operation(4)
     def count(self):

@@ -38,7 +38,6 @@ class Worker:
     def __init__(self, operations):
         self.operations = operations
         self.running = True
-        self.tolerated = None
         self.errors = 0
 
     def attempt(self, action):
@@ -46,7 +45,8 @@ class Worker:
         try:
             action()
         except CallFailed as error:
-            if not (self.tolerated and re.search(self.tolerated, str(error), re.IGNORECASE)):
+            tolerated = self.operations.tolerated
+            if not (tolerated and re.search(tolerated, str(error), re.IGNORECASE)):
                 raise
             log(f"tolerated: {error}")
             self.errors += 1
@@ -77,13 +77,14 @@ class Worker:
 
     def tolerate(self, kind):
         """Calls may fail until the next `progress`."""
-        self.tolerated = TOLERATED[kind]
+        self.operations.tolerated = TOLERATED[kind]
+        self.operations.open_files.clear()
 
     def progress(self):
         """Waits until operations succeed. From then on, every call must."""
         while not all(self.step() for _ in range(PROGRESS)):
             pass
-        self.tolerated = None
+        self.operations.tolerated = None
 
     def pause(self):
         self.running = False
@@ -100,6 +101,7 @@ class Worker:
         """Stops, and reads the live tree through every interface, and each entry of a snapshot through one."""
         self.pause()
         ops = self.operations
+        ops.open_files.clear()
         calls = dict(sorted(ops.calls.items()))
         ops.compare()
         for path, node in ops.tree.items():

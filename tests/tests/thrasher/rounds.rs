@@ -16,6 +16,8 @@ pub enum Round {
     Servers,
     /// A drive hangs while a metaserver fails.
     HungDrive,
+    /// A drive dies and is replaced by an empty one.
+    LostDrive,
     /// One drive or all of them fill up.
     FullDrives,
     /// All servers lose power, sometimes during a rebuild.
@@ -30,10 +32,11 @@ pub enum Round {
 
 impl Round {
     /// These are played in random order, again and again.
-    const DECK: [Round; 8] = [
+    const DECK: [Round; 9] = [
         Round::Servers,
         Round::Servers,
         Round::HungDrive,
+        Round::LostDrive,
         Round::FullDrives,
         Round::PowerCut,
         Round::Outage,
@@ -57,13 +60,17 @@ impl Round {
 
     /// Whether operations may fail. Wrong results are never allowed.
     fn allows_errors(self) -> bool {
-        !matches!(self, Round::Servers | Round::HungDrive)
+        !matches!(self, Round::Servers | Round::HungDrive | Round::LostDrive)
     }
 }
 
 impl Thrasher<'_> {
     pub fn play(&mut self, round: Round) -> Result<()> {
         self.drill.say(&format!("round: {round:?}"));
+        if let Round::LostDrive = round {
+            // Data that lacks replicas already need not survive it.
+            self.drill.wait_until_clean()?;
+        }
         if round.allows_errors() {
             self.workers.ask(&format!("tolerate {round:?}"))?;
         }
@@ -80,6 +87,7 @@ impl Thrasher<'_> {
                 self.drill.say(&format!("{hung:?}"));
                 self.fail_a_metaserver()?;
             }
+            Round::LostDrive => self.replace_a_drive()?,
             Round::FullDrives => self.fill_drives()?,
             Round::PowerCut => self.cut_power()?,
             Round::Outage => self.stop_too_many()?,
@@ -126,6 +134,20 @@ impl Thrasher<'_> {
         self.sleep(0.0..7.0);
         let fault = faults::of_a_metaserver(self.drill);
         self.inject_for(&fault, 0.5..8.0)
+    }
+
+    fn replace_a_drive(&mut self) -> Result<()> {
+        let drill = &mut *self.drill;
+        let servers = drill.dataservers();
+        let server = servers.choose(&mut drill.random).context("no dataserver")?;
+        let disks = drill.disks_of(server);
+        let disk = disks.choose(&mut drill.random).context("no disk")?;
+        drill.say(&format!("{} is lost", disk.display()));
+        drill.cluster.kill(server)?;
+        drill.install_drive(disk)?;
+        drill
+            .cluster
+            .start_with(server, &[&format!("--replace-disk={}", disk.display())])
     }
 
     fn fill_drives(&mut self) -> Result<()> {
@@ -176,8 +198,11 @@ impl Thrasher<'_> {
 
     /// Starts work that runs during a round. Returns the command that ends it, if it needs one.
     fn start_maintenance(&mut self) -> Result<Option<String>> {
-        let disks = self.shape.dataservers * self.shape.disks.count();
-        let disk = self.drill.random.random_range(1..=disks);
+        let disks = admin::json(self.drill, "disk list")?;
+        let disk = disks
+            .as_array()
+            .and_then(|disks| disks.choose(&mut self.drill.random));
+        let disk = &disk.context("no disk")?["disk"];
         let pools = self.drill.status()?.pools;
         let (pool, layout, _) = pools.choose(&mut self.drill.random).context("no pool")?;
         let (start, undo) = match self.drill.random.random_range(0..12) {
@@ -215,11 +240,15 @@ impl Thrasher<'_> {
     fn wait_until_writable(&self) -> Result<()> {
         admin::eventually(|| {
             let disks = admin::json(self.drill, "disk list")?;
-            for disk in disks.as_array().context("no disks")? {
-                let has_space =
-                    disk["free"].as_u64() > disk["total"].as_u64().map(|total| total / 10);
-                ensure!(disk["up"] == true && has_space, "not writable: {disk}");
-            }
+            let writable = disks.as_array().context("no disks")?.iter().filter(|disk| {
+                disk["up"] == true
+                    && disk["free"].as_u64() > disk["total"].as_u64().map(|total| total / 10)
+            });
+            let installed = self.shape.dataservers * self.shape.disks.count();
+            ensure!(
+                writable.count() == installed,
+                "disks are not writable: {disks}"
+            );
             Ok(())
         })
     }
