@@ -40,5 +40,6 @@ if ! [ -x "$linters/bin/mypy" ]; then
 fi
 "$linters/bin/ruff" check --no-cache "${python[@]}"
 if [ ${#python_source[@]} -gt 0 ]; then
-  "$linters/bin/mypy" --strict --cache-dir "$linters/cache" "${python_source[@]}"
+  # With a cache, mypy ignores the `# mypy:` comments of unchanged files.
+  "$linters/bin/mypy" --strict --cache-dir /dev/null "${python_source[@]}"
 fi

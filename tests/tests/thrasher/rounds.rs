@@ -165,7 +165,7 @@ impl Thrasher<'_> {
             .collect::<Result<Vec<_>>>()?;
         self.drill
             .say(&format!("{} drives are {percent}% full", full.len()));
-        self.sleep(6.0..14.0);
+        self.sleep(6.0..24.0);
         Ok(())
     }
 
