@@ -89,13 +89,20 @@ async fn the_last_good_address_is_used_while_dns_fails_or_hangs() {
     let mut peer = reach(&dial, &address).await;
     dns.set(&[]);
     for hangs in [false, true] {
+        let lookups = dns.lookups();
         dns.hang(hangs);
         peer.connection.close("test");
         sleep(FRESH_FOR + Duration::from_millis(200)).await;
         peer = reach(&dial, &address).await;
+        // The lookup runs on its own thread, which may start after the connection is made.
+        soon(async {
+            while dns.lookups() == lookups {
+                dial.anew(&meta(1), &address).await.unwrap();
+            }
+        })
+        .await;
         soon(dial.anew(&meta(1), &address)).await.unwrap();
     }
-    assert!(dns.lookups() >= 3, "the faults had no effect");
     dns.hang(false);
 }
 

@@ -17,6 +17,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::Path;
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 const ACCESS: &str = "system.posix_acl_access";
 
@@ -307,16 +308,19 @@ pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, other: &Mou
     let mut roots = OpenOptions::new();
     roots.write(true).create_new(true).mode(0o600);
     let mut lost = 0;
+    // The user waits longer after each win, so that the race stays close even if one mount is faster.
+    let (mut handicap, step) = (Duration::ZERO, Duration::from_micros(200));
     for round in 0..200 {
         let name = format!("raced/{round}");
         let (made, opened) = thread::scope(|scope| {
             let made = scope.spawn(|| roots.open(other.at(&name)));
+            thread::sleep(handicap);
             let opened = as_uid(4321, || File::create(one.at(&name)));
             (made.join().expect("it returns errors"), opened)
         });
         match (errno(made), errno(opened?)) {
-            (None, Some(libc::EACCES)) => lost += 1,
-            (Some(libc::EEXIST), None) => {}
+            (None, Some(libc::EACCES)) => (lost, handicap) = (lost + 1, handicap / 2),
+            (Some(libc::EEXIST), None) => handicap += step,
             both => bail!("{name}: root and the user got {both:?}"),
         }
     }
