@@ -8,7 +8,8 @@ use std::{fs, io};
 
 impl Thrasher<'_> {
     pub fn restore(&mut self) -> Result<()> {
-        self.sleep(2.0..6.0);
+        // The users and access keys must be older than what a restore may lose.
+        self.sleep(5.0..7.0);
         // An operation that spanned the restore would act on a tree that its worker does not know yet.
         self.workers.ask("pause")?;
         let drill = &mut *self.drill;
