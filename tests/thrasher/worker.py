@@ -125,6 +125,16 @@ def main(owner, seed, shards, erasure=None):
     os.umask(0o022)
     os.setgroups([])
     worker = Worker(Operations(owner, random.Random(f"{owner} {seed}"), int(shards), erasure))
+    try:
+        serve(worker)
+    except (AssertionError, CallFailed):
+        # This tells a wrong state of the cluster from a wrong view of one interface.
+        ops = worker.operations
+        log(f"differences in the admin's view:{ops.tree.differences(ops.observe()) or ' none'}")
+        raise
+
+
+def serve(worker):
     while True:
         if not select.select([sys.stdin], [], [], random.uniform(0, 2 * PACE) if worker.running else None)[0]:
             worker.step()
