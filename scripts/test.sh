@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs the tests. Those of whole clusters need root.
 #
-#   scripts/test.sh                     unit tests, cluster tests and two short fault drills
+#   scripts/test.sh                     unit tests, cluster tests, two short fault drills and the whole-system test
 #   scripts/test.sh --full              also the other drills, upgrades from each release, more fuzzing, pjdfstest, fsx,
 #                                       git, SQLite and tar on a mount, the Rust API, and the package
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement

@@ -149,7 +149,7 @@ impl Drill {
         }))
     }
 
-    /// What is not as it should be, if these dataservers are to be up.
+    /// The unhealthy metaservers and pools, and those of `dataservers` that lack a disk.
     fn missing(&self, dataservers: Vec<String>) -> Result<Vec<String>> {
         let status = self.status()?;
         let mut missing = Vec::new();

@@ -7,10 +7,10 @@ use quarry_tests::run::ok;
 use std::process::Command;
 use std::time::Duration;
 
-/// What each disk may keep beyond its data: indexes, directories and segments that are too small to compact.
+/// The overhead allowed per disk: indexes, directories and segments that are too small to compact.
 const SLACK_PER_DISK: u64 = 12 << 20;
 
-/// What the disks store, without their trash.
+/// The usage of all disks, without their trash.
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
     /// As the dataservers report them.
