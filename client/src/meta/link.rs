@@ -235,6 +235,7 @@ impl MetaLink {
                     server: peer.server,
                     error: &error,
                     replied,
+                    sent_at,
                     duration: sent_at.elapsed(),
                     is_mutation: matches!(request.body, MetaBody::Mutate { .. }),
                 };

@@ -24,7 +24,8 @@ const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// the deadline. Timeouts do not count as refusals, because packets may be lost.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// An `Unreachable` error within this time is a refused connection rather than a timeout.
+/// An `Unreachable` error within this time counts as a refused connection. So does an attempt that joins a handshake
+/// just before its timeout, but slow attempts precede that one.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Whether repeating the request, here or at another metaserver, may succeed. Any other error in a reply
@@ -48,6 +49,7 @@ pub struct Attempt<'a> {
     pub error: &'a Error,
     /// Whether the error came in a reply, rather than from the transport.
     pub replied: bool,
+    pub sent_at: Instant,
     pub duration: Duration,
     pub is_mutation: bool,
 }
@@ -110,6 +112,8 @@ pub struct RetryPolicy {
     in_doubt: bool,
     /// Consecutive attempts whose connection was refused or whose handshake failed.
     refusals: usize,
+    /// When those refusals began.
+    refused_since: Instant,
     /// Whether [`REFUSED_TIMEOUT`] applies.
     all_refuse: bool,
     /// Servers with which the handshake failed, on either side, and the reason.
@@ -129,6 +133,7 @@ impl RetryPolicy {
             is_mutation: false,
             in_doubt: false,
             refusals: 0,
+            refused_since: now,
             all_refuse: false,
             rejected: BTreeMap::new(),
             responsive: BTreeSet::new(),
@@ -187,7 +192,10 @@ impl RetryPolicy {
         // that loses its term replies `NotLeader` to a proposal that may still commit.
         self.in_doubt |= !rejected && code != Code::Overloaded;
         let refused = rejected || (code == Code::Unreachable && attempt.duration < REFUSED_WITHIN);
-        self.refusals = if refused { self.refusals + 1 } else { 0 };
+        match refused {
+            true => self.refusals += 1,
+            false => (self.refusals, self.refused_since) = (0, attempt.sent_at + attempt.duration),
+        }
         self.all_refuse = !ever_reached && self.refusals >= servers.len();
         Decision::Retry {
             switch_server: code != Code::Overloaded,
@@ -227,7 +235,7 @@ impl RetryPolicy {
     /// When retries end, given the failures so far.
     pub fn give_up_at(&self) -> Instant {
         match self.all_refuse {
-            true => self.deadline.min(self.started_at + REFUSED_TIMEOUT),
+            true => self.deadline.min(self.refused_since + REFUSED_TIMEOUT),
             false => self.deadline,
         }
     }
@@ -290,6 +298,7 @@ mod tests {
                     server: peer.server,
                     error: &Error::new(code, "failed"),
                     replied,
+                    sent_at: start,
                     duration,
                     is_mutation,
                 };
@@ -390,11 +399,12 @@ mod tests {
     #[test]
     fn a_cluster_that_was_never_reached_and_refuses_is_given_up_early() {
         let (refused, silent) = (Fast(Unreachable), Slow(Unreachable));
-        let cases: [(&[Event], bool, bool); 6] = [
+        let cases: [(&[Event], bool, bool); 7] = [
             (&[refused; 3], false, true),
             (&[refused, Fast(Configuration), refused], false, true),
             (&[refused; 3], true, false),
             (&[refused; 2], false, false),
+            (&[silent, refused, refused, refused], false, false),
             (&[refused, silent, refused, refused], false, false),
             (&[refused, refused, refused, silent], false, false),
         ];
