@@ -212,6 +212,11 @@ class Operations(Driver):
         after = self.tree.minus(source).plus(self.tree.copy_of(source, target))
         self.change(after, self.pick(self.actor(source, target), "rename"), "rename", source, target)
 
+    def tries_undelete(self):
+        """Full disks purge what expires first, so with different periods only an older version may be left."""
+        has_periods = any(node.settings.undelete for node in self.tree.values())
+        return self.random.random() < 0.3 and not (self.tolerated and has_periods)
+
     @operation(8)
     def remove(self):
         path = self.a_file()
@@ -219,14 +224,14 @@ class Operations(Driver):
         # S3 may remove a directory with its last key.
         require(not isinstance(interface, S3) or len(before.children(dirname(path))) > 1)
         self.change(before.minus(path), interface, "remove", path)
-        if len(before.links(path)) == 1 and self.random.random() < 0.3:
+        if len(before.links(path)) == 1 and self.tries_undelete():
             self.command(before, interface.user, "undelete", path)
 
     @operation(2)
     def remove_tree(self):
         path, before = self.a_directory(), self.tree
         require(path != self.root)
-        if self.random.random() < 0.7:
+        if not self.tries_undelete():
             return self.apply(before.minus(path), "remove_tree", path)
         self.change(before.minus(path), self.pick(ADMIN, "run"), "remove_tree", path)
         self.change(before, self.pick(ADMIN, "run"), "run", "undelete", path, atomic=self.shards == 1)

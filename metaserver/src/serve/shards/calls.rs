@@ -12,6 +12,7 @@ use crate::shards::planner;
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{ShardId, Version};
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result, codec};
@@ -81,6 +82,15 @@ pub(in crate::serve) enum Call {
     ProtectedAge,
     /// From shard 0, at feature level 3: a step of the metadata archive.
     Log(LogCall),
+    /// From shard 0, at feature level 3. Reply: the deleted entries that expire first, as `Expiries`.
+    Expiries,
+    /// From shard 0, at feature level 3: purges deleted entries early. Reply: their bytes, as `u64`.
+    Purge {
+        /// Entries that expire later are kept.
+        through: Nanos,
+        /// The bytes that are enough.
+        room: u64,
+    },
 }
 
 /// The watermark that the fullest disk has passed.
@@ -220,6 +230,8 @@ impl ShardService {
             Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
             Call::Usage => encoded(self.own_usage().await),
             Call::Pressure { pressure, wanted } => encoded(self.handle_pressure(pressure, wanted)?),
+            Call::Expiries => encoded(self.expiries()?),
+            Call::Purge { through, room } => encoded(self.purge_early(through, room).await?),
             Call::ConversionSkipped => encoded(self.own_skipped()),
             Call::Forecast(part) => encoded(planner::forecast(&*self.kv.view(), &part)?),
             Call::Warnings => encoded(self.shard_warnings()?),

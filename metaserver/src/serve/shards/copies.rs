@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{PoolId, ShardId};
 use quarry_common::sync::lock;
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Op;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
@@ -77,7 +78,7 @@ impl ShardService {
                 let first = undelete::first(&*self.kv)?;
                 reply(Ok(first.map(|(until, _)| until)))
             }
-            Request::MakeRoom(bytes) => reply(self.make_room(bytes).await),
+            Request::MakeRoom(bytes) => reply(self.purge_early(Nanos(i64::MAX), bytes).await),
             Request::Conversion(query) => self.answer_policy_query(query).await,
             Request::Inventory(query) => reply(map_copy::list_own_inventory(self, query).await),
         }

@@ -25,7 +25,7 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 
 /// Orphans and records that one command removes: a few milliseconds of applying.
 const ORPHANS_PER_COMMAND: usize = 256;
-const RECORDS_PER_COMMAND: u32 = 1_000;
+pub(super) const RECORDS_PER_COMMAND: u32 = 1_000;
 
 /// Purging yields to the next lease check after this long, however much is left.
 const PURGE_WITHIN: Duration = Duration::from_secs(5);
@@ -75,7 +75,7 @@ async fn pass(
         if orphans.is_empty() && !lookup::leftovers_wait(&*service.kv, now)? {
             break;
         }
-        let (purged, more, _) = service.purge(orphans, 0).await?;
+        let (purged, more, _) = service.purge(orphans, RECORDS_PER_COMMAND, 0).await?;
         if purged.is_empty() && !more {
             break;
         }
@@ -89,11 +89,12 @@ impl ShardService {
     pub(super) async fn purge(
         &self,
         orphans: Vec<InodeId>,
+        records_max: u32,
         room: u64,
     ) -> Result<(Vec<InodeId>, bool, u64)> {
         let action = Action::Purge {
             orphans,
-            records_max: RECORDS_PER_COMMAND,
+            records_max,
             room,
         };
         match self.propose(Default::default(), action).await? {

@@ -277,7 +277,21 @@ pub fn first(state: &dyn KvRead) -> Result<Option<(Nanos, Vec<u8>)>> {
     Ok(going(state, Nanos(i64::MAX), 1)?.pop())
 }
 
-/// The removed names that go by a time, and when, the first ones first: so many at most.
+/// The expiry times and sizes of the `max` removed names that expire first, in that order.
+#[doc(hidden)]
+pub fn next_to_expire(state: &dyn KvRead, max: usize) -> Result<Vec<(Nanos, u64)>> {
+    let sized = |(until, key): (Nanos, Vec<u8>)| {
+        let removed = txn::load::<RemovedRecord>(state, Family::Removed, &key)?;
+        let bytes = removed.map_or(0, |removed| removed.bytes);
+        Ok((until, u64::try_from(bytes).unwrap_or(u64::MAX)))
+    };
+    going(state, Nanos(i64::MAX), max)?
+        .into_iter()
+        .map(sized)
+        .collect()
+}
+
+/// Up to `max` removed names that expire by a time, with their expiry times, in that order.
 fn going(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8>)>> {
     let (prefix, mut found) = (keys::expiries(), Vec::new());
     let to = after_prefix(&prefix);

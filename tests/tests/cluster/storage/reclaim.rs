@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, OpenOptions, Options, PublishOptions, VolumeAccess};
 use quarry_common::Code;
-use quarry_common::wire::meta::{Read, ReadReply};
+use quarry_common::wire::meta::{FileKind, Read, ReadReply};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
@@ -134,6 +134,30 @@ async fn a_writer_waits_for_purges_and_open_files_keep_their_data() -> Result<()
     let kept = site.restorable("/far").await?;
     ensure!((8..22).contains(&kept), "{kept} versions are left");
     ensure!(open.read_at(0, 8 * MIB).await? == vec![99; 8 * MIB]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn early_purges_follow_the_order_of_deletion_across_shards() -> Result<()> {
+    let site = Box::pin(Site::start(256 << 20)).await?;
+    // Shard 0 has the oldest and the newest deleted entry, and shard 1 has enough bytes between them.
+    site.cluster.ok(["touch", "/oldest"])?;
+    site.cluster.ok(["rm", "/oldest"])?;
+    for number in 1..=11 {
+        site.put("/far/key", number).await?;
+    }
+    site.cluster.ok(["rm", "/far/key"])?;
+    site.cluster.ok(["mkdir", "--shard", "0", "/far/key"])?;
+    site.cluster.ok(["rm", "-r", "/far/key"])?;
+    for number in 1..=22 {
+        if site.restorable("/").await? > 0 {
+            site.put(&format!("/{number}"), number).await?;
+        }
+    }
+    ensure!(site.restorable("/").await? == 0, "nothing was purged");
+    site.cluster.ok(["undelete", "/far/key"])?;
+    let kind = site.client.stat(b"/far/key").await?.kind;
+    ensure!(kind == FileKind::Directory, "an older version was restored");
     Ok(())
 }
 

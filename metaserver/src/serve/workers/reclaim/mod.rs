@@ -4,6 +4,7 @@
 //! overwrites to the grace period.
 
 mod backlog;
+mod early_purge;
 mod ledger;
 mod overwrites;
 mod shortage;

@@ -6,12 +6,8 @@ use super::{backlog, watermarks};
 use crate::controller::{DiskLiveness, PendingReclaim};
 use crate::serve::ShardService;
 use crate::serve::shards::{Call, Pressure};
-use crate::shards::link::join_all;
-use crate::shards::map_copy::{self, Request};
-use quarry_common::ids::ShardId;
-use quarry_common::time::Nanos;
+use quarry_common::Result;
 use quarry_common::version::FeatureLevel;
-use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_store::blocking;
 use std::collections::HashMap;
@@ -27,7 +23,7 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(4);
 const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
 /// The limits on waiting for a shard's backlog, and on the purges of one pass.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 const PURGE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Writers do not wait for fewer bytes than this.
@@ -117,32 +113,6 @@ impl ShardService {
         Ok(garbage.max(self.reclaim_state().ledger.due_len()))
     }
 
-    /// Purges up to `room` bytes in the shard whose deleted files expire first. Returns whether it is worth repeating.
-    async fn purge_oldest(&self, room: u64, reclaim: &mut PendingReclaim) -> Result<bool> {
-        let Some(shard) = self.first_to_expire().await? else {
-            return Ok(false);
-        };
-        let freed = match map_copy::call::<u64>(self, shard, Request::MakeRoom(room)).await {
-            Ok(freed) => freed,
-            Err(error) => {
-                // It may have purged them. Purging too little is the lesser harm.
-                if error.code == Code::Unreachable {
-                    reclaim.handle_freed(room, Instant::now());
-                }
-                return Err(error);
-            }
-        };
-        if freed > 0 {
-            self.reclaim_state().reclaiming_at = Some(Instant::now());
-            tracing::warn!(
-                bytes = freed,
-                "disks are nearly full: purging the oldest deleted files before their undelete period ends"
-            );
-        }
-        reclaim.handle_freed(freed, Instant::now());
-        Ok(true)
-    }
-
     /// The pressure, and the bytes of files that must go. If pools differ, the one with the most replicas counts, so
     /// that too little is purged rather than too much.
     fn shortage(&self) -> Option<(Pressure, u64)> {
@@ -164,36 +134,5 @@ impl ShardService {
         });
         let copies = copies.max();
         Some((pressure, bytes / copies.unwrap_or(1).max(1) as u64))
-    }
-
-    /// The shard whose next undelete period ends first, of those that answer.
-    async fn first_to_expire(&self) -> Result<Option<ShardId>> {
-        let count = shard_table::count(&*self.kv)?;
-        let mut calls = Vec::new();
-        for shard in (0..count).map(ShardId) {
-            calls.push(map_copy::call::<Option<Nanos>>(
-                self,
-                shard,
-                Request::FirstExpiry,
-            ));
-        }
-        let expiries = join_all(calls).await.into_iter().zip(0..count);
-        let expiries = expiries.filter_map(|(until, shard)| Some((until.ok()??, ShardId(shard))));
-        Ok(expiries.min().map(|(_, shard)| shard))
-    }
-
-    /// Purges up to `bytes` of this shard's deleted files with one command, and returns how many bytes went.
-    pub(in crate::serve) async fn make_room(&self, bytes: u64) -> Result<u64> {
-        self.check_not_held("purging")?;
-        if self.clock.is_in_doubt() {
-            // Every purge also ends the undelete periods that are over at its time.
-            let text = format!(
-                "shard {} cannot purge while its clock is in doubt",
-                self.shard()
-            );
-            return Err(Error::new(Code::Busy, text));
-        }
-        let (_, _, freed) = self.purge(Vec::new(), bytes).await?;
-        Ok(freed)
     }
 }

@@ -1,0 +1,169 @@
+//! Purges deleted files before their undelete period ends, in the order of expiry across all shards.
+
+use super::shortage::ANSWER_WITHIN;
+use crate::controller::PendingReclaim;
+use crate::serve::ShardService;
+use crate::serve::shards::{Call, LONG_CALL};
+use crate::serve::workers::maintenance::RECORDS_PER_COMMAND;
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request};
+use quarry_common::ids::ShardId;
+use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_state::namespace::undelete;
+use quarry_metaserver_store::blocking;
+use std::time::Instant;
+
+/// The limit on one shard's [`Expiries`].
+const PAGE: usize = RECORDS_PER_COMMAND as usize;
+
+/// The expiry times and sizes of the deleted entries that expire first in a shard, in that order.
+type Expiries = Vec<(Nanos, u64)>;
+
+/// The time through which entries must be purged to free `room` bytes, or as many as the pages show. `None` if purging
+/// frees nothing.
+fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
+    let pages = pages.iter().map(|(_, page)| page);
+    // What follows a full page is unknown.
+    let known_through = pages
+        .clone()
+        .filter_map(|page| Some(page.get(PAGE - 1)?.0))
+        .min();
+    let mut entries: Vec<_> = pages.flatten().filter(|(_, bytes)| *bytes > 0).collect();
+    entries.retain(|(until, _)| known_through.is_none_or(|end| *until <= end));
+    entries.sort_unstable();
+    for (until, bytes) in &entries {
+        room = room.saturating_sub(*bytes);
+        if room == 0 {
+            return Some(*until);
+        }
+    }
+    known_through.or(entries.last().map(|(until, _)| *until))
+}
+
+impl ShardService {
+    /// Purges up to `room` bytes in the shards that answer. Returns whether it is worth repeating.
+    pub(super) async fn purge_oldest(
+        &self,
+        room: u64,
+        reclaim: &mut PendingReclaim,
+    ) -> Result<bool> {
+        if self.level()? < FeatureLevel::V3 {
+            let Some(shard) = self.first_to_expire().await? else {
+                return Ok(false);
+            };
+            let freed = map_copy::call(self, shard, Request::MakeRoom(room)).await;
+            return self.record_purge(freed, room, reclaim).map(|()| true);
+        }
+        let mut pages = vec![(ShardId::FIRST, self.expiries()?)];
+        let others = self.ask_other_shards(Call::Expiries, ANSWER_WITHIN).await?;
+        pages.extend(
+            others
+                .into_iter()
+                .filter_map(|(shard, page)| Some((shard, page.ok()?))),
+        );
+        let Some(through) = cutoff(&pages, room) else {
+            return Ok(false);
+        };
+        pages.retain(|(_, page)| page.first().is_some_and(|(until, _)| *until <= through));
+        pages.sort_by_key(|(_, page)| page.first().copied());
+        for (shard, _) in pages {
+            let freed = self
+                .ask_shard(shard, Call::Purge { through, room }, LONG_CALL)
+                .await;
+            self.record_purge(freed, room, reclaim)?;
+        }
+        Ok(true)
+    }
+
+    fn record_purge(
+        &self,
+        freed: Result<u64>,
+        room: u64,
+        reclaim: &mut PendingReclaim,
+    ) -> Result<()> {
+        let freed = freed.inspect_err(|error| {
+            // The shard may have purged them. Purging too little is the lesser harm.
+            if error.code == Code::Unreachable {
+                reclaim.handle_freed(room, Instant::now());
+            }
+        })?;
+        if freed > 0 {
+            self.reclaim_state().reclaiming_at = Some(Instant::now());
+            tracing::warn!(
+                bytes = freed,
+                "disks are nearly full: purging the oldest deleted files before their undelete period ends"
+            );
+        }
+        reclaim.handle_freed(freed, Instant::now());
+        Ok(())
+    }
+
+    /// The shard whose next undelete period ends first. Below feature level 3, a shard's leader may not tell more.
+    async fn first_to_expire(&self) -> Result<Option<ShardId>> {
+        let count = shard_table::count(&*self.kv)?;
+        let mut calls = Vec::new();
+        for shard in (0..count).map(ShardId) {
+            calls.push(map_copy::call::<Option<Nanos>>(
+                self,
+                shard,
+                Request::FirstExpiry,
+            ));
+        }
+        let expiries = join_all(calls).await.into_iter().zip(0..count);
+        let expiries = expiries.filter_map(|(until, shard)| Some((until.ok()??, ShardId(shard))));
+        Ok(expiries.min().map(|(_, shard)| shard))
+    }
+
+    pub(in crate::serve) fn expiries(&self) -> Result<Expiries> {
+        blocking(|| undelete::next_to_expire(&*self.kv.view(), PAGE))
+    }
+
+    /// Purges up to `room` bytes of this shard's entries that expire by `through`, with one command. Returns the bytes.
+    pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
+        self.check_not_held("purging")?;
+        if self.clock.is_in_doubt() {
+            // Every purge also ends the undelete periods that are over at its time.
+            let text = format!(
+                "shard {} cannot purge while its clock is in doubt",
+                self.shard()
+            );
+            return Err(Error::new(Code::Busy, text));
+        }
+        let count = self
+            .expiries()?
+            .partition_point(|(until, _)| *until <= through);
+        let (_, _, freed) = self.purge(Vec::new(), count as u32, room).await?;
+        Ok(freed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cutoff_of(pages: [&[(i64, u64)]; 2], room: u64) -> Option<i64> {
+        let entry = |(until, bytes): &(i64, u64)| (Nanos(*until), *bytes);
+        let pages = pages.map(|page| (ShardId::FIRST, page.iter().map(entry).collect()));
+        cutoff(&pages, room).map(|until| until.0)
+    }
+
+    #[test]
+    fn the_cutoff_covers_the_shortage_and_spares_empty_entries() {
+        let pages = [&[(1, 0), (4, 10), (5, 0)][..], &[(2, 10), (3, 10)]];
+        let found = [10, 11, 30, 99].map(|room| cutoff_of(pages, room));
+        assert_eq!(found, [2, 3, 4, 4].map(Some));
+        assert_eq!(cutoff_of([&[(1, 0)], &[]], 1), None);
+    }
+
+    #[test]
+    fn the_cutoff_does_not_pass_a_full_page() {
+        let pages = [&vec![(2, 0); PAGE][..], &[(1, 10), (3, 10)]];
+        assert_eq!(
+            [10, 20].map(|room| cutoff_of(pages, room)),
+            [1, 2].map(Some)
+        );
+    }
+}
