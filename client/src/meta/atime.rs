@@ -23,7 +23,28 @@ const RECORDED_MAX: usize = 256 * ACCESSED_MAX;
 
 /// The recorded reads of a connection.
 #[derive(Debug, Default)]
-pub(crate) struct AccessTimes(Mutex<HashMap<InodeId, Access>>);
+pub(crate) struct AccessTimes(Mutex<Recorded>);
+
+#[derive(Debug, Default)]
+struct Recorded {
+    unsent: HashMap<InodeId, Access>,
+    /// Kept while there is space, because cached attributes do not reflect them yet.
+    sent: HashMap<InodeId, Nanos>,
+}
+
+impl Recorded {
+    fn handle_sent(&mut self, inode: InodeId, at: Nanos) {
+        if self.unsent.get(&inode).is_some_and(|read| read.at == at) {
+            self.unsent.remove(&inode);
+            self.sent.insert(inode, at);
+        }
+    }
+
+    fn time_of(&self, inode: InodeId) -> Option<Nanos> {
+        let unsent = self.unsent.get(&inode).map(|read| read.at);
+        unsent.or_else(|| self.sent.get(&inode).copied())
+    }
+}
 
 /// One recorded read.
 #[derive(Debug)]
@@ -31,8 +52,6 @@ struct Access {
     at: Nanos,
     /// The user that the reader acted as. The leader accepts an access time only from a user who may read the file.
     act_as: Option<Arc<Caller>>,
-    /// The read was sent to the leader. It is kept because cached attributes do not reflect it yet.
-    is_flushed: bool,
 }
 
 /// The access and change times of a file that is being read. Created by
@@ -55,31 +74,25 @@ impl ReadTimes {
 }
 
 impl AccessTimes {
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Access>> {
+    fn lock(&self) -> MutexGuard<'_, Recorded> {
         self.0.lock().expect("no holder of this lock panics")
     }
 
     pub fn record(&self, inode: InodeId, at: Nanos, act_as: Option<Arc<Caller>>) {
         let mut recorded = self.lock();
-        if recorded.len() >= RECORDED_MAX {
-            recorded.retain(|_, recorded| !recorded.is_flushed);
+        if recorded.unsent.len() + recorded.sent.len() >= RECORDED_MAX {
+            recorded.sent = HashMap::new();
         }
-        if recorded.len() < RECORDED_MAX {
-            let is_flushed = false;
-            recorded.insert(
-                inode,
-                Access {
-                    at,
-                    act_as,
-                    is_flushed,
-                },
-            );
+        if recorded.unsent.len() < RECORDED_MAX {
+            recorded.unsent.insert(inode, Access { at, act_as });
         }
     }
 
     /// Discards an inode's recorded read, because its access time was set explicitly.
     pub fn forget(&self, inode: InodeId) {
-        self.lock().remove(&inode);
+        let mut recorded = self.lock();
+        recorded.unsent.remove(&inode);
+        recorded.sent.remove(&inode);
     }
 
     /// Records a read that happens now if it changes the access time under the relatime rule, and returns whether it does.
@@ -101,7 +114,7 @@ impl AccessTimes {
 
     /// Returns the time of a recorded read that supersedes the access time in `attr`.
     pub fn recorded(&self, attr: &Attr) -> Option<Nanos> {
-        let recorded = self.lock().get(&attr.inode).map(|recorded| recorded.at);
+        let recorded = self.lock().time_of(attr.inode);
         let changed_at = attr.mtime.max(attr.ctime);
         recorded.filter(|at| read_counts(attr.atime, changed_at, *at))
     }
@@ -112,7 +125,7 @@ impl AccessTimes {
         Box::pin(async move {
             let mut all: Vec<_> = {
                 let recorded = self.lock();
-                let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
+                let new = recorded.unsent.iter();
                 new.map(|(inode, recorded)| (recorded.act_as.clone(), (*inode, recorded.at)))
                     .collect()
             };
@@ -139,12 +152,7 @@ impl AccessTimes {
                     .await;
                 let mut recorded = self.lock();
                 for (_, (inode, at)) in some {
-                    if let Some(recorded) = recorded
-                        .get_mut(inode)
-                        .filter(|recorded| recorded.at == *at)
-                    {
-                        recorded.is_flushed = true;
-                    }
+                    recorded.handle_sent(*inode, *at);
                 }
                 drop(recorded);
                 if let Err(error) = flushed {
@@ -153,5 +161,23 @@ impl AccessTimes {
                 }
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_gives_up_only_the_reads_that_were_sent() {
+        let (times, extra) = (AccessTimes::default(), RECORDED_MAX as u64);
+        let time_of = |inode| times.lock().time_of(InodeId(inode)).map(|at| at.0);
+        (0..=extra).for_each(|inode| times.record(InodeId(inode), Nanos(2), None));
+        times.lock().handle_sent(InodeId(0), Nanos(2));
+        // This one was read again during the flush.
+        times.lock().handle_sent(InodeId(1), Nanos(1));
+        assert_eq!([0, 1, extra].map(time_of), [Some(2), Some(2), None]);
+        times.record(InodeId(extra), Nanos(3), None);
+        assert_eq!([0, 1, extra].map(time_of), [None, Some(2), Some(3)]);
     }
 }

@@ -28,13 +28,16 @@ const HOLDER_KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 const HOLDERS_MAX: usize = 1_000_000;
 
+/// The interval between scans for silent holders.
+const PRUNE_EVERY: Duration = Duration::from_secs(60);
+
 /// The live gateways and lease holders.
 #[derive(Debug, Default)]
 pub(in crate::serve::cluster) struct Gateways {
     announced: BTreeMap<GatewayInfo, Instant>,
     renewed: HashMap<(Uid, String), Instant>,
-    /// The number of holders at which the silent ones are next removed.
-    prune_at: usize,
+    /// When the silent holders are next removed.
+    prune_at: Option<Instant>,
 }
 
 impl Gateways {
@@ -45,10 +48,10 @@ impl Gateways {
     }
 
     fn renew(&mut self, holder: (Uid, String), now: Instant) -> Result<()> {
-        if self.renewed.len() >= self.prune_at {
+        if self.prune_at.is_none_or(|at| now >= at) {
             self.renewed
                 .retain(|_, at| now.duration_since(*at) < HOLDER_KEPT_FOR);
-            self.prune_at = (2 * self.renewed.len()).clamp(1_024, HOLDERS_MAX);
+            self.prune_at = Some(now + PRUNE_EVERY);
         }
         if self.renewed.len() >= HOLDERS_MAX && !self.renewed.contains_key(&holder) {
             let text = format!("more than {HOLDERS_MAX} lease holders were active within an hour");
