@@ -4,7 +4,7 @@
 
 use super::command::{Action, Command};
 use quarry_common::codec;
-use quarry_common::wire::meta::Op;
+use quarry_common::wire::meta::{Op, Removal, Step};
 use quarry_metaserver_store::entry::Entry;
 
 /// The limits on a light entry. A larger one amortizes the change of threads, and is not worth decoding twice.
@@ -28,7 +28,22 @@ pub(crate) fn is_light(entry: &[u8]) -> bool {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn is_light_op(op: &Op) -> bool {
     match op {
-        Op::List { ops, .. } => ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op),
+        Op::Transact(transaction) => {
+            let is_tree = |step: &Step| {
+                matches!(
+                    step,
+                    Step::Remove {
+                        what: Removal::Tree,
+                        ..
+                    } | Step::Mkdir { parents: true, .. }
+                )
+            };
+            transaction.steps.len() + transaction.conditions.len() <= COMMANDS_MAX
+                && !transaction.steps.iter().any(is_tree)
+        }
+        Op::List { ops, .. } | Op::Once { ops, .. } => {
+            ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op)
+        }
         Op::Create { .. }
         | Op::CreateUnnamed { .. }
         | Op::Mkdir { .. }
@@ -41,6 +56,8 @@ fn is_light_op(op: &Op) -> bool {
         | Op::SetXattr { .. }
         | Op::RemoveXattr { .. }
         | Op::Publish(_)
+        | Op::PublishPath(_)
+        | Op::Lease(_)
         | Op::CommitExtents { .. }
         | Op::Append { .. } => true,
         Op::Rmdir { .. }
@@ -57,11 +74,7 @@ fn is_light_op(op: &Op) -> bool {
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
         | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
         | Op::Object(_)
         | Op::MkdirInShard { .. }
         | Op::SetQuota { .. } => false,
@@ -73,6 +86,7 @@ mod tests {
     use super::*;
     use crate::testing::{World, root};
     use quarry_common::ids::{InodeId, Version};
+    use quarry_common::wire::meta::Transaction;
 
     #[test]
     fn only_a_few_changes_of_single_files_are_light() {
@@ -99,5 +113,14 @@ mod tests {
         assert!(!is_light(&entry(vec![unlink.clone(); COMMANDS_MAX + 1])));
         assert!(!is_light(&entry(vec![unlink, snapshot])));
         assert!(!is_light(b"nonsense"));
+        for (what, expected) in [(Removal::File, true), (Removal::Tree, false)] {
+            let (path, force) = (b"/a".to_vec(), false);
+            let steps = vec![Step::Remove { path, what, force }];
+            let op = Op::Transact(Transaction {
+                steps,
+                ..Transaction::default()
+            });
+            assert_eq!(is_light(&entry(vec![op])), expected);
+        }
     }
 }
