@@ -14,6 +14,8 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import org.apache.hadoop.conf.Configuration;
+import org.apache.hadoop.fs.FSDataInputStream;
+import org.apache.hadoop.fs.FSDataOutputStream;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
 
@@ -21,8 +23,8 @@ import org.apache.hadoop.fs.Path;
  * The work of scripts/bench/harness/files.py through the HDFS client: Workload URI [KEY=VALUE...].
  *
  * <p>Reads one operation per line and answers with the bytes or files that it handled, so the JVM stays warm:
- * {@code write PATH MIB}, {@code read PATH PASSES}, and
- * {@code create|write-small|read-small DIRECTORY THREADS SECONDS}.
+ * {@code write PATH MIB}, {@code read PATH PASSES}, {@code read-random PATH THREADS SECONDS}, and
+ * {@code create|stat|rename|delete|write-small|read-small|hflush|hsync DIRECTORY THREADS SECONDS}.
  */
 public final class Workload {
   private static final int MIB = 1 << 20;
@@ -111,12 +113,10 @@ public final class Workload {
     for (int number = 0; number < count; number++) {
       FileSystem fs = client(number);
       Path own = new Path(directory, "d" + number);
-      workers.add(() -> {
-        long files = 0;
-        while (System.nanoTime() < deadline && handle(operation, fs, new Path(own, "f" + files))) {
-          files++;
-        }
-        return files;
+      workers.add(() -> switch (operation) {
+        case "read-random" -> readAtRandom(fs, directory, deadline);
+        case "hflush", "hsync" -> writeLog(operation.equals("hsync"), fs, own, deadline);
+        default -> handleFiles(operation, fs, own, deadline);
       });
     }
     long total = 0;
@@ -126,10 +126,55 @@ public final class Workload {
     return total;
   }
 
-  /** Returns false if there is no such file to read. */
+  private static long readAtRandom(FileSystem fs, Path path, long deadline) throws IOException {
+    byte[] buffer = new byte[64 << 10];
+    long offsets = fs.getFileStatus(path).getLen() - buffer.length;
+    Random random = new Random();
+    long reads = 0;
+    try (FSDataInputStream in = fs.open(path)) {
+      for (; System.nanoTime() < deadline; reads++) {
+        in.readFully(random.nextLong(offsets), buffer);
+      }
+    }
+    return reads;
+  }
+
+  private static long writeLog(boolean syncs, FileSystem fs, Path path, long deadline) throws IOException {
+    long records = 0;
+    try (FSDataOutputStream out = fs.create(path, false)) {
+      for (; System.nanoTime() < deadline; records++) {
+        out.write(SMALL_FILE, 0, 1000);
+        if (syncs) {
+          out.hsync();
+        } else {
+          out.hflush();
+        }
+      }
+    }
+    return records;
+  }
+
+  private static long handleFiles(String operation, FileSystem fs, Path directory, long deadline) throws IOException {
+    long files = 0;
+    while (System.nanoTime() < deadline && handle(operation, fs, new Path(directory, "f" + files))) {
+      files++;
+    }
+    return files;
+  }
+
+  /** Returns false if there is no such file. Only renamed files are deleted. */
   private static boolean handle(String operation, FileSystem fs, Path path) throws IOException {
     switch (operation) {
       case "create" -> fs.create(path, false).close();
+      case "stat" -> {
+        return fs.exists(path);
+      }
+      case "rename" -> {
+        return fs.rename(path, path.suffix(".renamed"));
+      }
+      case "delete" -> {
+        return fs.delete(path.suffix(".renamed"), false);
+      }
       case "write-small" -> {
         try (OutputStream out = fs.create(path, false)) {
           out.write(SMALL_FILE);

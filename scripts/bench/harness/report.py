@@ -35,6 +35,16 @@ OPERATIONS = {
     "create-1": "Create, 1 thread",
     "create-32": "Create, 32 threads",
     "untar": "`tar x`",
+    "java-random": "Java, random 64 KiB reads, 8 threads",
+    "java-hsync": "Java, 1,000 bytes and `hsync`",
+    "java-hflush": "Java, 1,000 bytes and `hflush`",
+    "java-create-1": "Java, create, 1 thread",
+    "java-create-32": "Java, create, 32 threads",
+    "java-stat": "Java, stat, 32 threads",
+    "java-rename": "Java, rename, 32 threads",
+    "java-delete": "Java, delete, 32 threads",
+    "java-write-small": "Java, write 4 KiB files, 32 threads",
+    "java-read-small": "Java, read 4 KiB files, 32 threads",
     "s3-small-put": "S3 put, 4 KiB",
     "s3-small-get": "S3 get, 4 KiB",
 }
@@ -51,6 +61,8 @@ STREAMS = {
         for mtu in MTUS
         for key, label in (("write", "Write"), ("read", "Read"), ("cat", "`quarry cat`"))
     },
+    "java-write": "Java, write",
+    "java-read": "Java, read",
     "s3-large-put": "S3 put, 64 MiB",
     "s3-large-get": "S3 get, 64 MiB",
 }

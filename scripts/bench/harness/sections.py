@@ -14,7 +14,7 @@ from .meter import MIB, Sample, cpu_seconds
 from .report import MTUS, Results
 from .s3_systems import Minio, QuarryS3, S3Server, SeaweedS3
 from .sandbox import Failed, Network, ethernet, run
-from .systems import Hdfs, MooseFs, Quarry, SeaweedFs, System, on_mount
+from .systems import HadoopService, Hdfs, MooseFs, Quarry, QuarryHdfs, SeaweedFs, System, on_mount
 
 THREADS = 32
 
@@ -258,7 +258,7 @@ def scan(bench: Bench, transport: str, quarry: Quarry) -> Sample:
     return reported_stream(quarry, "scan", *["/stream"] * bench.size.passes, env=env)
 
 
-def hdfs_write(mib: int, hdfs: Hdfs) -> Sample:
+def hdfs_write(mib: int, hdfs: HadoopService) -> Sample:
     hdfs.work("write", "/warm", mib)
     run(["sync", "--file-system", hdfs.home])
     sample = hdfs.work("write", "/stream", mib)
@@ -266,7 +266,7 @@ def hdfs_write(mib: int, hdfs: Hdfs) -> Sample:
     return sample
 
 
-def hdfs_read(bench: Bench, hdfs: Hdfs) -> Sample:
+def hdfs_read(bench: Bench, hdfs: HadoopService) -> Sample:
     hdfs.fill_page_cache()
     hdfs.work("read", "/stream", bench.size.passes)
     return hdfs.work("read", "/stream", bench.size.passes)
@@ -340,6 +340,38 @@ def link(bench: Bench) -> None:
                 bench.on("hdfs", partial(Hdfs, encrypted=True), [step(read, write_and_read)], network, "hdfs-encrypted")
 
 
+def hadoop(bench: Bench) -> None:
+    """Runs the same Java client against HDFS and the gateway. Each operation first runs on other files, to warm up."""
+    seconds = bench.size.seconds
+
+    def warmed(operation: str, paths: tuple[str, str], threads: int, system: HadoopService) -> Sample:
+        system.work(operation, paths[0], threads, 5 * seconds)
+        return system.work(operation, paths[1], threads, seconds)
+
+    operations = [
+        ("hsync", "hsync", "synced", 1),
+        ("hflush", "hflush", "flushed", 1),
+        ("create-32", "create", "empty", THREADS),
+        *((name, name, "empty", THREADS) for name in ("stat", "rename", "delete")),
+        ("create-1", "create", "alone", 1),
+        *((name, name, "small", THREADS) for name in ("write-small", "read-small")),
+    ]
+    steps: list[Step[HadoopService]] = [
+        step("java-write", partial(hdfs_write, bench.size.stream_mib)),
+        step("java-read", partial(hdfs_read, bench)),
+        step("java-random", partial(warmed, "read-random", ("/stream", "/stream"), 8)),
+        *(
+            step(f"java-{row}", partial(warmed, operation, (f"/warm-{name}", f"/{name}"), threads))
+            for row, operation, name, threads in operations
+        ),
+    ]
+    if client := bench.programs.get("hdfs"):
+        bench.on("quarry", partial(QuarryHdfs, client), steps)
+    else:
+        log("the section 'hadoop' needs the system 'hdfs', which provides the client")
+    bench.on("hdfs", Hdfs, steps)
+
+
 S3_SERVERS: Mapping[str, Callable[[Path, Path, Network], S3Server]] = {
     "quarry": QuarryS3,
     "seaweedfs": SeaweedS3,
@@ -373,7 +405,7 @@ def s3(bench: Bench) -> None:
         bench.on(name, kind, steps)
 
 
-SECTIONS = {"trees": trees, "meta": meta, "mount": mount, "stream": stream, "link": link, "s3": s3}
+SECTIONS = {"trees": trees, "meta": meta, "mount": mount, "stream": stream, "link": link, "hadoop": hadoop, "s3": s3}
 
 # The systems that each section runs, so that no others are installed.
 SYSTEMS = {
@@ -382,5 +414,6 @@ SYSTEMS = {
     "mount": (*MOUNTABLE, "hdfs"),
     "stream": (*MOUNTABLE, "hdfs"),
     "link": (*RELEASES, "hdfs"),
+    "hadoop": ("quarry", "hdfs"),
     "s3": tuple(S3_SERVERS),
 }

@@ -18,6 +18,8 @@ from .sandbox import COMMAND_TIMEOUT, Command, Failed, Host, Network, run, tail,
 
 COPIES = 3
 
+JVM_OPTIONS = "HADOOP_OPTS=-Xmx2g -XX:-UsePerfData"
+
 
 @dataclass
 class Server:
@@ -289,35 +291,10 @@ class SeaweedFs(System):
         return [self.program, "mount", f"-filer={self.network.metadata.address}:8888", *places]
 
 
-class Hdfs(System):
-    """Syncs on close. Its servers share one JVM, and one warm JVM is the client."""
+class HadoopService(System):
+    """A system whose client is one JVM that runs Workload.java."""
 
-    def __init__(self, program: Path, home: Path, network: Network, encrypted: bool = False) -> None:
-        super().__init__(program, home, network)
-        self.settings = ["dfs.datanode.synconclose=true", "dfs.client.use.datanode.hostname=true"]
-        if encrypted:
-            self.settings += [
-                "dfs.block.access.token.enable=true",
-                "dfs.encrypt.data.transfer=true",
-                "dfs.encrypt.data.transfer.cipher.suites=AES/CTR/NoPadding",
-            ]
-
-    def java(self, *arguments: str | Path | int) -> Command:
-        return ["env", "HADOOP_OPTS=-Xmx2g -XX:-UsePerfData", self.program, "run", *arguments, *self.settings]
-
-    def start(self) -> None:
-        host = self.network.metadata
-        addresses = [
-            "dfs.namenode.rpc-bind-host=0.0.0.0",
-            f"dfs.datanode.hostname={host.address}",
-            "dfs.datanode.address=0.0.0.0:0",
-            "dfs.datanode.http.address=127.0.0.1:0",
-            "dfs.datanode.ipc.address=127.0.0.1:0",
-        ]
-        servers = self.spawn("hdfs", host, self.java("RealHdfs", self.home / "data", 8020, COPIES, *addresses))
-        servers.wait_for_line("ready at")
-        workload = self.java("Workload", f"hdfs://{host.address}:8020")
-        self.client = self.spawn("client", self.network.client, workload, pipes=True)
+    client: Server
 
     def work(self, *arguments: str | int | float) -> Sample:
         """Runs an operation of Workload.java."""
@@ -334,3 +311,52 @@ class Hdfs(System):
             return int(reply)
 
         return measure(work)
+
+
+class QuarryHdfs(HadoopService, Quarry):
+    """One gateway, which maps the client's users to an ordinary user."""
+
+    def __init__(self, hadoop: Path, program: Path, home: Path, network: Network) -> None:
+        super().__init__(program, home, network)
+        self.hadoop = hadoop
+
+    def start(self) -> None:
+        super().start()
+        self.cli("user", "add", "bench", "--uid", 2000)
+        self.cli("chown", "bench", "/")
+        host = self.network.metadata
+        options = ["--listen", f"{host.address}:8020", "--simple", host.address, "--simple-user", "bench"]
+        self.spawn("gateway", host, [*self.prefix, "gateway", "hdfs", *options]).wait_for_line("ready")
+        workload: Command = ["env", JVM_OPTIONS, self.hadoop, "run", "Workload", f"hdfs://{host.address}:8020"]
+        self.client = self.spawn("client", self.network.client, workload, pipes=True)
+
+
+class Hdfs(HadoopService):
+    """Syncs on close. Its servers share one JVM, and one warm JVM is the client."""
+
+    def __init__(self, program: Path, home: Path, network: Network, encrypted: bool = False) -> None:
+        super().__init__(program, home, network)
+        self.settings = ["dfs.datanode.synconclose=true", "dfs.client.use.datanode.hostname=true"]
+        if encrypted:
+            self.settings += [
+                "dfs.block.access.token.enable=true",
+                "dfs.encrypt.data.transfer=true",
+                "dfs.encrypt.data.transfer.cipher.suites=AES/CTR/NoPadding",
+            ]
+
+    def java(self, *arguments: str | Path | int) -> Command:
+        return ["env", JVM_OPTIONS, self.program, "run", *arguments, *self.settings]
+
+    def start(self) -> None:
+        host = self.network.metadata
+        addresses = [
+            "dfs.namenode.rpc-bind-host=0.0.0.0",
+            f"dfs.datanode.hostname={host.address}",
+            "dfs.datanode.address=0.0.0.0:0",
+            "dfs.datanode.http.address=127.0.0.1:0",
+            "dfs.datanode.ipc.address=127.0.0.1:0",
+        ]
+        servers = self.spawn("hdfs", host, self.java("RealHdfs", self.home / "data", 8020, COPIES, *addresses))
+        servers.wait_for_line("ready at")
+        workload = self.java("Workload", f"hdfs://{host.address}:8020")
+        self.client = self.spawn("client", self.network.client, workload, pipes=True)
