@@ -60,6 +60,7 @@ import org.junit.jupiter.api.function.Executable;
  *
  * <p>GATEWAYS lists the addresses of four gateways and GATEWAY_PIDS their processes. The last accepts only tokens, and
  * TOKEN_FILE holds one for anna. The users anna and bob exist, and the group crew has the members hadoop and anna.
+ * METRICS is the address of the metaserver's metrics.
  */
 @TestMethodOrder(MethodOrderer.OrderAnnotation.class)
 @Timeout(180)
@@ -94,6 +95,40 @@ public class Scenarios {
     dir = new Path("/" + test.getTestMethod().orElseThrow().getName());
     file = new Path(dir, "file");
     first.mkdirs(dir);
+  }
+
+  @Test
+  void commonCallsSendFewReadsToTheMetaserver() throws Throwable {
+    write(first, file, 2 * BLOCK + 1);
+    assertEquals(1, readsPer(() -> assertEquals(BLOCK, second.getFileStatus(file).getBlockSize())));
+    assertEquals(1, readsPer(() -> assertEquals(3, second.getFileBlockLocations(file, 0, DATA.length).length)));
+    assertEquals(1, readsPer(() -> first.create(new Path(dir, "empty")).close()));
+    try (var in = second.open(file)) {
+      assertEquals(0, readsPer(() -> in.readFully(BLOCK, new byte[1000])));
+    }
+  }
+
+  @Test
+  void aNewReaderSeesRewrittenBytes() throws IOException {
+    write(first, file, 1000);
+    for (int round = 1; round <= 5; round++) {
+      assertTrue(first.truncate(file, 0));
+      try (FSDataOutputStream out = first.append(file)) {
+        out.write(DATA, round, 1000);
+      }
+      try (var in = second.open(file)) {
+        assertArrayEquals(Arrays.copyOfRange(DATA, round, round + 1000), in.readAllBytes());
+      }
+    }
+  }
+
+  @Test
+  void anEmptyFileClosesUnderItsHoldersNewerLease() throws IOException {
+    FSDataOutputStream abandoned = first.create(file);
+    assertTrue(second.recoverLease(file));
+    first.append(file).close();
+    assertTrue(second.isFileClosed(file));
+    assertThrows(IOException.class, abandoned::close);
   }
 
   @Test
@@ -450,6 +485,25 @@ public class Scenarios {
   }
 
   /** Every file of these tests holds a prefix of DATA. */
+  /** The metaserver's reads per call, rounded down because the gateways also send some of their own. */
+  private static long readsPer(Executable call) throws Throwable {
+    long calls = 50;
+    long before = metaserverReads();
+    for (int n = 0; n < calls; n++) {
+      call.execute();
+    }
+    return (metaserverReads() - before) / calls;
+  }
+
+  private static long metaserverReads() throws IOException {
+    try (var in = URI.create("http://" + System.getenv("METRICS") + "/metrics").toURL().openStream()) {
+      return new String(in.readAllBytes()).lines()
+          .filter(line -> line.matches("quarry_metaserver_request_duration_seconds_count.*\"(resolve|extents|other_read)\".*"))
+          .mapToLong(line -> Long.parseLong(line.substring(line.lastIndexOf(' ') + 1)))
+          .sum();
+    }
+  }
+
   private static void writeUpTo(FSDataOutputStream out, int end) throws IOException {
     int start = (int) out.getPos();
     out.write(DATA, start, end - start);

@@ -1,13 +1,13 @@
 //! The state that all connections of a gateway share.
 
 use crate::auth::{Signer, policy};
-use crate::blocks::BlockSizes;
 use crate::config::Config;
 use crate::datanode;
 use crate::error::{Class, Result};
 use crate::namenode::SafeMode;
 use crate::peers::Peers;
 use crate::users::Users;
+use crate::writes::RecentLeases;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
@@ -25,7 +25,7 @@ pub(crate) struct Gateway {
     pub peers: Peers,
     pub signer: Signer,
     pub datanode: datanode::State,
-    pub block_sizes: BlockSizes,
+    pub recent_leases: RecentLeases,
     pub safe_mode: SafeMode,
     pub metrics: Arc<Metrics>,
     pub stop: Stop,

@@ -77,7 +77,7 @@ impl Server {
             peers,
             signer,
             datanode: datanode::State::default(),
-            block_sizes: Default::default(),
+            recent_leases: Default::default(),
             safe_mode: SafeMode::default(),
             metrics: Metrics::new(),
             stop: Stop::new(),

@@ -1,11 +1,14 @@
 //! Tells which hosts hold ranges of files, from the cluster map alone.
 
 use crate::client::Client;
+use crate::client::namespace::shown;
 use crate::data::fragments::scheme_of;
 use crate::meta::unexpected;
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::map::ClusterMap;
+use quarry_common::task::BoxFuture;
+use quarry_common::wire::meta::gateway::{Description, Detail};
 use quarry_common::wire::meta::{FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayRead};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -55,6 +58,71 @@ impl Client {
             all.extend(found.into_iter().map(|chunks| Ok(hosts(&map, &chunks?))));
         }
         Ok(all)
+    }
+
+    /// Returns what a path leads to, with one request per shard. For blocks that are missing, ask [`Client::locations`].
+    ///
+    /// # Errors
+    /// Those of [`Client::stat`].
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn describe_path<'a>(
+        &'a self,
+        path: &'a [u8],
+        detail: Detail,
+    ) -> BoxFuture<'a, Result<Description<HostShare>>> {
+        Box::pin(async move {
+            let (base, rest) = self.begin(path)?;
+            let read = GatewayRead::Describe {
+                base,
+                path: rest.to_vec(),
+                detail,
+            };
+            let Description {
+                attr,
+                layout,
+                blocks,
+            } = match self.gateway_read(read).await {
+                Ok(GatewayAnswer::Describe(found)) => *found,
+                Ok(_) => return Err(unexpected("the description of a file")),
+                Err(error) if error.code == Code::NotSupported => {
+                    return self.describe_in_steps(path, detail).await;
+                }
+                Err(error) => return Err(error.context(shown(path))),
+            };
+            let map = self.map();
+            let blocks = blocks
+                .iter()
+                .filter(|(_, chunks)| chunks.iter().all(|(pool, ..)| map.pool(*pool).is_ok()))
+                .map(|(range, chunks)| (*range, hosts(&map, chunks)))
+                .collect();
+            Ok(Description {
+                attr,
+                layout,
+                blocks,
+            })
+        })
+    }
+
+    /// For metaservers before release 0.3.0.
+    async fn describe_in_steps(
+        &self,
+        path: &[u8],
+        detail: Detail,
+    ) -> Result<Description<HostShare>> {
+        let attr = match detail {
+            Detail::Entry => self.lstat(path).await?,
+            Detail::Target | Detail::Blocks => self.stat(path).await?,
+        };
+        let layout = match attr.has_xattrs {
+            true => self.layouts(&[attr.inode]).await?.pop().flatten(),
+            false => None,
+        };
+        Ok(Description {
+            attr,
+            layout,
+            blocks: Vec::new(),
+        })
     }
 
     /// Returns the name of this machine in the cluster map: [`Options::host`](crate::Options::host) or the host name.

@@ -5,7 +5,7 @@ use crate::ids::{ChunkId, DiskId, InodeId};
 use crate::wire::data::batch::Batch;
 use crate::wire::data::fragment::{FragmentRequest, WriteFragment};
 use crate::wire::data::{DataRequest, ReadChunk, WriteChunk};
-use crate::wire::meta::{MetaBody, Read};
+use crate::wire::meta::{GatewayRead, MetaBody, Read};
 
 /// Notes that the current request is this one, to a metaserver.
 pub fn describe_meta(body: &MetaBody) {
@@ -112,7 +112,12 @@ fn on_chunk(op: &'static str, class: Class, disk: DiskId, chunk: ChunkId) -> Req
 /// The name of a read, and the file or directory that it concerns.
 fn of_read(read: &Read) -> (&'static str, Option<InodeId>) {
     match read {
-        Read::Resolve { .. } | Read::ResolveParent { .. } => ("resolve", None),
+        Read::Resolve { .. }
+        | Read::ResolveParent { .. }
+        | Read::Gateway {
+            read: GatewayRead::Describe { .. },
+            ..
+        } => ("resolve", None),
         Read::Lookup { parent, .. } => ("lookup", Some(*parent)),
         Read::Stat { inodes, .. } => ("stat", inodes.first().copied()),
         Read::List { dir, .. } => ("readdir", Some(*dir)),

@@ -188,6 +188,14 @@ impl MetaBody {
             MetaBody::Admin(op) => op.revision(),
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
             MetaBody::GroupCodedChunks { .. } => Revision::V2,
+            MetaBody::Read(Read::Gateway {
+                read: GatewayRead::Describe { .. },
+                ..
+            }) => Revision::V3,
+            MetaBody::Read(Read::Border {
+                read: border::BorderRead::Path(cursor),
+                ..
+            }) if matches!(cursor.goal, border::Goal::Describe(_)) => Revision::V3,
             MetaBody::Read(Read::Gateway { .. } | Read::Files { .. } | Read::Border { .. }) => {
                 Revision::V2
             }

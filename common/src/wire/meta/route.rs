@@ -32,9 +32,9 @@ impl Read {
             Read::Settings { dirs, .. } => dirs.first().copied(),
             Read::AllQuotas { .. } | Read::Redundancies => None,
             Read::Gateway { read, .. } => match read {
-                GatewayRead::Lease(inode) | GatewayRead::LeaseForBlock { inode, .. } => {
-                    Some(*inode)
-                }
+                GatewayRead::Lease(inode)
+                | GatewayRead::Describe { base: inode, .. }
+                | GatewayRead::LeaseForBlock { inode, .. } => Some(*inode),
                 GatewayRead::Applied(_) => None,
                 GatewayRead::Layouts(inodes) => inodes.first().copied(),
                 GatewayRead::Chunks(ranges) => ranges.first().map(|range| range.inode),

@@ -16,6 +16,12 @@ pub(crate) const DEFAULT_LAYOUT: Layout = Layout {
 /// From one checksummed piece to a terabyte.
 pub(crate) const BLOCK_SIZES: RangeInclusive<u64> = 512..=1 << 40;
 
+/// Returns the layout for a stored one. Users can write any numbers into the attribute.
+pub(crate) fn reported_layout(stored: Option<Layout>) -> Layout {
+    let valid = stored.filter(|layout| BLOCK_SIZES.contains(&layout.block_size));
+    valid.unwrap_or(DEFAULT_LAYOUT)
+}
+
 fn may_have_layout(attr: &Attr) -> bool {
     attr.kind == FileKind::File && attr.has_xattrs
 }
@@ -30,11 +36,7 @@ pub(crate) async fn layouts(client: &Client, attrs: &[&Attr]) -> Result<Vec<Layo
     let mut stored = client.layouts(&inodes).await?.into_iter();
     let layouts = attrs.iter().map(|attr| {
         let layout = may_have_layout(attr).then(|| stored.next().flatten());
-        // Users can write any numbers into the attribute.
-        layout
-            .flatten()
-            .filter(|layout| BLOCK_SIZES.contains(&layout.block_size))
-            .unwrap_or(DEFAULT_LAYOUT)
+        reported_layout(layout.flatten())
     });
     Ok(layouts.collect())
 }

@@ -4,9 +4,10 @@
 //! complete blocks. Readers then need not ask a DataNode for the length of the last one.
 
 use super::nodes::Holder;
-use super::{Access, BlockId, BlockToken, Nodes};
+use super::{Access, BlockId, BlockToken, Nodes, set_opened_version};
 use crate::call::Call;
 use crate::error::{Class, Result};
+use crate::namenode::paths::Found;
 use crate::proto::{DatanodeInfo, LocatedBlock, LocatedBlocks, StorageType};
 use quarry_client::{Client, HostShare};
 use quarry_common::wire::meta::{Attr, FileKind, FileRange, Layout, View};
@@ -45,15 +46,14 @@ pub(crate) fn located_block(
     }
 }
 
-/// Returns the blocks that overlap a range of a regular file in the view of `client`, and the file's last block.
+/// Returns the blocks that overlap a range of a regular file, and the file's last block.
 pub(crate) async fn located_blocks(
     call: &Call,
-    client: &Client,
-    attr: &Attr,
-    block_size: u64,
+    file: &Found,
     offset: u64,
     len: u64,
 ) -> Result<LocatedBlocks> {
+    let (client, attr, block_size) = (&file.client, &file.attr, file.layout.block_size);
     let selection = Selection::new(attr, block_size, offset, len);
     if selection.indices.end - selection.indices.start > BLOCKS_MAX {
         return Err(Class::Io.error(format!(
@@ -61,8 +61,19 @@ pub(crate) async fn located_blocks(
              range, or copy the file with a larger block size"
         )));
     }
-    let found = client.locations(&selection.ranges()).await?;
-    let hosts = found.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let ranges = selection.ranges();
+    let known = |range: &FileRange| {
+        let (_, hosts) = file.blocks.iter().find(|(block, _)| block == range)?;
+        Some(hosts.clone())
+    };
+    let known: Option<Vec<_>> = ranges.iter().map(known).collect();
+    let hosts = match known {
+        Some(hosts) => hosts,
+        None => {
+            let found = client.locations(&ranges).await?;
+            found.into_iter().collect::<Result<Vec<_>, _>>()?
+        }
+    };
     if client.view() == View::Live {
         client.note_read(&client.begin_read(attr), None);
     }
@@ -163,7 +174,9 @@ impl<'a> Selection<'a> {
             let locs = nodes.for_reading(holders.collect());
             let (start, access) = (range.offset, Access::Read { view, block_size });
             let block = (BlockId { inode, start }, range.len);
-            blocks.push(located_block(call, block, access, locs));
+            let mut block = located_block(call, block, access, locs);
+            set_opened_version(&mut block.block_token, self.attr.data_version);
+            blocks.push(block);
         }
         let last_block = blocks.last().cloned();
         blocks.truncate((self.indices.end - self.indices.start) as usize);

@@ -4,12 +4,10 @@ mod id;
 mod layout;
 mod located;
 mod nodes;
-mod sizes;
 mod token;
 
 pub(crate) use id::BlockId;
-pub(crate) use layout::{BLOCK_SIZES, DEFAULT_LAYOUT, layout, layouts};
+pub(crate) use layout::{BLOCK_SIZES, DEFAULT_LAYOUT, layout, layouts, reported_layout};
 pub(crate) use located::{located_block, located_blocks, located_listing};
 pub(crate) use nodes::{Nodes, PIPELINE_LEN, datanode_info};
-pub(crate) use sizes::BlockSizes;
-pub(crate) use token::{Access, BlockToken, token_user};
+pub(crate) use token::{Access, BlockToken, opened_version, set_opened_version, token_user};

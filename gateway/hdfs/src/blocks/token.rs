@@ -1,6 +1,6 @@
 //! Block tokens. A token holds all that a gateway needs to serve a block, so any gateway can serve any block.
 //!
-//! A token proves who asked for the block. The metaserver still checks that user's permission or lease at each access.
+//! A token proves who asked for the block. The metaserver still checks that user's permission or lease.
 
 use super::BlockId;
 use crate::auth::Signer;
@@ -114,6 +114,17 @@ impl BlockToken {
             expires_at,
         })
     }
+}
+
+/// Notes in a token which version of the contents its reader has opened. Clients return the field unchanged, and gateways
+/// of release 0.2.0 ignore it. It is not signed, since it only says how recent cached extents must be.
+pub(crate) fn set_opened_version(token: &mut Token, version: Version) {
+    token.service = version.0.to_string();
+}
+
+/// Reads [`set_opened_version`].
+pub(crate) fn opened_version(token: &Token) -> Option<Version> {
+    token.service.parse().ok().map(Version)
 }
 
 /// Returns the user of a token's identifier, unless it is malformed or has expired. The caller checks the MAC.

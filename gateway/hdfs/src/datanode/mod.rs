@@ -6,12 +6,14 @@ mod checksum;
 mod failure;
 mod packet;
 mod read;
+mod readers;
 mod source;
 mod wire;
 mod write;
 
 use self::budget::Budget;
 use self::failure::{Failure, Result};
+use self::readers::Readers;
 use self::wire::{read_message, within, write_message};
 use crate::blocks::{BlockId, BlockToken};
 use crate::gateway::Gateway;
@@ -34,6 +36,7 @@ const TRANSFER_BLOCK: u8 = 86;
 #[derive(Default)]
 pub(crate) struct State {
     budget: Budget,
+    readers: Readers,
 }
 
 /// A client's connection.

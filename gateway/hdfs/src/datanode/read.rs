@@ -4,10 +4,9 @@ use super::Connection;
 use super::failure::Result;
 use super::packet::{Crcs, encode_head};
 use super::source::Source;
-use super::wire::{read_message, within};
+use super::wire::{read_message, within, write_pieces};
 use crate::proto::{BlockOpResponse, ClientReadStatus, OpReadBlock, ReadOpChecksumInfo};
-use bytes::Buf;
-use tokio::io::AsyncWriteExt;
+use prost::Message;
 
 /// Data in a packet. Readers verify a whole packet before they return its first byte.
 const PACKET_DATA_LEN: usize = 128 << 10;
@@ -21,7 +20,7 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
     let range = offset..op.offset.saturating_add(op.len);
     let mut source = Source::open(connection, &op.header.base_header, range).await?;
     // Only a failure before the response reaches the client with its cause.
-    let mut next = source.next().await?;
+    let mut unit = source.next().await?;
     let response = BlockOpResponse {
         read_op_checksum_info: Some(ReadOpChecksumInfo {
             checksum: crcs.to_message(),
@@ -29,27 +28,39 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
         }),
         ..BlockOpResponse::default()
     };
-    connection.respond(response).await?;
+    connection.has_responded = true;
+    let mut pieces = vec![response.encode_length_delimited_to_vec().into()];
 
     // A program may well pause between two reads of its stream.
     let timeout = connection.gateway.config.limits.idle_timeout;
-    let (output, mut seqno) = (&mut connection.output, 0);
-    while let Some(unit) = next {
-        for data in unit.data.chunks(PACKET_DATA_LEN) {
-            let head = encode_head(offset, seqno, data, crcs);
-            let mut packet = Buf::chain(&head[..], data);
-            within(timeout, output.write_all_buf(&mut packet)).await?;
+    let mut seqno = 0;
+    // One write per unit, so a short read wakes its client once.
+    loop {
+        let mut rest = unit
+            .as_ref()
+            .map(|unit| unit.data.clone())
+            .unwrap_or_default();
+        let len = rest.len() as u64;
+        while !rest.is_empty() {
+            let data = rest.split_to(rest.len().min(PACKET_DATA_LEN));
+            pieces.push(encode_head(offset, seqno, &data, crcs).into());
             offset += data.len() as u64;
             seqno += 1;
+            pieces.push(data);
         }
-        let sent = unit.data.len() as u64;
-        connection.gateway.metrics.read_bytes.add(sent);
-        drop(unit);
-        next = source.next().await?;
+        if source.is_finished() {
+            pieces.push(encode_head(offset, seqno, &[], crcs).into());
+        }
+        write_pieces(&mut connection.output, &pieces, timeout).await?;
+        connection.gateway.metrics.read_bytes.add(len);
+        pieces.clear();
+        drop((unit, rest));
+        if source.is_finished() {
+            break;
+        }
+        unit = source.next().await?;
     }
     drop(source);
-    let last = encode_head(offset, seqno, &[], crcs);
-    within(timeout, output.write_all(&last)).await?;
     let _status: ClientReadStatus = within(timeout, read_message(&mut connection.input)).await?;
     Ok(())
 }

@@ -3,7 +3,8 @@
 use super::Connection;
 use super::budget::{Budget, FREE_LEN, Permit};
 use super::failure::{Failure, Result};
-use crate::blocks::Access;
+use super::readers::OpenFile;
+use crate::blocks::{Access, opened_version};
 use crate::proto::{BaseHeader, TransferStatus};
 use bytes::Bytes;
 use quarry_client::{Client, Reader};
@@ -52,9 +53,25 @@ impl Source {
             return Err(Failure::invalid(text));
         }
         let (inode, start) = (token.block.inode, token.block.start);
-        let reader = Reader::new(in_view(client, view), inode, format!("inode {inode}"))?;
+        let open = || Reader::new(in_view(client, view), inode, format!("inode {inode}"));
+        let reader = match header.token.as_ref().and_then(opened_version) {
+            Some(version) => {
+                let snapshot = match view {
+                    View::Live => None,
+                    View::Snapshot { dir, at } => Some((dir, at)),
+                };
+                let file = OpenFile {
+                    uid: token.uid,
+                    inode,
+                    snapshot,
+                    version,
+                };
+                connection.gateway.datanode.readers.get(file, open)?
+            }
+            None => Arc::new(open()?),
+        };
         Ok(Source {
-            reader: Arc::new(reader),
+            reader,
             budget: connection.gateway.datanode.budget.clone(),
             rest: start + range.start..start + range.end,
             in_flight: VecDeque::new(),
@@ -67,26 +84,40 @@ impl Source {
         while !self.rest.is_empty() && self.in_flight.len() < self.depth {
             let len = self.next_len(UNIT_LEN);
             match self.budget.for_read_ahead(len) {
-                Some(permit) => self.request(len, Some(permit)),
+                Some(permit) => self.request(len, permit),
                 None => break,
             }
-        }
-        if !self.rest.is_empty() && self.in_flight.is_empty() {
-            self.request(self.next_len(FREE_LEN), None);
         }
         self.depth = UNITS_MAX.min(self.depth + 1);
         match self.in_flight.pop_front() {
             Some(unit) => Ok(Some(unit.await??)),
-            None => Ok(None),
+            None if self.rest.is_empty() => Ok(None),
+            None => {
+                let (offset, len) = (self.rest.start, self.next_len(FREE_LEN));
+                self.rest.start += len as u64;
+                Box::pin(load(self.reader.clone(), offset, len, None))
+                    .await
+                    .map(Some)
+            }
         }
+    }
+
+    /// Whether all units have been returned.
+    pub fn is_finished(&self) -> bool {
+        self.rest.is_empty() && self.in_flight.is_empty()
     }
 
     fn next_len(&self, most: usize) -> usize {
         (self.rest.end - self.rest.start).min(most as u64) as usize
     }
 
-    fn request(&mut self, len: usize, permit: Option<Permit>) {
-        let task = task::spawn(load(self.reader.clone(), self.rest.start, len, permit));
+    fn request(&mut self, len: usize, permit: Permit) {
+        let task = task::spawn(load(
+            self.reader.clone(),
+            self.rest.start,
+            len,
+            Some(permit),
+        ));
         self.in_flight.push_back(AbortOnDropHandle::new(task));
         self.rest.start += len as u64;
     }

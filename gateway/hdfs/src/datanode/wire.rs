@@ -1,8 +1,9 @@
 //! Messages with a length prefix, and timeouts.
 
 use super::failure::{Failure, Result};
+use bytes::Bytes;
 use prost::Message;
-use std::io;
+use std::io::{self, IoSlice};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -43,6 +44,23 @@ pub(super) async fn read_message<M: Message + Default>(
     Err(Failure::invalid(format!(
         "a request is limited to {MESSAGE_LEN_MAX} bytes"
     )))
+}
+
+/// Writes pieces with as few system calls as possible. Fails if the peer takes nothing for `timeout`.
+pub(super) async fn write_pieces(
+    output: &mut (impl AsyncWrite + Unpin),
+    pieces: &[Bytes],
+    timeout: Duration,
+) -> Result<()> {
+    let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match within(timeout, output.write_vectored(rest)).await? {
+            0 => return Err(Failure::Connection(io::ErrorKind::WriteZero.into())),
+            len => IoSlice::advance_slices(&mut rest, len),
+        }
+    }
+    Ok(())
 }
 
 /// Writes a message after its length as a varint.

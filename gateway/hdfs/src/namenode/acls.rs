@@ -8,6 +8,7 @@ use crate::proto::*;
 use quarry_client::{AclChange, Acls};
 use quarry_common::Code;
 use quarry_common::acl::{Entry, Whose};
+use quarry_common::wire::meta::gateway::Detail;
 
 const STICKY: u16 = 0o1000;
 
@@ -71,7 +72,7 @@ pub(super) async fn get_acl_status(
     call: &Call,
     request: GetAclStatusRequest,
 ) -> Result<GetAclStatusResponse> {
-    let (attr, entries) = match paths::lookup(call, &request.src, true).await? {
+    let (attr, entries) = match paths::lookup(call, &request.src, Detail::Target).await? {
         None => return Err(paths::not_found(&request.src)),
         Some(Node::Entry(found)) if found.attr.has_acl => {
             let acls = found.client.acls(&found.attr).await?;

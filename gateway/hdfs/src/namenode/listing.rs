@@ -11,6 +11,7 @@ use crate::proto::*;
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::byte_path;
+use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::object::uploader;
 use quarry_common::wire::meta::{Attr, FileKind};
 
@@ -29,7 +30,7 @@ pub(super) async fn get_listing(
 ) -> Result<GetListingResponse> {
     let after = std::str::from_utf8(&request.start_after).ok();
     let after = after.and_then(from_hadoop).unwrap_or(request.start_after);
-    let dir_list = match paths::lookup(call, &request.src, true).await? {
+    let dir_list = match paths::lookup(call, &request.src, Detail::Target).await? {
         None => None,
         Some(Node::SnapshotFolder(directory)) => {
             Some(list_snapshots(call, &directory.attr, &after).await?)

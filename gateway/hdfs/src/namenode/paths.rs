@@ -4,13 +4,15 @@
 //! pipes, sockets and devices do not exist for it.
 
 use super::names::from_hadoop;
+use crate::blocks::reported_layout;
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
-use quarry_client::{Client, SNAPSHOT_FOLDER};
+use quarry_client::{Client, HostShare, SNAPSHOT_FOLDER};
 use quarry_common::byte_path::{self, join};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
-use quarry_common::wire::meta::{Attr, FileKind, Read, ReadReply, View};
+use quarry_common::wire::meta::gateway::{Description, Detail};
+use quarry_common::wire::meta::{Attr, FileKind, FileRange, Layout, Read, ReadReply, View};
 use quarry_common::{Code, Error};
 
 /// A regular file or a directory.
@@ -20,6 +22,9 @@ pub(crate) struct Found {
     /// Its absolute path in Quarry.
     pub path: Vec<u8>,
     pub attr: Attr,
+    pub layout: Layout,
+    /// The hosts of those blocks that came with the attributes.
+    pub blocks: Vec<(FileRange, Vec<HostShare>)>,
 }
 
 /// The result of resolving a path.
@@ -133,8 +138,8 @@ pub(super) fn not_found(path: &str) -> RemoteError {
     Class::FileNotFound.error(format!("File does not exist: {path}"))
 }
 
-/// Resolves a path for reading. With `follow` unset, the entry can also be a symbolic link.
-pub(super) async fn lookup(call: &Call, path: &str, follow: bool) -> Result<Option<Node>> {
+/// Resolves a path for reading. With `Detail::Entry`, the entry can also be a symbolic link.
+pub(super) async fn lookup(call: &Call, path: &str, detail: Detail) -> Result<Option<Node>> {
     let mut parsed = parse(path)?;
     let is_folder = (parsed.names.pop_if(|name| *name == SNAPSHOT_FOLDER)).is_some();
     let Some(path) = parsed.absolute(&call.client).await? else {
@@ -143,8 +148,14 @@ pub(super) async fn lookup(call: &Call, path: &str, follow: bool) -> Result<Opti
     let Some(client) = if_present(call.client.for_path(&path).await)? else {
         return Ok(None);
     };
-    let resolved = if_present(client.resolve(&path, follow || is_folder).await)?;
-    let Some(mut attr) = resolved.and_then(|resolved| resolved.attr) else {
+    let detail = if is_folder { Detail::Target } else { detail };
+    let described = if_present(client.describe_path(&path, detail).await)?;
+    let Some(Description {
+        mut attr,
+        layout,
+        blocks,
+    }) = described
+    else {
         return Ok(None);
     };
     let was_replaced =
@@ -159,7 +170,13 @@ pub(super) async fn lookup(call: &Call, path: &str, follow: bool) -> Result<Opti
         attr.mtime = at.time();
     }
     let has_folder = attr.kind == FileKind::Directory && client.view() == View::Live;
-    let found = Found { client, path, attr };
+    let found = Found {
+        client,
+        path,
+        attr,
+        layout: reported_layout(layout),
+        blocks,
+    };
     Ok(match is_folder {
         true => has_folder.then_some(Node::SnapshotFolder(found)),
         false => Some(Node::Entry(found)),
@@ -168,7 +185,7 @@ pub(super) async fn lookup(call: &Call, path: &str, follow: bool) -> Result<Opti
 
 /// Resolves the path of a file or directory for reading.
 pub(crate) async fn find(call: &Call, path: &str) -> Result<Found> {
-    match lookup(call, path, true).await? {
+    match lookup(call, path, Detail::Target).await? {
         Some(Node::Entry(found)) => Ok(found),
         _ => Err(not_found(path)),
     }

@@ -1,12 +1,13 @@
 //! Describes single files: their status and their blocks.
 
 use super::names::to_hadoop;
-use super::paths::{self, Found, Node};
+use super::paths::{self, Node};
 use crate::blocks::{self, DEFAULT_LAYOUT};
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::{Attr, FileKind, Layout, NewMode};
 
 /// The permission bits that HDFS has: all but set-user-id and set-group-id.
@@ -83,7 +84,7 @@ pub(super) fn directory_status(call: &Call, attr: &Attr, name: &[u8]) -> FileSta
 
 /// Returns the status of what a path leads to, with the locations of a regular file if `is_located` is set.
 async fn describe(call: &Call, node: Option<Node>, is_located: bool) -> Result<Option<FileStatus>> {
-    let Found { client, attr, .. } = match node {
+    let found = match node {
         None => return Ok(None),
         Some(Node::SnapshotFolder(directory)) => {
             return Ok(Some(FileStatus {
@@ -95,14 +96,11 @@ async fn describe(call: &Call, node: Option<Node>, is_located: bool) -> Result<O
         }
         Some(Node::Entry(found)) => found,
     };
-    let layout = blocks::layout(&client, &attr).await?;
-    let mut status = file_status(call, &attr, layout);
+    let (client, attr) = (&found.client, &found.attr);
+    let mut status = file_status(call, attr, found.layout);
     match attr.kind {
         FileKind::File if is_located => {
-            let blocks =
-                blocks::located_blocks(call, &client, &attr, layout.block_size, 0, u64::MAX)
-                    .await?;
-            status.locations = Some(blocks);
+            status.locations = Some(blocks::located_blocks(call, &found, 0, u64::MAX).await?);
         }
         FileKind::Symlink => {
             let target = client.read_link_inode(attr.inode).await?;
@@ -119,7 +117,7 @@ pub(super) async fn get_file_info(
     call: &Call,
     request: GetFileInfoRequest,
 ) -> Result<GetFileInfoResponse> {
-    let node = paths::lookup(call, &request.src, true).await?;
+    let node = paths::lookup(call, &request.src, Detail::Target).await?;
     let fs = describe(call, node, false).await?;
     Ok(GetFileInfoResponse { fs })
 }
@@ -128,7 +126,7 @@ pub(super) async fn get_located_file_info(
     call: &Call,
     request: GetLocatedFileInfoRequest,
 ) -> Result<GetLocatedFileInfoResponse> {
-    let node = paths::lookup(call, &request.src.unwrap_or_default(), true).await?;
+    let node = paths::lookup(call, &request.src.unwrap_or_default(), Detail::Blocks).await?;
     let fs = describe(call, node, true).await?;
     Ok(GetLocatedFileInfoResponse { fs })
 }
@@ -138,7 +136,7 @@ pub(super) async fn get_file_link_info(
     call: &Call,
     request: GetFileLinkInfoRequest,
 ) -> Result<GetFileLinkInfoResponse> {
-    let node = paths::lookup(call, &request.src, false).await?;
+    let node = paths::lookup(call, &request.src, Detail::Entry).await?;
     let fs = describe(call, node, false).await?;
     Ok(GetFileLinkInfoResponse { fs })
 }
@@ -148,7 +146,7 @@ pub(super) async fn get_link_target(
     request: GetLinkTargetRequest,
 ) -> Result<GetLinkTargetResponse> {
     let path = &request.path;
-    match paths::lookup(call, path, false).await? {
+    match paths::lookup(call, path, Detail::Entry).await? {
         Some(Node::Entry(link)) if link.attr.kind == FileKind::Symlink => {
             let target = link.client.read_link_inode(link.attr.inode).await?;
             let target_path = Some(to_hadoop(&target));
@@ -168,9 +166,11 @@ pub(super) async fn get_block_locations(
         let text = format!("{path}: the offset and the length cannot be negative");
         return Err(Class::IllegalArgument.error(text));
     }
-    let Found { client, attr, .. } = paths::find_file(call, path).await?;
-    let block_size = call.gateway.block_sizes.of(&client, &attr).await?;
-    let blocks = blocks::located_blocks(call, &client, &attr, block_size, offset, len).await?;
+    let Some(Node::Entry(file)) = paths::lookup(call, path, Detail::Blocks).await? else {
+        return Err(paths::not_found(path));
+    };
+    paths::ensure_file(path, &file.attr)?;
+    let blocks = blocks::located_blocks(call, &file, offset, len).await?;
     Ok(GetBlockLocationsResponse {
         locations: Some(blocks),
     })
@@ -181,7 +181,7 @@ pub(super) async fn get_preferred_block_size(
     request: GetPreferredBlockSizeRequest,
 ) -> Result<GetPreferredBlockSizeResponse> {
     let file = paths::find_file(call, &request.filename).await?;
-    let bsize = blocks::layout(&file.client, &file.attr).await?.block_size;
+    let bsize = file.layout.block_size;
     Ok(GetPreferredBlockSizeResponse { bsize })
 }
 

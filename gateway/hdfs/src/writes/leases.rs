@@ -134,13 +134,22 @@ pub(crate) async fn complete(call: &Call, request: CompleteRequest) -> Result<Co
 
 async fn release(call: &Call, request: &CompleteRequest) -> Result<Attr> {
     let (src, holder) = (&request.src, &request.client_name);
-    let (inode, generation) = match &request.last {
-        // The block's stamp is the generation of the lease, which saves a round trip.
-        Some(last) => (BlockId::of(last)?.inode, Version(last.generation_stamp)),
-        None => {
-            let inode = written_file(call, src, request.file_id).await?;
-            (inode, own_lease(call, src, inode, holder).await?.generation)
+    let inode = match &request.last {
+        Some(last) => BlockId::of(last)?.inode,
+        None => written_file(call, src, request.file_id).await?,
+    };
+    let recent = call.gateway.recent_leases.take(inode, holder);
+    if let (None, Some(generation)) = (&request.last, recent) {
+        match call.client.release_lease(inode, generation).await {
+            // The holder may have a newer lease.
+            Err(error) if error.code == Code::Stale => {}
+            released => return released.map_err(|error| RemoteError::from(error).context(src)),
         }
+    }
+    let generation = match &request.last {
+        // The block's stamp is the generation of the lease, which saves a round trip.
+        Some(last) => Version(last.generation_stamp),
+        None => own_lease(call, src, inode, holder).await?.generation,
     };
     let released = call.client.release_lease(inode, generation).await;
     released.map_err(|error| match error.code {

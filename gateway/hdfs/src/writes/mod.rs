@@ -6,6 +6,7 @@
 mod leases;
 mod open;
 mod pipeline;
+mod recent;
 
 pub(crate) use leases::{
     complete, ensure_closed, fsync, is_file_closed, recover_lease, renew_lease,
@@ -15,3 +16,4 @@ pub(crate) use pipeline::{
     abandon_block, add_block, get_additional_datanode, get_replica_visible_length,
     report_bad_blocks, update_block_for_pipeline, update_pipeline,
 };
+pub(crate) use recent::RecentLeases;

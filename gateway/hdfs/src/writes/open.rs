@@ -49,10 +49,8 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
         (&request.client_name, call.key),
     );
     match created.await {
-        Ok((attr, _)) => {
-            call.gateway
-                .block_sizes
-                .insert(attr.inode, layout.block_size);
+        Ok((attr, lease)) => {
+            call.gateway.recent_leases.insert(attr.inode, lease);
             Ok(CreateResponse {
                 fs: Some(status_for_writer(call, &attr, layout)),
             })

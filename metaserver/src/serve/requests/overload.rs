@@ -5,9 +5,10 @@
 
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
-use quarry_common::wire::meta::Read;
 use quarry_common::wire::meta::border::{BorderRead, Goal};
 use quarry_common::wire::meta::files::FileRead;
+use quarry_common::wire::meta::gateway::Detail;
+use quarry_common::wire::meta::{GatewayRead, Read};
 use std::time::Duration;
 
 /// How long a request waits for its slots. A client's attempt lasts five seconds.
@@ -103,7 +104,13 @@ fn is_scan(read: &Read) -> bool {
         Read::Border {
             read: BorderRead::Path(cursor),
             ..
-        } => matches!(cursor.goal, Goal::Keys(_)),
+        } => matches!(cursor.goal, Goal::Keys(_) | Goal::Describe(Detail::Blocks)),
+        Read::Gateway { read, .. } => match read {
+            GatewayRead::Describe { detail, .. } => *detail == Detail::Blocks,
+            GatewayRead::Layouts(inodes) => inodes.len() > POINT_READS_MAX,
+            GatewayRead::Lease(_) | GatewayRead::LeaseForBlock { .. } => false,
+            _ => true,
+        },
         Read::Resolve { .. }
         | Read::ResolveParent { .. }
         | Read::Lookup { .. }

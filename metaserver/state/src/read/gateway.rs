@@ -1,7 +1,8 @@
 //! Answers the reads of gateways.
 
 use super::Reader;
-use super::path::Walk;
+use super::border::Reached;
+use super::path::{Last, Walk};
 use crate::contents::conversion::Resolver;
 use crate::engine::extent_scan::{ScanBudget, visible};
 use crate::engine::txn::load;
@@ -13,10 +14,17 @@ use crate::ops::files::contents::check_file;
 use crate::ops::gateway::{calls, leases};
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
+use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::wire::meta::border::Goal;
+use quarry_common::wire::meta::gateway::{Description, Detail};
 use quarry_common::wire::meta::{
-    FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, ReadReply, SAMPLED_EXTENTS_MAX,
+    Attr, FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, ReadReply,
+    SAMPLED_EXTENTS_MAX,
 };
 use quarry_metaserver_store::Family;
+
+/// A description lists the blocks of a file that has at most this many.
+const DESCRIBED_BLOCKS_MAX: u64 = 16;
 
 impl Reader<'_> {
     pub(super) fn gateway(&self, read: &GatewayRead) -> Result<ReadReply> {
@@ -49,10 +57,37 @@ impl Reader<'_> {
             GatewayRead::Chunks(ranges) => {
                 GatewayAnswer::Chunks(ranges.iter().map(|range| self.chunks_of(range)).collect())
             }
+            GatewayRead::Describe { base, path, detail } => {
+                return self.description(Walk::new(*base, path), *detail);
+            }
             GatewayRead::Keys(query) => {
                 return self.list_keys(Walk::new(query.base, &query.path), query);
             }
         }))
+    }
+
+    pub(super) fn description(&self, walk: Walk<'_>, detail: Detail) -> Result<ReadReply> {
+        let reached = self.walk(walk, Last::existing(detail != Detail::Entry))?;
+        let reached = reached.then(|| Goal::Describe(detail), |end| Ok(Reached::Here(end.at)))?;
+        reached.reply(|at| {
+            let attr = self.attr(at.inode, &at.record)?;
+            let layout = match attr.has_xattrs {
+                true => self.layout(at.inode)?,
+                false => None,
+            };
+            let mut blocks = Vec::new();
+            if detail == Detail::Blocks {
+                // Without a block, the gateway asks for it separately, and learns the reason.
+                let with_chunks = |range| Some((range, self.chunks_of(&range).ok()?));
+                blocks.extend(few_blocks(&attr, layout).map_while(with_chunks));
+            }
+            let found = Description {
+                attr,
+                layout,
+                blocks,
+            };
+            Ok(ReadReply::Gateway(GatewayAnswer::Describe(Box::new(found))))
+        })
     }
 
     fn layout(&self, inode: InodeId) -> Result<Option<Layout>> {
@@ -94,4 +129,15 @@ impl Reader<'_> {
         }
         Ok(chunks)
     }
+}
+
+/// The blocks of a file, or none if there are too many.
+fn few_blocks(attr: &Attr, layout: Option<Layout>) -> impl Iterator<Item = FileRange> {
+    let len = layout.map_or(CHUNK_LEN_MAX.into(), |layout| layout.block_size.max(1));
+    let count = Some(attr.size.div_ceil(len).max(1)).filter(|count| *count <= DESCRIBED_BLOCKS_MAX);
+    (0..count.unwrap_or(0)).map(move |index| FileRange {
+        inode: attr.inode,
+        offset: index * len,
+        len: len.min(attr.size - index * len),
+    })
 }

@@ -5,9 +5,11 @@ use anyhow::{Result, ensure};
 use quarry_tests::hdfs::{Gateway, Site, USER};
 use quarry_tests::run::ok;
 
+const METRICS: &str = "127.0.0.1:9410";
+
 #[test]
 fn java_clients_get_what_hdfs_promises() -> Result<()> {
-    let mut site = Site::start(3)?;
+    let mut site = Site::start_with(3, &["--metrics-listen", METRICS])?;
     let dev = &site.dev;
     dev.ok(["user", "add", "anna", "--uid", "2001"])?;
     dev.ok(["user", "add", "bob", "--uid", "2002"])?;
@@ -31,8 +33,9 @@ fn java_clients_get_what_hdfs_promises() -> Result<()> {
         .arg("Scenarios")
         .env("GATEWAYS", list(|gateway| gateway.address().to_owned()))
         .env("GATEWAY_PIDS", list(|gateway| gateway.pid().to_string()))
+        .env("METRICS", METRICS)
         .env("TOKEN_FILE", &token_file);
-    run_suite(&mut suite, 14, &[])?;
+    run_suite(&mut suite, 17, &[])?;
 
     // What Hadoop wrote is an ordinary file of the cluster.
     let path = "/aTokenFileIdentifiesItsUserWhereSimpleIsRefused/file";

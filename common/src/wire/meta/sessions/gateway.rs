@@ -11,7 +11,7 @@ use crate::time::Nanos;
 use crate::token::Receipt;
 use crate::wire::bounds;
 use crate::wire::meta::key_listing::{KeyPage, KeyQuery};
-use crate::wire::meta::{NewExtent, NewMode};
+use crate::wire::meta::{Attr, NewExtent, NewMode};
 use serde::{Deserialize, Serialize};
 
 /// The longest name of a lease holder, a protocol or a host, in bytes.
@@ -134,6 +134,35 @@ pub enum GatewayRead {
     /// Like `Lease`, and answered alike, before the holder starts a block. Fails with `QuotaExceeded` unless a whole
     /// block fits. A file without a [`Layout`] has blocks of `default_len` bytes.
     LeaseForBlock { inode: InodeId, default_len: u64 },
+    /// What a path leads to, with its layout. Needs protocol revision 3.
+    #[doc(hidden)]
+    Describe {
+        base: InodeId,
+        path: Vec<u8>,
+        detail: Detail,
+    },
+}
+
+/// What [`GatewayRead::Describe`] describes.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Detail {
+    /// The entry itself, even if it is a symbolic link.
+    Entry,
+    /// The target of any symbolic link.
+    Target,
+    /// The same, with its blocks.
+    Blocks,
+}
+
+/// An inode, with where its blocks are stored: `Place` is a chunk and its share on the wire, and a host in the client.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Description<Place> {
+    pub attr: Attr,
+    pub layout: Option<Layout>,
+    /// All blocks, if they were requested, are few, and the caller may read the file. An empty file has one empty block.
+    pub blocks: Vec<(FileRange, Vec<Place>)>,
 }
 
 /// The answer to a [`GatewayRead`].
@@ -144,6 +173,8 @@ pub enum GatewayAnswer {
     Layouts(Vec<Option<Layout>>),
     Chunks(Vec<crate::Result<Vec<(PoolId, ChunkId, u64)>>>),
     Keys(Box<KeyPage>),
+    #[doc(hidden)]
+    Describe(Box<Description<(PoolId, ChunkId, u64)>>),
 }
 
 /// A running gateway.

@@ -11,7 +11,9 @@ use crate::ids::InodeId;
 use crate::limits::PUSHED_AT_ONCE_MAX;
 use crate::wire::meta::border::{Border, BorderRead};
 use crate::wire::meta::files::{FileRead, FileReply};
-use crate::wire::meta::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
+use crate::wire::meta::{
+    Attr, FileKind, GatewayAnswer, Op, OpReply, Read, ReadReply, RenameMode, View,
+};
 use serde::{Deserialize, Serialize};
 
 pub use crate::wire::meta::op::properties::left_by_op;
@@ -124,6 +126,7 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
             },
             Ok(ReadReply::Attr(attr)),
         ) => vec![of_attr(attr)],
+        (_, Ok(ReadReply::Gateway(GatewayAnswer::Describe(found)))) => vec![of_attr(&found.attr)],
         (_, Ok(ReadReply::Border(border))) => shown_at_border(read, border),
         (Read::Stat { .. }, Ok(ReadReply::Attrs(attrs))) => {
             attrs.iter().flatten().map(of_attr).collect()

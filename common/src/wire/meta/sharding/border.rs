@@ -14,6 +14,7 @@ use crate::limits::PAGE_ENTRIES_MAX;
 use crate::wire::bounds;
 use crate::wire::meta::attr::{Attr, FileKind};
 use crate::wire::meta::files::ListedContents;
+use crate::wire::meta::gateway::Detail;
 use crate::wire::meta::key_listing::{KeyPage, KeyQuery, LISTED_KEYS_MAX};
 use crate::wire::meta::object::ObjectPath;
 use crate::wire::meta::read::{Page, Read, View};
@@ -99,6 +100,9 @@ pub enum Goal {
     },
     /// [`GatewayRead::Keys`](crate::wire::meta::GatewayRead::Keys). The names of `below` start where the path ends.
     Keys(Box<KeyQuery>),
+    /// `GatewayRead::Describe`.
+    #[doc(hidden)]
+    Describe(Detail),
 }
 
 /// A read that completes a [`Border`].

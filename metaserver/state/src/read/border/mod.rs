@@ -104,6 +104,7 @@ impl Reader<'_> {
                 let object = self.is_object(&attr, *kind)?.then_some(&attr);
                 self.object_reply(dir.inode, *may_add, object, capability)
             }
+            Goal::Describe(detail) => self.description(walk, *detail),
             Goal::Keys(query) => self.list_keys(walk, query),
         }
     }
