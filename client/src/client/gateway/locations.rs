@@ -60,7 +60,7 @@ impl Client {
         Ok(all)
     }
 
-    /// Returns what a path leads to, with one request per shard. For blocks that are missing, ask [`Client::locations`].
+    /// Resolves and describes a path, with one request per shard. For blocks that are missing, ask [`Client::locations`].
     ///
     /// # Errors
     /// Those of [`Client::stat`].

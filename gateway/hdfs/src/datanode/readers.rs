@@ -16,7 +16,7 @@ const KEPT_FOR: Duration = Duration::from_secs(2);
 /// Further readers are not shared.
 const READERS_MAX: usize = 1_024;
 
-/// What the reads that share a reader have in common.
+/// The cache key of a shared reader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct OpenFile {
     pub uid: Uid,

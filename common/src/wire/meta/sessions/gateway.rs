@@ -134,7 +134,7 @@ pub enum GatewayRead {
     /// Like `Lease`, and answered alike, before the holder starts a block. Fails with `QuotaExceeded` unless a whole
     /// block fits. A file without a [`Layout`] has blocks of `default_len` bytes.
     LeaseForBlock { inode: InodeId, default_len: u64 },
-    /// What a path leads to, with its layout. Needs protocol revision 3.
+    /// Resolves a path, and returns its attributes and layout. Needs protocol revision 3.
     #[doc(hidden)]
     Describe {
         base: InodeId,
@@ -143,7 +143,7 @@ pub enum GatewayRead {
     },
 }
 
-/// What [`GatewayRead::Describe`] describes.
+/// The level of detail of [`GatewayRead::Describe`].
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {

@@ -22,11 +22,11 @@ const PAGE: usize = RECORDS_PER_COMMAND as usize;
 /// The expiry times and sizes of the deleted entries that expire first in a shard, in that order.
 type Expiries = Vec<(Nanos, u64)>;
 
-/// The time through which entries must be purged to free `room` bytes, or as many as the pages show. `None` if purging
-/// frees nothing.
+/// Returns the latest expiry time to purge in order to free `room` bytes, limited to the listed entries. Returns `None`
+/// if purging would free nothing.
 fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
     let pages = pages.iter().map(|(_, page)| page);
-    // What follows a full page is unknown.
+    // A shard with a full page may have more entries.
     let known_through = pages
         .clone()
         .filter_map(|page| Some(page.get(PAGE - 1)?.0))
@@ -44,7 +44,7 @@ fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
 }
 
 impl ShardService {
-    /// Purges up to `room` bytes in the shards that answer. Returns whether it is worth repeating.
+    /// Purges up to `room` bytes in the reachable shards. Returns `false` if there was nothing to purge.
     pub(super) async fn purge_oldest(
         &self,
         room: u64,
@@ -101,7 +101,7 @@ impl ShardService {
         Ok(())
     }
 
-    /// The shard whose next undelete period ends first. Below feature level 3, a shard's leader may not tell more.
+    /// The shard whose next undelete period ends first. Below feature level 3, leaders may not support `Call::Expiries`.
     async fn first_to_expire(&self) -> Result<Option<ShardId>> {
         let count = shard_table::count(&*self.kv)?;
         let mut calls = Vec::new();
@@ -121,7 +121,7 @@ impl ShardService {
         blocking(|| undelete::next_to_expire(&*self.kv.view(), PAGE))
     }
 
-    /// Purges up to `room` bytes of this shard's entries that expire by `through`, with one command. Returns the bytes.
+    /// Purges up to `room` bytes of this shard's entries that expire by `through`, and returns the bytes freed.
     pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
         self.check_not_held("purging")?;
         if self.clock.is_in_doubt() {
