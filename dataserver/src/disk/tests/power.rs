@@ -64,10 +64,10 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
         }
         fs::write(&unsynced, "x").unwrap();
         run(&format!("xfs_io -x -c shutdown {mount}"));
-        // They end on a dead file system.
+        // Their threads keep files open after the chunks have ended, and `close` waits for that.
         drop(writers);
         settled(&disk).await;
-        drop(disk);
+        disk.close("the power was cut");
         run(&format!("umount {mount} && mount -o loop {image} {mount}"));
         lost += usize::from(!unsynced.exists());
     }
