@@ -106,6 +106,12 @@ space=$(calc "$(fragment_mib "$home") / ($files * $file_mib)")
 step "Quarry: reading"
 read_rate --network >/dev/null
 healthy=$(read_rate --network)
+# The setting reaches the dataservers with their heartbeats.
+run cluster read-encryption off
+sleep 3
+unencrypted=$(read_rate --network)
+run cluster read-encryption on
+sleep 3
 lost_mib=$(fragment_mib "$home/dataserver-1")
 disk=$(field '.[] | select(.server == 1) | .disk' disk list)
 run dev kill data-1 --dir "$home"
@@ -165,6 +171,7 @@ row "Space on disk / file size" %.3f "$(hdfs space)" "$space" "at most 1.55"
 row "Encode, MiB/s" %.0f "$(hdfs encode)" "$encode"
 row "Read replicas, MiB/s" %.0f "$(hdfs replicated)" "$replicated"
 row "Read fragments, MiB/s" %.0f "$(hdfs healthy)" "$healthy"
+row "Read fragments, encryption off, MiB/s" %.0f "$(hdfs healthy)" "$unencrypted" "at least HDFS"
 row "Read fragments with one disk missing, MiB/s" %.0f "$(hdfs degraded)" "$degraded"
 row "Fragments / replicas" %.2f "$(hdfs healthy) / $(hdfs replicated)" "$healthy / $replicated" "at least 0.9"
 row "One disk missing / replicas" %.2f "$(hdfs degraded) / $(hdfs replicated)" "$degraded / $replicated" "at least 0.5"

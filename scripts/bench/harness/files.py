@@ -6,16 +6,19 @@ tests/hdfs/Workload.java does the same through the HDFS client.
 
 import dataclasses
 import filecmp
+import functools
 import json
 import mmap
 import multiprocessing
 import os
 import random
+import re
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
+from pathlib import Path
 
 from .meter import MIB, Sample, measure
 
@@ -35,6 +38,19 @@ def write_small(path: str) -> bool:
     os.write(file, SMALL_FILE)
     os.fsync(file)
     os.close(file)
+    return True
+
+
+@functools.cache
+def log_of(directory: str) -> int:
+    return os.open(f"{directory}/log", os.O_WRONLY | os.O_CREAT, 0o644)
+
+
+def write_synced(path: str) -> bool:
+    """Extends the worker's only file."""
+    file = log_of(os.path.dirname(path))
+    os.write(file, SMALL_FILE)
+    os.fsync(file)
     return True
 
 
@@ -137,6 +153,29 @@ def untar(directory: str, archive: str) -> Sample:
     return measure(work)
 
 
+def pgbench(directory: str, seconds: int) -> Sample:
+    """Four clients at scale 4, with PostgreSQL's default settings."""
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
+    os.mkdir(directory)
+    subprocess.run(["chown", "postgres", directory], check=True)
+
+    def run(program: str, options: str) -> str:
+        command = ["runuser", "-u", "postgres", "--", str(programs / program), *options.split()]
+        return subprocess.check_output(command, cwd=directory, text=True)
+
+    def work() -> int:
+        report = run("pgbench", f"-h 127.0.0.1 -n -c 4 -T {seconds}")
+        return int(re.findall(r"actually processed: (\d+)", report)[0])
+
+    run("initdb", "--no-sync -A trust -D data")
+    run("pg_ctl", "start -D data -l log -o --unix_socket_directories=")
+    try:
+        run("pgbench", "-h 127.0.0.1 -i -q -s 4")
+        return measure(work)
+    finally:
+        run("pg_ctl", "stop -D data -m immediate")
+
+
 def main(operation: str, path: str, *rest: str) -> Sample:
     match operation:
         case "write":
@@ -145,7 +184,9 @@ def main(operation: str, path: str, *rest: str) -> Sample:
             return read_stream(path, rest[0], int(rest[1]))
         case "untar":
             return untar(path, rest[0])
-    small = {"create": create, "write-small": write_small, "read-small": read_small}
+        case "pgbench":
+            return pgbench(path, int(rest[0]))
+    small = {"create": create, "write-synced": write_synced, "write-small": write_small, "read-small": read_small}
     return in_parallel(small[operation], path, int(rest[0]), float(rest[1]))
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a system that Quarry is compared with, once per machine, and prints where it is.
 #
-#   scripts/bench/harness/install.sh hdfs | moosefs | seaweedfs | minio | first-release
+#   scripts/bench/harness/install.sh hdfs | moosefs | seaweedfs | minio | postgresql | first-release
 set -euo pipefail
 scripts=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/env.sh
@@ -50,9 +50,10 @@ case $* in
   moosefs) moosefs ;;
   seaweedfs) from_conda seaweedfs 4.18 weed ;;
   minio) from_conda minio-server 2025.01.20 minio ;;
+  postgresql) quarry_install postgresql ;;
   first-release) "$scripts/setup/release.sh" 0.1.0 --optimized ;;
   *)
-    echo "usage: $0 hdfs | moosefs | seaweedfs | minio | first-release" >&2
+    echo "usage: $0 hdfs | moosefs | seaweedfs | minio | postgresql | first-release" >&2
     exit 2
     ;;
 esac

@@ -57,6 +57,8 @@ def install(options: argparse.Namespace) -> dict[str, str | None]:
     """Installs the selected systems. This needs the network, so it runs outside the sandbox."""
     given = {"quarry": options.quarry, "first-release": options.first_release}
     programs: dict[str, str | None] = {}
+    if "synced" in options.sections:
+        subprocess.run([Path(__file__).with_name("install.sh"), "postgresql"], check=True)
     for name in options.systems:
         if not any(name in SYSTEMS[section] for section in options.sections):
             continue

@@ -237,6 +237,23 @@ def mount(bench: Bench) -> None:
     bench.on("hdfs", Hdfs, [step(row, partial(in_java, op, path, threads)) for row, op, path, threads in small])
 
 
+def synced(bench: Bench) -> None:
+    seconds = bench.size.seconds
+    # PostgreSQL does not run as root.
+    bench.scratch.chmod(0o711)
+
+    def mounted(operation: str, arguments: Sequence[str], system: System) -> Sample:
+        with system.mounted("-o", "allow_other") as root:
+            return on_mount(operation, root / f"{operation}-{arguments[0]}", *arguments)
+
+    steps: list[Step[System]] = [
+        *(step(f"synced-{n}", partial(mounted, "write-synced", [str(n), str(seconds)])) for n in (1, THREADS)),
+        step("pgbench", partial(mounted, "pgbench", [str(1 + int(2 * seconds))])),
+    ]
+    for name in SYSTEMS["synced"]:
+        bench.on(name, MOUNTABLE[name], steps)
+
+
 def put(bench: Bench, mib: int, quarry: Quarry) -> Sample:
     quarry.cli("put", bench.stream(mib // 8), "/warm")
     sample = quarry.timed(mib * MIB, "put", bench.stream(mib), "/stream")
@@ -405,13 +422,14 @@ def s3(bench: Bench) -> None:
         bench.on(name, kind, steps)
 
 
-SECTIONS = {"trees": trees, "meta": meta, "mount": mount, "stream": stream, "link": link, "hadoop": hadoop, "s3": s3}
+SECTIONS = {section.__name__: section for section in (trees, meta, mount, synced, stream, link, hadoop, s3)}
 
 # The systems that each section runs, so that no others are installed.
 SYSTEMS = {
     "trees": RELEASES,
     "meta": RELEASES,
     "mount": (*MOUNTABLE, "hdfs"),
+    "synced": (*RELEASES, "moosefs"),
     "stream": (*MOUNTABLE, "hdfs"),
     "link": (*RELEASES, "hdfs"),
     "hadoop": ("quarry", "hdfs"),
