@@ -79,6 +79,9 @@ pub struct MetaserverConfig {
     /// Whether the log is archived next to the scheduled checkpoints.
     #[serde(default = "default_archive_log")]
     pub archive_log: bool,
+    /// The MiB of short writes per second that a shard accepts into its log. 0 turns staging off.
+    #[serde(default = "default_staging_rate_mib")]
+    pub staging_rate_mib: u32,
     /// The commit protocol of the transactions that this server coordinates among three or more shards.
     #[serde(default)]
     pub commit_protocol: Protocol,
@@ -111,6 +114,7 @@ impl MetaserverConfig {
             audit_log_max_mib: default_audit_log_max_mib(),
             audit_log_keep: default_audit_log_keep(),
             archive_log: default_archive_log(),
+            staging_rate_mib: default_staging_rate_mib(),
             commit_protocol: Protocol::default(),
             program: None,
             other_settings: BTreeMap::new(),
@@ -237,6 +241,10 @@ fn default_audit_log_max_mib() -> u64 {
 
 fn default_audit_log_keep() -> u32 {
     10
+}
+
+fn default_staging_rate_mib() -> u32 {
+    16
 }
 
 fn default_archive_log() -> bool {

@@ -172,7 +172,7 @@ class Python(Interface):
 
 class Mount(Interface):
     overwrite = Overwrite.IN_PLACE
-    partial = (*Interface.partial, "put", "append", "write")
+    partial = (*Interface.partial, "put", "append", "write", "write_in_steps")
     point = "mount"
 
     def call(self, name, *arguments):
@@ -220,6 +220,12 @@ class Mount(Interface):
         with open(path, "r+b") as file:
             file.seek(offset)
             file.write(data)
+
+    def write_in_steps(self, path, step, data):
+        with open(path, "r+b", buffering=0) as file:
+            for at in range(0, len(data), step):
+                file.write(data[at : at + step])
+                os.fsync(file.fileno())
 
     def chown(self, path, owner):
         os.chown(path, UIDS[owner], UIDS[owner])
@@ -354,7 +360,7 @@ class Hdfs(Interface):
 class Nbd(Interface):
     """The gateway serves any regular file as a volume."""
 
-    partial = ("write",)
+    partial = ("write", "write_in_steps")
     serves_admins = False
 
     library = ctypes.CDLL("libnbd.so.0")
@@ -391,6 +397,13 @@ class Nbd(Interface):
         with self.attach(path) as request:
             request("pwrite", data, len(data), offset, 0)
             request("flush", 0)
+
+    def write_in_steps(self, path, step, data):
+        with self.attach(path) as request:
+            for at in range(0, len(data), step):
+                piece = data[at : at + step]
+                request("pwrite", piece, len(piece), at, 0)
+                request("flush", 0)
 
 
 def of_user(user):

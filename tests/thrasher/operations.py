@@ -156,6 +156,16 @@ class Operations(Driver):
         new = Contents(old[:offset] + data + old[offset + len(data) :])
         self.apply(self.tree.changed(path, data=new), "write", path, offset, data)
 
+    @operation(4)
+    def write_in_steps(self):
+        """Many syncs in a row: short steps are staged in the metadata, and long ones share a chunk."""
+        path = self.a_file()
+        old = self.tree[path].data
+        step = self.random.choice([700, 9_000, 70_001])
+        require(len(old) > 2 * step)
+        data = Contents(self.random.randbytes(min(len(old), 30 * step)))
+        self.apply(self.tree.changed(path, data=Contents(data + old[len(data) :])), "write_in_steps", path, step, data)
+
     @operation(3)
     def truncate(self):
         path = self.a_file()

@@ -1,13 +1,15 @@
 //! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB, keeps several ranges in flight,
 //! and collects their extents in order. It can also pack short, scattered writes into shared chunks.
 
-use super::writer::{RangeWriter, WrittenPart};
+use super::writer::{Flush, RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use crate::transport::SyncFuture;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, ShardId};
-use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX};
+use quarry_common::limits::{
+    CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX, STAGED_LEN_MAX,
+};
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
@@ -27,7 +29,11 @@ pub struct Assembler {
     shard: ShardId,
     current: Option<Current>,
     pack: Pack,
-    ended: VecDeque<(Layout, u64, RangeWriter)>,
+    /// The longest range that is stored inline.
+    inline_max: usize,
+    /// The file offset at which the last range before a commit ended.
+    committed_end: Option<u64>,
+    ended: VecDeque<Ended>,
     ended_len: u64,
     done: Vec<Written>,
 }
@@ -36,17 +42,20 @@ pub struct Assembler {
 struct Current {
     base: u64,
     len: u64,
+    /// The bytes that earlier commits have taken.
+    taken: u64,
     /// The first bytes of the range, while it is short enough to be stored inline.
     inline: Vec<u8>,
     writer: Option<RangeWriter>,
 }
 
-/// Where the bytes of one [`RangeWriter`] belong in the file.
-enum Layout {
-    /// In one piece, at this offset.
-    At(u64),
-    /// In these ranges, one after the other.
-    Packed(Vec<Range<u64>>),
+/// Bytes of a [`RangeWriter`] that are becoming durable.
+struct Ended {
+    /// Their offsets in the writer.
+    written: Range<u64>,
+    /// The ranges of the file that all the writer's bytes belong to, one after the other.
+    places: Vec<Range<u64>>,
+    flush: Flush,
 }
 
 /// Short writes that will share one small chunk.
@@ -75,7 +84,7 @@ impl Pack {
     }
 }
 
-fn window_of(offset: u64) -> u64 {
+pub(super) fn window_of(offset: u64) -> u64 {
     offset / u64::from(CHUNK_LEN_MAX)
 }
 
@@ -99,10 +108,8 @@ fn unpack(ranges: &[Range<u64>], stored: Range<u64>) -> Vec<(Range<u64>, u32)> {
 pub enum Written {
     /// Data to store in the metadata, and its file offset.
     Inline(u64, Vec<u8>),
-    /// Data in a chunk, and its file offset.
-    Part(u64, WrittenPart),
-    /// A range of the file, and its offset in a chunk that it shares with other ranges.
-    Packed(Range<u64>, u32, Arc<WrittenPart>),
+    /// A range of the file, and its offset in a chunk.
+    Chunk(Range<u64>, u32, Arc<WrittenPart>),
 }
 
 impl Written {
@@ -110,11 +117,7 @@ impl Written {
     pub fn range(&self) -> Range<u64> {
         match self {
             Written::Inline(at, bytes) => *at..*at + bytes.len() as u64,
-            Written::Part(base, part) => {
-                let start = base + part.offset;
-                start..start + u64::from(part.receipt.len)
-            }
-            Written::Packed(range, ..) => range.clone(),
+            Written::Chunk(range, ..) => range.clone(),
         }
     }
 }
@@ -123,8 +126,7 @@ impl Written {
 pub fn any_lost(written: &[Written]) -> bool {
     written.iter().any(|range| match range {
         Written::Inline(..) => false,
-        Written::Part(_, part) => part.is_lost(),
-        Written::Packed(.., part) => part.is_lost(),
+        Written::Chunk(.., part) => part.is_lost(),
     })
 }
 
@@ -146,16 +148,7 @@ impl Batch {
                 Written::Inline(at, bytes) => {
                     (*at, bytes.len() as u64, Source::Inline(bytes.clone()))
                 }
-                Written::Part(base, part) => {
-                    let receipt = batch.receipts.len() as u32;
-                    batch.receipts.push(part.receipt.clone());
-                    let source = Source::Chunk {
-                        receipt,
-                        chunk_offset: 0,
-                    };
-                    (base + part.offset, u64::from(part.receipt.len), source)
-                }
-                Written::Packed(range, chunk_offset, part) => {
+                Written::Chunk(range, chunk_offset, part) => {
                     if batch.receipts.last() != Some(&part.receipt) {
                         batch.receipts.push(part.receipt.clone());
                     }
@@ -184,10 +177,44 @@ impl Assembler {
             shard,
             current: None,
             pack: Pack::default(),
+            inline_max: INLINE_LEN_MAX,
+            committed_end: None,
             ended: VecDeque::new(),
             ended_len: 0,
             done: Vec::new(),
         }
+    }
+
+    /// Makes ranges of up to [`STAGED_LEN_MAX`] inline.
+    pub(super) fn stage_writes(&mut self) {
+        self.inline_max = STAGED_LEN_MAX;
+    }
+
+    /// Moves everything that was written to a new assembler, from which a commit takes it.
+    ///
+    /// A long range stays open if the caller `expects_more`, or if it continues the previous commit. Keeping every
+    /// range open would cost a file that is written once an extra sync.
+    pub(super) fn split_off(&mut self, expects_more: bool) -> Assembler {
+        let mut all = std::mem::replace(self, Assembler::new(self.link.clone(), self.shard));
+        self.committed_end = all.committed_end;
+        if let Some(current) = &mut all.current {
+            let (from, end) = (current.base + current.taken, current.base + current.len);
+            let is_sequential = self.committed_end.replace(end) == Some(from);
+            let grows = (expects_more || is_sequential)
+                && end - from > SMALL_CHUNK_LEN_MAX as u64
+                && window_of(from) == window_of(end);
+            if let Some(writer) = current.writer.as_ref().filter(|_| grows) {
+                let ended = current.take(writer.flush());
+                all.push(ended);
+            }
+            self.current = all.current.take_if(|current| current.taken == current.len);
+        }
+        all
+    }
+
+    fn push(&mut self, ended: Ended) {
+        self.ended_len += ended.written.end - ended.written.start;
+        self.ended.push_back(ended);
     }
 
     /// Returns the number of durable ranges that have not been taken yet.
@@ -222,11 +249,14 @@ impl Assembler {
                 let current = self.current.get_or_insert_with(|| Current {
                     base: offset,
                     len: 0,
+                    taken: 0,
                     inline: Vec::new(),
                     writer: None,
                 });
                 offset += piece.len() as u64;
-                current.write(&self.link, self.shard, piece).await;
+                current
+                    .write(&self.link, self.shard, self.inline_max, piece)
+                    .await;
             }
             Ok(())
         })
@@ -242,6 +272,7 @@ impl Assembler {
         let end = offset.saturating_add(len);
         let current = self.current.as_ref();
         let is_packable = (1..=PACKED_LEN_MAX).contains(&len)
+            && self.inline_max == INLINE_LEN_MAX
             && end <= FILE_LEN_MAX
             && window_of(offset) == window_of(end - 1)
             && current.is_none_or(|current| current.base + current.len != offset);
@@ -264,9 +295,11 @@ impl Assembler {
         let len = data.len() as u64;
         let writer = RangeWriter::start(self.link.clone(), self.shard);
         writer.push(&Bytes::from(data)).await;
-        writer.end();
-        self.ended_len += len;
-        self.ended.push_back((Layout::Packed(ranges), len, writer));
+        self.push(Ended {
+            written: 0..len,
+            places: ranges,
+            flush: writer.end(),
+        });
         self.settle(ENDED_MAX, ENDED_LEN_MAX).await
     }
 
@@ -275,16 +308,11 @@ impl Assembler {
     /// # Errors
     /// The failure of an earlier range.
     pub async fn end_range(&mut self) -> Result<()> {
-        let Some(current) = self.current.take() else {
+        let Some(mut current) = self.current.take() else {
             return Ok(());
         };
-        match current.writer {
-            Some(writer) => {
-                writer.end();
-                self.ended_len += current.len;
-                self.ended
-                    .push_back((Layout::At(current.base), current.len, writer));
-            }
+        match current.writer.take() {
+            Some(writer) => self.push(current.take(writer.end())),
             None => {
                 // Keep the order of writes: earlier ranges may overlap this one.
                 self.settle(0, 0).await?;
@@ -298,20 +326,21 @@ impl Assembler {
     /// Waits for the oldest ranges until at most `count` ranges and `len` bytes are in flight.
     async fn settle(&mut self, count: usize, len: u64) -> Result<()> {
         while self.ended.len() > count || (self.ended_len > len && !self.ended.is_empty()) {
-            let Some((layout, range_len, writer)) = self.ended.pop_front() else {
+            let Some(Ended {
+                written,
+                places,
+                flush,
+            }) = self.ended.pop_front()
+            else {
                 break;
             };
-            self.ended_len -= range_len;
-            for part in writer.finish().await? {
-                match &layout {
-                    Layout::At(base) => self.done.push(Written::Part(*base, part)),
-                    Layout::Packed(ranges) => {
-                        let stored = part.offset..part.offset + u64::from(part.receipt.len);
-                        let part = Arc::new(part);
-                        for (range, at) in unpack(ranges, stored) {
-                            self.done.push(Written::Packed(range, at, part.clone()));
-                        }
-                    }
+            self.ended_len -= written.end - written.start;
+            for part in flush.wait().await? {
+                let stored = part.offset.max(written.start)..part.end().min(written.end);
+                let skipped = (stored.start - part.offset) as u32;
+                for (range, at) in unpack(&places, stored) {
+                    self.done
+                        .push(Written::Chunk(range, skipped + at, part.clone()));
                 }
             }
         }
@@ -349,9 +378,25 @@ impl Assembler {
 }
 
 impl Current {
-    async fn write(&mut self, link: &Arc<DataLink>, shard: ShardId, bytes: Bytes) {
+    /// Takes the bytes that no commit has taken yet.
+    fn take(&mut self, flush: Flush) -> Ended {
+        let place = self.base..self.base + self.len;
+        Ended {
+            written: std::mem::replace(&mut self.taken, self.len)..self.len,
+            places: vec![place],
+            flush,
+        }
+    }
+
+    async fn write(
+        &mut self,
+        link: &Arc<DataLink>,
+        shard: ShardId,
+        inline_max: usize,
+        bytes: Bytes,
+    ) {
         self.len += bytes.len() as u64;
-        if self.len <= INLINE_LEN_MAX as u64 {
+        if self.len <= inline_max as u64 {
             self.inline.extend_from_slice(&bytes);
             return;
         }

@@ -7,6 +7,7 @@ use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::SendTurns;
 use crate::data::space_wait::SpaceWait;
+use crate::data::staging::StagingPause;
 use crate::data::trailer_cache::TrailerCache;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
@@ -23,6 +24,10 @@ use quarry_common::wire::meta::MetaBody;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+
+/// The limit on chunks that stay open between commits. Each holds a thread and reserved space on its dataservers.
+const OPEN_CHUNKS_MAX: usize = 32;
 
 /// Timeout for reporting an unresponsive dataserver. A later report is useless.
 const REPORT_WITHIN: Duration = Duration::from_secs(2);
@@ -54,6 +59,9 @@ pub struct DataLink {
     pub(crate) health: Health,
     pub(crate) batches: Batches,
     pub(crate) send_turns: SendTurns,
+    /// One permit per chunk that may stay open after a commit.
+    pub(super) open_chunks: Semaphore,
+    pub(crate) staging: StagingPause,
     pub(crate) space_wait: SpaceWait,
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
@@ -70,7 +78,7 @@ pub struct DataLink {
 /// A chunk id and the head of the pipeline to write it to.
 pub struct Target {
     /// The chunk to write.
-    pub chunk: OpenChunk,
+    pub chunk: Arc<OpenChunk>,
     /// The dataserver at the head of the pipeline.
     pub head: Peer,
     /// The disk at the head of the pipeline.
@@ -116,6 +124,8 @@ impl DataLink {
             shards,
             health: Health::default(),
             send_turns: SendTurns::default(),
+            open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
+            staging: StagingPause::default(),
             space_wait: SpaceWait::default(),
             stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
@@ -247,7 +257,7 @@ impl DataLink {
             disk,
             members: row.chain().collect(),
             pg_epoch: row.epoch,
-            chunk,
+            chunk: Arc::new(chunk),
         })
     }
 

@@ -8,11 +8,13 @@ pub mod disk_cache;
 mod fetch;
 pub(crate) mod fragments;
 mod health;
+pub mod incremental;
 mod link;
 pub mod refusals;
 mod same_host;
 mod send_turns;
 mod space_wait;
+mod staging;
 mod trailer_cache;
 mod writer;
 

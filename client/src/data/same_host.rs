@@ -18,8 +18,10 @@ use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::task;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{DataReply, DataRequest, SMALL_READ_LEN_MAX};
+use rustix::io::{ReadWriteFlags, preadv2};
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
+use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,6 +38,13 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 /// Bytes read and verified at a time, so that they are still in the CPU cache.
 const STEP_LEN: usize = 4 * BLOCK_LEN;
 
+/// A small read obtains its file if this many of the recent ones were for the same replica.
+const SMALL_READS_MIN: usize = 4;
+const SMALL_READS_KEPT: usize = 2 * KEPT_FILES_MAX;
+
+/// Fills a buffer from an offset of a file.
+type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<()>;
+
 /// A replica on this host.
 type Replica = (DiskId, PoolId, ChunkId);
 
@@ -51,9 +60,24 @@ pub struct SameHost {
 struct Kept {
     /// Most recently used first.
     files: VecDeque<KeptFile>,
+    /// The replicas of the latest small reads that had no file.
+    small_reads: VecDeque<Replica>,
     paused: HashMap<ServerId, Instant>,
     /// Whether each server address belongs to this host.
     here: HashMap<String, bool>,
+}
+
+impl Kept {
+    /// Records a small read, and returns whether its replica is read often enough to obtain the file.
+    fn is_popular(&mut self, replica: Replica) -> bool {
+        self.small_reads.push_front(replica);
+        self.small_reads.truncate(SMALL_READS_KEPT);
+        self.small_reads
+            .iter()
+            .filter(|other| **other == replica)
+            .count()
+            >= SMALL_READS_MIN
+    }
 }
 
 struct KeptFile {
@@ -143,17 +167,29 @@ impl SameHost {
         self.forget(replica);
     }
 
+    /// Lets the failure to obtain one file expire early.
+    fn retry_later(&self, replica: Replica, now: Instant) {
+        if let Some(kept) = self
+            .kept()
+            .files
+            .iter_mut()
+            .find(|kept| kept.replica == replica)
+        {
+            kept.until = now + PAUSE;
+        }
+    }
+
     fn forget(&self, replica: Replica) {
         self.kept().files.retain(|kept| kept.replica != replica);
     }
 
-    /// Returns the slot of a file, creating it if `fetch` is set.
+    /// Returns the slot of a file, creating it if `fetch` is set or the replica is popular.
     fn place(&self, replica: Replica, fetch: bool, now: Instant) -> Option<Place> {
         let mut kept = self.kept();
         let found = kept.files.iter().position(|kept| kept.replica == replica);
         let kept_file = found.and_then(|at| kept.files.remove(at));
         let kept_file = kept_file.filter(|kept| kept.until > now).or_else(|| {
-            fetch.then(|| KeptFile {
+            (fetch || kept.is_popular(replica)).then(|| KeptFile {
                 replica,
                 until: now + FILE_KEPT_FOR,
                 file: Arc::default(),
@@ -165,8 +201,8 @@ impl SameHost {
         Some(file)
     }
 
-    /// Returns the file of a replica, if available. It is only obtained for large reads, because a small read over the
-    /// network takes no longer than obtaining the file.
+    /// Returns the file of a replica, if available. A single small read does not obtain it, because that takes as long
+    /// as a read over the network.
     ///
     /// # Errors
     /// Only those that mean that the replica is bad, which a network read would return too.
@@ -192,6 +228,8 @@ impl SameHost {
                 Ok(_) => {}
                 // The replica itself is bad.
                 Err(error) if error.kind() == Kind::Corrupt => self.forget(replica),
+                // Other chunks of this server may have files.
+                Err(error) if error.code == Code::NotYet => self.retry_later(replica, now),
                 Err(_) => self.pause(peer.server, replica, now),
             }
             fetched
@@ -215,11 +253,22 @@ impl SameHost {
         (from, to): (u32, u32),
         stall_timeout: Duration,
     ) -> (Vec<Bytes>, Result<()>) {
+        // A short read from the page cache takes less time than a change of threads.
+        let mut pieces = Vec::new();
+        if to - from <= SMALL_READ_LEN_MAX
+            && file
+                .read(read_cached, &self.buffers, (from, to), &mut pieces)
+                .is_ok()
+        {
+            self.read_len
+                .fetch_add(u64::from(to - from), Ordering::Relaxed);
+            return (pieces, Ok(()));
+        }
         let (server, replica) = (file.server, file.replica);
         let buffers = self.buffers.clone();
         let reading = task::spawn_blocking(move || {
             let mut pieces = Vec::new();
-            let done = file.read(&buffers, (from, to), &mut pieces);
+            let done = file.read(File::read_exact_at, &buffers, (from, to), &mut pieces);
             (pieces, done)
         });
         let (pieces, done) = match tokio::time::timeout(stall_timeout, reading).await {
@@ -242,6 +291,19 @@ impl SameHost {
     }
 }
 
+/// A [`ReadAt`] that fails instead of waiting for the disk.
+fn read_cached(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
+    match preadv2(
+        file,
+        &mut [IoSliceMut::new(bytes)],
+        at,
+        ReadWriteFlags::NOWAIT,
+    )? {
+        len if len == bytes.len() => Ok(()),
+        _ => Err(io::ErrorKind::WouldBlock.into()),
+    }
+}
+
 /// Returns whether `host:port` is an address of this host.
 fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
@@ -251,13 +313,6 @@ fn is_own_address(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let own = rustix::system::uname();
     host == "localhost" || host.as_bytes() == own.nodename().to_bytes()
-}
-
-fn no_file(why: &str) -> Error {
-    Error::new(
-        Code::Unreachable,
-        format!("cannot obtain the chunk file: {why}"),
-    )
 }
 
 /// Requests a ticket from the dataserver, and redeems it for the file.
@@ -277,7 +332,10 @@ async fn fetch(
     };
     let ticket = match transport.data(peer, &request, stall_timeout).await? {
         DataReply::FileTicket(Some(ticket)) => ticket,
-        DataReply::FileTicket(None) => return Err(no_file("the dataserver issued no ticket")),
+        DataReply::FileTicket(None) => {
+            let text = "the dataserver issued no ticket: the chunk may still be open";
+            return Err(Error::new(Code::NotYet, text));
+        }
         _ => return Err(Error::malformed("unexpected reply from a dataserver")),
     };
     ticket.check()?;
@@ -302,9 +360,10 @@ impl ChunkFile {
         self.ticket.len >= range.chunk_len && end <= u64::from(self.ticket.len)
     }
 
-    /// Reads and verifies whole blocks, and keeps the requested part. Blocks the thread.
+    /// Reads and verifies whole blocks, and keeps the requested part.
     fn read(
         &self,
+        read_at: ReadAt,
         buffers: &Arc<ReadBuffers>,
         (from, to): (u32, u32),
         pieces: &mut Vec<Bytes>,
@@ -317,11 +376,11 @@ impl ChunkFile {
             let bytes = if len <= SMALL_READ_LEN_MAX {
                 // Allocate only what is needed, so that a short result does not pin a frame-sized buffer.
                 let mut bytes = vec![0; len as usize];
-                self.fill(at, &mut bytes)?;
+                self.fill(read_at, at, &mut bytes)?;
                 Bytes::from(bytes)
             } else {
                 let mut buffer = ReadBuffers::take(buffers, len as usize);
-                self.fill(at, buffer.bytes_mut())?;
+                self.fill(read_at, at, buffer.bytes_mut())?;
                 Bytes::from_owner(buffer)
             };
             let first = from.saturating_sub(at) as usize;
@@ -333,10 +392,10 @@ impl ChunkFile {
     }
 
     /// Reads and checks the blocks from `at` on.
-    fn fill(&self, at: u32, bytes: &mut [u8]) -> Result<()> {
+    fn fill(&self, read_at: ReadAt, at: u32, bytes: &mut [u8]) -> Result<()> {
         let mut block = at as usize / BLOCK_LEN;
         for step in bytes.chunks_mut(STEP_LEN) {
-            self.read_exact((block * BLOCK_LEN) as u32, step)
+            self.read_exact(read_at, (block * BLOCK_LEN) as u32, step)
                 .map_err(|error| {
                     let text = format!("cannot read the chunk file: {error}");
                     Error::new(Code::ChecksumMismatch, text)
@@ -353,7 +412,7 @@ impl ChunkFile {
     }
 
     /// Reads the bytes of the chunk from `at` on.
-    fn read_exact(&self, at: u32, mut bytes: &mut [u8]) -> std::io::Result<()> {
+    fn read_exact(&self, read_at: ReadAt, at: u32, mut bytes: &mut [u8]) -> io::Result<()> {
         let mut at = u64::from(at);
         let mut run_at = 0;
         for run in &self.ticket.runs {
@@ -361,7 +420,7 @@ impl ChunkFile {
             if at < run_end && !bytes.is_empty() {
                 let now = bytes.len().min((run_end - at) as usize);
                 let (part, rest) = bytes.split_at_mut(now);
-                self.file.read_exact_at(part, run.file_at + (at - run_at))?;
+                read_at(&self.file, part, run.file_at + (at - run_at))?;
                 at += now as u64;
                 bytes = rest;
             }

@@ -77,7 +77,7 @@ impl ExtentCache {
 
     fn weight(&self) -> usize {
         let windows = self.windows.iter();
-        windows.map(|window| window.extents().len().max(1)).sum()
+        windows.map(|window| window.weight()).sum()
     }
 
     /// Records that data of this version was read.
@@ -90,7 +90,7 @@ impl ExtentCache {
     pub fn insert(&mut self, window: Arc<Window>, invalidations: u64) {
         let (version, range) = (window.data_version, window.range());
         self.handle_seen(version);
-        let count = window.extents().len().max(1) as u64;
+        let count = window.weight() as u64;
         let extent_len = range.end.saturating_sub(range.start) / count;
         let wanted = extent_len.saturating_mul(EXTENTS_AHEAD);
         let ahead = wanted.min(self.ahead * GROWTH_MAX);

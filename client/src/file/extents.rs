@@ -7,7 +7,7 @@ use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::ids::{FileOffset, InodeId, Version};
-use quarry_common::limits::DELETE_GRACE;
+use quarry_common::limits::{DELETE_GRACE, INLINE_LEN_MAX};
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, Read, ReadReply};
 use std::ops::Range;
 use std::sync::Arc;
@@ -57,6 +57,7 @@ pub struct Window {
     /// The version of its contents.
     pub data_version: Version,
     extents: Vec<Extent>,
+    weight: usize,
     fetched_at: Instant,
     generation: Option<CacheGeneration>,
 }
@@ -126,7 +127,12 @@ impl Window {
             let last = page.extents.last();
             to = last.map_or(offset, |last| last.offset.0.saturating_add(last.len));
         }
+        let weights = page.extents.iter().map(|extent| match &extent.source {
+            ExtentSource::Inline(bytes) => bytes.len().div_ceil(INLINE_LEN_MAX).max(1),
+            ExtentSource::Chunk { .. } => 1,
+        });
         Window {
+            weight: weights.sum::<usize>().max(1),
             from: offset,
             to,
             size: page.size,
@@ -178,7 +184,12 @@ impl Window {
             return Some(Segment::Hole(hole_end - offset));
         };
         let inside = offset - extent.offset.0;
-        let len = (extent.len - inside).min(end - offset);
+        // A chunk that grew over several commits has an extent for each, and is read as one.
+        let pairs = self.extents[after - 1..].windows(2);
+        let joined =
+            pairs.take_while(|pair| pair[1].offset.0 < end && continues(&pair[0], &pair[1]));
+        let last = joined.last().map_or(extent, |pair| &pair[1]);
+        let len = last.offset.0.saturating_add(last.len).min(end) - offset;
         Some(match &extent.source {
             ExtentSource::Inline(bytes) => {
                 let all = Bytes::copy_from_slice(bytes);
@@ -218,10 +229,36 @@ impl Window {
         &self.extents
     }
 
+    /// Returns the cost of fetching and keeping the window, in extents. A staged extent counts as several.
+    pub fn weight(&self) -> usize {
+        self.weight
+    }
+
     /// Where the window ends.
     pub fn end(&self) -> u64 {
         self.to.min(self.size)
     }
+}
+
+/// Returns whether `next` follows `extent` both in the file and in the same chunk.
+fn continues(extent: &Extent, next: &Extent) -> bool {
+    let place = |extent: &Extent, at: u64| match extent.source {
+        ExtentSource::Chunk {
+            pool,
+            chunk,
+            offset,
+            chunk_len,
+            ..
+        } => {
+            let offsets = (
+                extent.offset.0.checked_add(at)?,
+                at.checked_add(offset.0.into())?,
+            );
+            Some((pool, chunk, chunk_len, offsets))
+        }
+        ExtentSource::Inline(_) => None,
+    };
+    place(extent, extent.len).is_some_and(|end| Some(end) == place(next, 0))
 }
 
 #[cfg(test)]

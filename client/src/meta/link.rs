@@ -72,6 +72,8 @@ pub struct MetaLink {
     pub(crate) file_reads: Support,
     /// Whether the cluster's feature level allows `Op::PublishPath` and `Contents::Shared`.
     pub(crate) file_ops: Support,
+    /// Whether `LeaseOp::CreatePath` works, which needs feature level 3 and paths in the first shard.
+    pub(crate) leases_by_path: Support,
 }
 
 /// How long a reply may take before the leader is suspected. A healthy leader holds back lock waits.
@@ -102,6 +104,7 @@ impl MetaLink {
             cache: SharedCache::default(),
             file_reads: Support::default(),
             file_ops: Support::default(),
+            leases_by_path: Support::default(),
         }
     }
 

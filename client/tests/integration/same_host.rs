@@ -101,6 +101,23 @@ async fn a_small_read_and_a_small_chunk_cost_no_ticket() {
 }
 
 #[tokio::test]
+async fn repeated_small_reads_of_a_chunk_use_its_file() {
+    let (fake, client) = cluster().await;
+    publish(&client, MIB).await;
+    for at in (0..10).map(|step| step * 65_000) {
+        let mut part = Vec::new();
+        let range = Some(at as u64..at as u64 + 4_000);
+        client
+            .read_to(b"/file", &mut part, range, None)
+            .await
+            .unwrap();
+        assert!(part == content(at + 4_000)[at..]);
+    }
+    assert_eq!(fake.state().tickets.len(), 1);
+    assert_eq!((network_reads(&fake), client.same_host_len()), (3, 28_000));
+}
+
+#[tokio::test]
 async fn who_is_on_no_host_of_the_cluster_or_does_not_want_it_reads_over_the_network() {
     let off = Options {
         same_host_reads: false,

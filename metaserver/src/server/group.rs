@@ -112,6 +112,7 @@ impl Group {
             invalidations,
         );
         service.checkpoint_settings = setup.config.for_checkpoints();
+        service.set_staging_rate(setup.config.staging_rate_mib);
         let service = service.with_log(raft.log_reader(), setup.config.archive_log);
         let service = match first {
             Some(first) => service.for_shard(replica.shard, Arc::clone(first)),

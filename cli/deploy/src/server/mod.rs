@@ -41,6 +41,7 @@ pub const METASERVER_KEYS: &[&str] = &[
     "election_timeout_ms",
     "commit_protocol",
     "archive_log",
+    "staging_rate_mib",
     "dashboard_listen",
     "dashboard_url",
     "dashboard_cert",

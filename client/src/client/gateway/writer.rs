@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::context::commit::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch, any_lost};
+use crate::data::incremental::{IncrementalWriter, Step};
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
@@ -12,9 +13,10 @@ use tokio::sync::watch;
 
 /// Streams data to the dataservers as it arrives, and commits it in order.
 ///
-/// The writer keeps data until it is committed, so the caller bounds memory by how much it leaves uncommitted. Each
-/// commit ends a chunk: commit megabytes at a time where latency allows.
+/// The writer keeps data until it is committed, so the caller bounds memory by how much it leaves uncommitted. A chunk
+/// spans up to 16 commits: commit megabytes at a time where latency allows.
 pub struct LeasedWriter {
+    writer: IncrementalWriter,
     part: Part,
     end: u64,
     previous: Option<Commit>,
@@ -25,7 +27,6 @@ struct Part {
     client: Client,
     inode: InodeId,
     generation: Version,
-    assembler: Assembler,
     /// Kept in case the chunks must be written again.
     pieces: Vec<(u64, Bytes)>,
 }
@@ -56,6 +57,7 @@ impl Client {
     /// bytes are written again.
     pub fn leased_writer(&self, inode: InodeId, generation: Version, offset: u64) -> LeasedWriter {
         LeasedWriter {
+            writer: IncrementalWriter::new(self.context.shared.data.clone(), inode.shard()),
             part: Part::new(self.clone(), inode, generation),
             end: offset,
             previous: None,
@@ -74,7 +76,7 @@ impl LeasedWriter {
     /// # Errors
     /// The dataservers cannot store it. The writer must not be used afterwards.
     pub async fn write(&mut self, bytes: Bytes) -> Result<()> {
-        self.part.assembler.write(self.end, bytes.clone()).await?;
+        self.writer.write(self.end, bytes.clone(), false).await?;
         let len = bytes.len() as u64;
         self.part.pieces.push((self.end, bytes));
         self.end += len;
@@ -84,6 +86,13 @@ impl LeasedWriter {
     /// Starts to commit everything written so far. Without new data, this only waits for the earlier commits, and does
     /// not check the lease.
     pub fn commit(&mut self) -> Commit {
+        self.commit_step(false)
+    }
+
+    /// Like [`LeasedWriter::commit`]. With `expects_more`, even the first commit keeps its chunk open.
+    #[doc(hidden)]
+    pub fn commit_step(&mut self, expects_more: bool) -> Commit {
+        let step = self.writer.end_step(expects_more);
         let next = Part::new(
             self.part.client.clone(),
             self.part.inode,
@@ -93,7 +102,7 @@ impl LeasedWriter {
         let (sender, receiver) = watch::channel(None);
         let previous = self.previous.replace(Commit(receiver.clone()));
         task::spawn(async move {
-            let outcome = part.commit(previous).await;
+            let outcome = part.commit(step, previous).await;
             sender.send_replace(Some(outcome.map(|()| end)));
         });
         Commit(receiver)
@@ -103,7 +112,6 @@ impl LeasedWriter {
 impl Part {
     fn new(client: Client, inode: InodeId, generation: Version) -> Part {
         Part {
-            assembler: Assembler::new(client.context.shared.data.clone(), inode.shard()),
             client,
             inode,
             generation,
@@ -111,8 +119,9 @@ impl Part {
         }
     }
 
-    async fn commit(mut self, previous: Option<Commit>) -> Result<()> {
-        let mut written = self.assembler.take().await?;
+    async fn commit(self, step: Step, previous: Option<Commit>) -> Result<()> {
+        let link = &self.client.context.shared.data;
+        let mut written = step.finish().await?;
         if let Some(mut previous) = previous {
             previous.wait().await?;
         }
@@ -128,6 +137,7 @@ impl Part {
             });
             match self.client.context.commit(op).await {
                 Ok(_) => break,
+                Err(error) if link.staging.handle_refusal(&written, &error) => {}
                 // Writing the same bytes at the same offsets again is harmless.
                 Err(error)
                     if retries < RETRIES_MAX && (is_outdated(error.code) || any_lost(&written)) =>
@@ -137,10 +147,11 @@ impl Part {
                 }
                 Err(error) => return Err(error),
             }
+            let mut assembler = Assembler::new(link.clone(), inode.shard());
             for (offset, bytes) in &self.pieces {
-                self.assembler.write(*offset, bytes.clone()).await?;
+                assembler.write(*offset, bytes.clone()).await?;
             }
-            written = self.assembler.take().await?;
+            written = assembler.take().await?;
         }
         Ok(())
     }

@@ -5,6 +5,8 @@
 //! length and becomes one part of the range; the remaining data goes into a new chunk. The invariant is `acknowledged
 //! <= sent <= received`.
 //!
+//! The caller can request a flush, to commit the data so far. The chunk stays open unless it has used up its flushes.
+//!
 //! Data is held until it is acknowledged, so flushes are frequent enough to bound it. After a chunk that made no
 //! progress the first flush comes sooner, so that data advances in small steps when one chunk after another fails.
 
@@ -41,6 +43,8 @@ pub struct Core {
     acknowledged: u64,
     received: u64,
     ended: bool,
+    /// The offsets of requested flushes that are not acknowledged, in ascending order.
+    requested: VecDeque<u64>,
     /// Bytes before the first flush of the next chunk.
     flush_first: u32,
     attempt: Option<Attempt>,
@@ -53,6 +57,7 @@ impl Default for Core {
             acknowledged: 0,
             received: 0,
             ended: false,
+            requested: VecDeque::new(),
             flush_first: FLUSH_EVERY,
             attempt: None,
         }
@@ -70,6 +75,9 @@ struct Attempt {
     /// The index in `held` of the next piece to send, and how much of it was sent.
     cursor: (usize, usize),
     flushed: u32,
+    flushes_left: u32,
+    /// Whether a requested flush leaves the chunk open.
+    stays_open: bool,
     /// Bytes between the last flush and the next.
     step: u32,
     /// The lengths and CRCs that await acknowledgement.
@@ -133,6 +141,34 @@ impl Core {
         }
     }
 
+    /// Returns the length of the range so far.
+    pub fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// Requests that all data so far becomes durable.
+    pub fn handle_flush(&mut self) {
+        if self.held_len() > 0 {
+            self.requested.push_back(self.received);
+        }
+    }
+
+    /// Makes the open chunk end with the next requested flush, or at once if everything is acknowledged.
+    pub fn stop_growing(&mut self) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.stays_open = false;
+        }
+    }
+
+    /// Returns the acknowledged prefix of the open chunk.
+    pub fn open_part(&self) -> Option<Part> {
+        let attempt = self.attempt.as_ref()?;
+        Some(Part {
+            offset: attempt.start,
+            durable: attempt.acknowledged.clone()?,
+        })
+    }
+
     /// Marks the end of the range.
     pub fn handle_end(&mut self) {
         self.ended = true;
@@ -141,9 +177,10 @@ impl Core {
     /// Returns the next step. Call this only while no chunk is being written.
     pub fn plan(&self) -> Plan {
         let left = self.held_len();
+        let is_due = self.ended || !self.requested.is_empty();
         match (self.ended, left) {
             (true, 0) => Plan::Done,
-            (true, left) if left <= SMALL_CHUNK_LEN_MAX as u64 => Plan::Small(self.rest()),
+            (_, left) if is_due && left <= SMALL_CHUNK_LEN_MAX as u64 => Plan::Small(self.rest()),
             (false, left) if left <= SMALL_CHUNK_LEN_MAX as u64 => Plan::Wait,
             (true, left) => Plan::Stream {
                 capacity: left.min(u64::from(CHUNK_LEN_MAX)) as u32,
@@ -186,6 +223,8 @@ impl Core {
             crc: Crc::default(),
             cursor: (0, 0),
             flushed: 0,
+            flushes_left: FLUSHES_MAX,
+            stays_open: true,
             step: self.flush_first,
             awaited: VecDeque::new(),
             acknowledged: None,
@@ -200,15 +239,23 @@ impl Core {
             return None;
         }
         let here = attempt.start + u64::from(attempt.sent);
-        let available = self.received - here;
         let len = attempt.sent;
-        if available == 0 && self.ended {
+        let flushed_at = attempt.start + u64::from(attempt.flushed);
+        let requested = self.requested.iter().copied().find(|at| *at > flushed_at);
+        let available = requested.unwrap_or(self.received) - here;
+        let is_flush_due = requested == Some(here) || len - attempt.flushed >= attempt.step;
+        let is_between_commits = requested == Some(here) || self.acknowledged == self.received;
+        if (self.ended && here == self.received)
+            || (is_flush_due && attempt.flushes_left == 0)
+            || (is_between_commits && !attempt.stays_open)
+        {
             attempt.sealing = true;
             attempt.awaited.push_back((len, attempt.crc));
             let crc = attempt.crc;
             return Some(WriteFrame::Seal { len, crc });
         }
-        if len - attempt.flushed >= attempt.step {
+        if is_flush_due {
+            attempt.flushes_left -= 1;
             attempt.flushed = len;
             attempt.step = FLUSH_EVERY.min(2 * attempt.step);
             attempt.awaited.push_back((len, attempt.crc));
@@ -216,7 +263,7 @@ impl Core {
             return Some(WriteFrame::Flush { len, crc });
         }
         let wanted = attempt.wanted();
-        if available == 0 || (available < wanted && !self.ended) {
+        if available == 0 || (available < wanted && !self.ended && requested.is_none()) {
             return None;
         }
         let pieces = attempt.take(&self.held, available.min(wanted) as usize);
@@ -259,15 +306,13 @@ impl Core {
     /// Abandons the current chunk, and returns its acknowledged prefix, if any. `broke` means that the pipeline failed
     /// or stalled.
     pub fn give_up(&mut self, broke: bool) -> Option<Part> {
+        let part = self.open_part();
         let attempt = self.attempt.take()?;
         if broke && attempt.acknowledged.is_none() && attempt.sent > 0 {
             let tried = self.flush_first.min(attempt.sent) / 4;
             self.flush_first = FLUSH_FIRST_MIN.max(tried - tried % BLOCK_LEN as u32);
         }
-        Some(Part {
-            offset: attempt.start,
-            durable: attempt.acknowledged?,
-        })
+        part
     }
 
     /// Whether an acknowledgement is awaited.
@@ -283,13 +328,17 @@ impl Core {
         let attempt = self.attempt.as_ref()?;
         let sent = attempt.start + u64::from(attempt.sent);
         let fills_no_frame = self.received - sent < attempt.wanted();
-        let idle = !self.ended && fills_no_frame && attempt.awaited.is_empty();
+        let idle = !self.ended
+            && self.requested.is_empty()
+            && fills_no_frame
+            && attempt.awaited.is_empty();
         idle.then_some(sent)
     }
 
     /// Drops `len` bytes from the front of the held data.
     fn forget(&mut self, len: u64) {
         self.acknowledged += len;
+        self.requested.retain(|at| *at > self.acknowledged);
         let mut left = len as usize;
         while let Some(front) = self.held.front_mut() {
             if left < front.len() {
@@ -516,6 +565,42 @@ mod tests {
         core.handle_end();
         let count = flushes(&mut core).len() as u32;
         assert!(count > 8 && count <= STEPS_MAX, "{count}");
+    }
+
+    #[test]
+    fn requested_flushes_keep_a_chunk_open_until_it_has_no_more() {
+        let mut core = Core::default();
+        for _ in 0..20 {
+            core.handle_bytes(bytes(100_001, 0));
+            core.handle_flush();
+        }
+        let steps = |count| Vec::from_iter((1..=count).map(|step| step * 100_001));
+        assert_eq!(flushes(&mut core), steps(FLUSHES_MAX));
+        let acknowledge = |core: &mut Core, count: usize, sealed| {
+            let data = bytes(100_001, 0).repeat(count);
+            core.handle_ack(durable(data.len(), Crc::of(&data)), sealed)
+                .unwrap()
+        };
+        for count in 1..=16 {
+            assert_eq!(
+                acknowledge(&mut core, count, count == 16).is_some(),
+                count == 16
+            );
+        }
+        assert_eq!(flushes(&mut core), steps(4));
+        for count in 1..=4 {
+            acknowledge(&mut core, count, false);
+        }
+        core.stop_growing();
+        assert!(matches!(
+            drain(&mut core)[..],
+            [WriteFrame::Seal { len: 400_004, .. }]
+        ));
+        assert_eq!(
+            acknowledge(&mut core, 4, true).unwrap().offset,
+            16 * 100_001
+        );
+        assert_eq!(core.plan(), Plan::Wait);
     }
 
     #[test]

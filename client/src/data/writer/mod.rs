@@ -5,48 +5,41 @@
 //! on other disks.
 
 pub mod core;
+mod retry;
 mod small;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
-use crate::data::health::IoKind;
-use crate::data::refusals::Refusals;
-use crate::data::{DataLink, Target, space_wait};
+use self::retry::RetryPolicy;
+use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
+use crate::transport::WriteStream;
 use crate::transport::stall_timeout::with_stall_timeout;
-use crate::transport::{Peer, WriteStream};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
-use quarry_common::error::{Code, Error, Kind, Result};
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{DiskId, ShardId};
 use quarry_common::limits::{FRAME_LEN_MAX, STREAM_SILENCE_MAX};
-use quarry_common::retry::Backoff;
+use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::token::{Receipt, receipt};
 use quarry_common::wire::data::{WriteChunk, WriteReply};
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 
 /// Stall timeout of a stream that neither accepts nor acknowledges data; longer on slow links (see
 /// [`with_stall_timeout`]). It exceeds the time a dataserver needs to flush everything in flight to a slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often an idle stream checks whether an acknowledgement has become due.
+/// How often an idle stream checks whether an acknowledgement has become due. A chunk whose data is all
+/// acknowledged is sealed at that time.
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
 /// How long to wait for the reason after a server stops reading. The reason may need a retransmission and arrive after
 /// the stop. The server closes both directions, so this rarely runs out.
 const REFUSAL_WAIT: Duration = Duration::from_secs(3);
-
-/// Protocol errors are not transient: this many in a row fail the transfer.
-const PROTOCOL_ERRORS_MAX: u32 = 8;
-
-/// The cluster counts as full after this many consecutive chunks hit a full disk.
-const FULL_MAX: u32 = 24;
-
-/// The longest wait for space without any progress, also for clients that have no deadline.
-const SPACE_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// A part of a range stored in one chunk, with the receipt that proves it durable.
 #[derive(Debug)]
@@ -56,24 +49,92 @@ pub struct WrittenPart {
     /// The members' acknowledgement.
     pub receipt: Receipt,
     /// The chunk, which stays open with the metaserver until this is dropped.
-    chunk: OpenChunk,
+    chunk: Arc<OpenChunk>,
 }
 
 impl WrittenPart {
+    fn new(part: Part, target: &Target) -> Arc<WrittenPart> {
+        let durable = receipt::Durable {
+            pool: target.chunk.pool,
+            chunk: target.chunk.chunk,
+            epoch: target.pg_epoch,
+            len: part.durable.len,
+            crc: part.durable.crc,
+        };
+        Arc::new(WrittenPart {
+            offset: part.offset,
+            receipt: durable.receipt(part.durable.macs),
+            chunk: target.chunk.clone(),
+        })
+    }
+
+    /// Returns where it ends in the range.
+    pub fn end(&self) -> u64 {
+        self.offset + u64::from(self.receipt.len)
+    }
+
     /// Returns whether the chunk's session was lost, so that it cannot be committed.
     pub fn is_lost(&self) -> bool {
         self.chunk.is_lost()
     }
 }
 
-/// A range of a file that is being written. Dropping it cancels the transfer.
-pub struct RangeWriter {
-    shared: Arc<Shared>,
-    task: JoinHandle<Result<Vec<WrittenPart>>>,
+/// A range of a file that is being written. Dropping it and all its [`Flush`]es cancels the transfer.
+pub struct RangeWriter(Arc<Transfer>);
+
+/// A wait for the data up to some point of a range.
+pub struct Flush {
+    parts: oneshot::Receiver<Result<Parts>>,
+    _transfer: Arc<Transfer>,
 }
 
+type Parts = Vec<Arc<WrittenPart>>;
+
+struct Transfer {
+    shared: Arc<Shared>,
+    task: JoinHandle<()>,
+}
+
+/// Matches durable parts with the flushes that wait for them.
+#[derive(Default)]
+struct Results {
+    /// The parts with bytes beyond `delivered`. Others are dropped, so that an idle writer keeps no chunk open.
+    parts: Parts,
+    delivered: u64,
+    waiting: VecDeque<(u64, oneshot::Sender<Result<Parts>>)>,
+    failure: Option<Error>,
+}
+
+impl Results {
+    /// Adds a part, or a longer prefix of the last one.
+    fn add(&mut self, part: Arc<WrittenPart>) {
+        self.parts.pop_if(|last| last.offset == part.offset);
+        if part.end() > self.delivered {
+            self.parts.push(part);
+        }
+        self.deliver();
+    }
+
+    fn deliver(&mut self) {
+        let durable = self.parts.last().map_or(self.delivered, |last| last.end());
+        let ready = self.waiting.partition_point(|(end, _)| *end <= durable);
+        for (end, sender) in self.waiting.drain(..ready) {
+            sender.send(Ok(self.parts.clone())).ok();
+            self.parts.retain(|part| part.end() > end);
+            self.delivered = end;
+        }
+        if let Some(error) = &self.failure {
+            for (_, sender) in self.waiting.drain(..) {
+                sender.send(Err(error.clone())).ok();
+            }
+        }
+    }
+}
+
+#[derive(Default)]
 struct Shared {
     core: Mutex<Core>,
+    results: Mutex<Results>,
     /// Notified when data arrives or the range ends.
     fed: Notify,
     /// Notified when data is acknowledged.
@@ -86,48 +147,64 @@ impl Shared {
     }
 }
 
-impl Drop for RangeWriter {
+impl Drop for Transfer {
     fn drop(&mut self) {
-        self.task.abort();
+        let mut core = self.shared.core();
+        if core.held_len() > 0 {
+            self.task.abort();
+        } else {
+            // The task seals the open chunk, if there is one.
+            core.handle_end();
+            self.shared.fed.notify_one();
+        }
+    }
+}
+
+impl Flush {
+    /// Returns parts that cover at least the data between the previous flush and this one.
+    ///
+    /// # Errors
+    /// The failure that ended the retries.
+    pub async fn wait(self) -> Result<Parts> {
+        let failed = |_| Error::bug("a chunk writer task failed");
+        self.parts.await.map_err(failed)?
     }
 }
 
 impl RangeWriter {
     /// Starts a range of a file in `shard`.
     pub fn start(link: Arc<DataLink>, shard: ShardId) -> RangeWriter {
-        let shared = Arc::new(Shared {
-            core: Mutex::default(),
-            fed: Notify::new(),
-            has_space: Notify::new(),
-        });
+        let shared = Arc::<Shared>::default();
         let runner = Runner {
             link,
             shard,
             shared: shared.clone(),
-            parts: Vec::new(),
         };
-        RangeWriter {
-            task: task::spawn(runner.run()),
-            shared,
-        }
+        let task = task::spawn(async move {
+            if let Err(error) = runner.run().await {
+                lock(&runner.shared.results).failure = Some(error);
+            }
+        });
+        RangeWriter(Arc::new(Transfer { shared, task }))
     }
 
     /// Appends data once there is buffer space. Cancel-safe: the data is taken completely or not at all. A failed range
-    /// takes nothing, and [`RangeWriter::finish`] returns the cause.
+    /// takes nothing, and [`Flush::wait`] returns the cause.
     pub async fn push(&self, bytes: &Bytes) {
+        let Transfer { shared, task } = &*self.0;
         loop {
-            let has_space = self.shared.has_space.notified();
+            let has_space = shared.has_space.notified();
             tokio::pin!(has_space);
             has_space.as_mut().enable();
-            if self.task.is_finished() {
+            if task.is_finished() {
                 return;
             }
             {
-                let mut core = self.shared.core();
+                let mut core = shared.core();
                 if core.held_len() < HELD_MAX {
                     core.handle_bytes(bytes.clone());
                     drop(core);
-                    self.shared.fed.notify_one();
+                    shared.fed.notify_one();
                     return;
                 }
             }
@@ -136,21 +213,31 @@ impl RangeWriter {
         }
     }
 
-    /// Ends the range, and seals it in the background.
-    pub fn end(&self) {
-        self.shared.core().handle_end();
-        self.shared.fed.notify_one();
+    /// Makes the data so far durable in the background. More can follow.
+    pub fn flush(&self) -> Flush {
+        self.request(Core::handle_flush)
     }
 
-    /// Waits until the whole range is durable.
-    ///
-    /// # Errors
-    /// The failure that ended the retries.
-    pub async fn finish(mut self) -> Result<Vec<WrittenPart>> {
-        self.end();
-        match (&mut self.task).await {
-            Ok(done) => done,
-            Err(error) => Err(Error::bug("a chunk writer task failed").with_source(error)),
+    /// Ends the range, and seals it in the background.
+    pub fn end(self) -> Flush {
+        self.request(Core::handle_end)
+    }
+
+    fn request(&self, event: fn(&mut Core)) -> Flush {
+        let shared = &self.0.shared;
+        let end = {
+            let mut core = shared.core();
+            event(&mut core);
+            core.received()
+        };
+        shared.fed.notify_one();
+        let (sender, parts) = oneshot::channel();
+        let mut results = lock(&shared.results);
+        results.waiting.push_back((end, sender));
+        results.deliver();
+        Flush {
+            parts,
+            _transfer: self.0.clone(),
         }
     }
 }
@@ -159,7 +246,17 @@ struct Runner {
     link: Arc<DataLink>,
     shard: ShardId,
     shared: Arc<Shared>,
-    parts: Vec<WrittenPart>,
+}
+
+impl Drop for Runner {
+    /// Fails the remaining flushes, also after a panic.
+    fn drop(&mut self) {
+        let mut results = lock(&self.shared.results);
+        results
+            .failure
+            .get_or_insert_with(|| Error::new(Code::Stopping, "the chunk writer has stopped"));
+        results.deliver();
+    }
 }
 
 /// Why a chunk was abandoned, and which disk caused it, if known.
@@ -205,16 +302,17 @@ impl From<Error> for Failure {
 }
 
 impl Runner {
-    async fn run(mut self) -> Result<Vec<WrittenPart>> {
+    async fn run(&self) -> Result<()> {
         let mut retry = RetryPolicy::new(self.link.clone(), self.shard);
         loop {
             let plan = self.shared.core().plan();
             let before = self.shared.core().acknowledged();
             let done = match plan {
-                Plan::Done => return Ok(self.parts),
+                Plan::Done => return Ok(()),
                 Plan::Wait => {
                     // Data that arrived after the plan was made has already stored a permit.
                     self.shared.fed.notified().await;
+                    retry = RetryPolicy::new(self.link.clone(), self.shard);
                     continue;
                 }
                 Plan::Small(bytes) => self.small(bytes, retry.deadline()).await,
@@ -224,38 +322,30 @@ impl Runner {
             if worked || self.shared.core().acknowledged() > before {
                 retry = RetryPolicy::new(self.link.clone(), self.shard);
             }
-            if let Err(failure) = done {
+            // A chunk that fails after all data was acknowledged leaves nothing to retry.
+            if let Err(failure) = done
+                && self.shared.core().held_len() > 0
+            {
                 retry.handle(failure).await?;
             }
             self.shared.has_space.notify_one();
         }
     }
 
-    async fn small(&mut self, data: Bytes, deadline: Instant) -> Result<(), Failure> {
+    async fn small(&self, data: Bytes, deadline: Instant) -> Result<(), Failure> {
         let (len, crc) = (data.len() as u32, Crc::of(&data));
         let (target, macs) = small::write(&self.link, self.shard, data, crc, deadline).await?;
         self.link.handle_written(&target);
         let part = self.shared.core().handle_small_written(len, crc, macs);
-        self.keep(part, target);
+        self.keep(part, &target);
         Ok(())
     }
 
-    fn keep(&mut self, part: Part, target: Target) {
-        let durable = receipt::Durable {
-            pool: target.chunk.pool,
-            chunk: target.chunk.chunk,
-            epoch: target.pg_epoch,
-            len: part.durable.len,
-            crc: part.durable.crc,
-        };
-        self.parts.push(WrittenPart {
-            offset: part.offset,
-            receipt: durable.receipt(part.durable.macs),
-            chunk: target.chunk,
-        });
+    fn keep(&self, part: Part, target: &Target) {
+        lock(&self.shared.results).add(WrittenPart::new(part, target));
     }
 
-    async fn stream(&mut self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
+    async fn stream(&self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
         let target = self.link.target(self.shard, false, deadline).await?;
         let header = WriteChunk {
             target: target.wire(),
@@ -266,11 +356,15 @@ impl Runner {
         let stream = opened.unwrap_or_else(|_| Err(stalled("could not be opened")));
         let stream = stream.map_err(|error| Failure::of(Some(target.disk), error))?;
         self.shared.core().handle_opened();
-        let sent = self.transfer(stream, &target.head, capacity).await;
+        let stays_open = self.link.open_chunks.try_acquire();
+        if stays_open.is_err() {
+            self.shared.core().stop_growing();
+        }
+        let sent = self.transfer(stream, &target, capacity).await;
         match sent {
             Ok(part) => {
                 self.link.handle_written(&target);
-                self.keep(part, target);
+                self.keep(part, &target);
                 Ok(())
             }
             Err(mut failure) => {
@@ -282,10 +376,22 @@ impl Runner {
                 let prefix = self.shared.core().give_up(broke);
                 let failure = failure.among(&target.members);
                 if let Some(part) = prefix {
-                    self.keep(part, target);
+                    self.keep(part, &target);
                 }
                 Err(failure)
             }
+        }
+    }
+
+    /// Passes the acknowledged prefix of the open chunk to the flushes that wait for it.
+    fn handle_flushed(&self, target: &Target) {
+        let mut core = self.shared.core();
+        if target.chunk.is_lost() {
+            core.stop_growing();
+            self.shared.fed.notify_one();
+        }
+        if let Some(part) = core.open_part() {
+            self.keep(part, target);
         }
     }
 
@@ -293,13 +399,14 @@ impl Runner {
     async fn transfer(
         &self,
         stream: WriteStream,
-        head: &Peer,
+        target: &Target,
         capacity: u32,
     ) -> Result<Part, Failure> {
         let WriteStream {
             mut sink,
             mut replies,
         } = stream;
+        let head = &target.head;
         let moved = || self.link.transport.moved(head);
         let sending = async {
             let mut turn = self.link.send_turns.of(head.server, capacity);
@@ -343,6 +450,10 @@ impl Runner {
                     Some(Err(error)) => return Err(failed(None, error, idle)),
                     // No reply is due, so silence is fine: the caller may be slow.
                     None if !awaited => {
+                        if self.shared.core().held_len() == 0 {
+                            self.shared.core().stop_growing();
+                            self.shared.fed.notify_one();
+                        }
                         let sent = self.shared.core().idle_after();
                         if idle.map(|(sent, _)| sent) != sent {
                             idle = sent.map(|sent| (sent, tokio::time::Instant::now()));
@@ -364,6 +475,7 @@ impl Runner {
                         if let Some(part) = part {
                             return Ok(part);
                         }
+                        self.handle_flushed(target);
                     }
                     WriteReply::Failed { disk, error } => {
                         return Err(failed(disk, error, idle));
@@ -393,141 +505,6 @@ fn stalled(what: &str) -> Error {
         STALL_TIMEOUT.as_secs()
     );
     Error::new(Code::Disconnected, text)
-}
-
-/// Decides after each failure whether and when to retry.
-struct RetryPolicy {
-    link: Arc<DataLink>,
-    shard: ShardId,
-    /// The start and deadline of the current run of failures. It starts at the first failure, since a healthy range may
-    /// take any time.
-    since_and_deadline: Option<(Instant, Instant)>,
-    backoff: Backoff,
-    refusals: Refusals,
-    protocol_errors: u32,
-    full_count: u32,
-    full_since: Option<Instant>,
-    count: u32,
-}
-
-impl RetryPolicy {
-    fn new(link: Arc<DataLink>, shard: ShardId) -> RetryPolicy {
-        RetryPolicy {
-            since_and_deadline: None,
-            backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
-            refusals: Refusals::new(),
-            protocol_errors: 0,
-            full_count: 0,
-            full_since: None,
-            count: 0,
-            link,
-            shard,
-        }
-    }
-
-    /// Returns the deadline for obtaining the next chunk.
-    fn deadline(&self) -> Instant {
-        let fresh = || Instant::now() + self.link.deadline;
-        self.since_and_deadline
-            .map_or_else(fresh, |(_, deadline)| deadline)
-    }
-
-    /// Pauses if the cluster is reclaiming space, and otherwise fails with `ClusterFull`.
-    async fn wait_for_space(&mut self, error: Error, deadline: Instant) -> Result<()> {
-        let (link, now) = (&self.link, Instant::now());
-        let deadline = deadline.min(*self.full_since.get_or_insert(now) + SPACE_WAIT_MAX);
-        link.same_host.close_files();
-        if now < deadline && link.space_wait.is_worthwhile(&link.meta).await {
-            tokio::time::sleep(space_wait::RETRY_EVERY).await;
-            return Ok(());
-        }
-        let text = format!(
-            "every placement group that was tried has a full disk ({}): add disks, or remove files that are \
-             not in any snapshot ({error})",
-            link.full_disks(),
-        );
-        Err(Error::new(Code::ClusterFull, text))
-    }
-
-    /// Handles a failure, and returns when the next chunk may be tried.
-    async fn handle(&mut self, failure: Failure) -> Result<()> {
-        let Failure {
-            disk,
-            reporter,
-            error,
-            ..
-        } = failure;
-        self.count += 1;
-        tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
-        let now = Instant::now();
-        let (since, mut deadline) = *self
-            .since_and_deadline
-            .get_or_insert((now, now + self.link.deadline));
-        self.link.stall_warning.warn(since, deadline, || {
-            format!("cannot write to the dataservers yet ({error})")
-        });
-        match error.kind() {
-            Kind::NoSpace => {
-                if let Some(disk) = disk {
-                    self.link.health.handle_full(disk, now);
-                }
-                self.full_count += 1;
-                let pool = self.link.written_pool(&self.link.map.get());
-                if pool.is_some_and(|pool| self.link.all_full(pool)) || self.full_count >= FULL_MAX
-                {
-                    return Box::pin(self.wait_for_space(error, deadline)).await;
-                }
-            }
-            Kind::Fenced if error.code == Code::ChunkUsed => {}
-            Kind::Fenced if error.code == Code::BadCapability => {
-                // The remaining IDs share the refused capability.
-                let map = self.link.map.get();
-                let pools = map.topology.pools.keys();
-                let sessions = &self.link.shards.get(self.shard).sessions;
-                pools.for_each(|pool| sessions.discard_ranges(*pool));
-                match self.refusals.handle(now) {
-                    None => deadline = now,
-                    Some(Duration::ZERO) => {}
-                    // A new capability was refused too, so prefer other dataservers: this one's clock may be wrong.
-                    Some(_) => {
-                        disk.inspect(|disk| {
-                            self.link.health.handle_failure(*disk, IoKind::Write, now);
-                        });
-                    }
-                }
-            }
-            // A rejected certificate affects one server. Others may work.
-            Kind::Posix(_) if error.code == Code::Configuration && disk.is_some() => {
-                disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                self.protocol_errors += 1;
-            }
-            Kind::Malformed | Kind::Bug => {
-                disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                self.protocol_errors += 1;
-            }
-            Kind::Posix(_) => return Err(error),
-            Kind::Retry | Kind::Refresh | Kind::Fenced | Kind::Corrupt | Kind::Unavailable => {
-                if error.code != Code::OldMap {
-                    disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                    reporter.inspect(|disk| {
-                        self.link.health.handle_failure(*disk, IoKind::Write, now);
-                    });
-                }
-                if let Some(refusal) = self.link.refresh().await {
-                    return Err(refusal);
-                }
-            }
-        }
-        if self.protocol_errors > PROTOCOL_ERRORS_MAX || Instant::now() >= deadline {
-            let text = format!("failed after {} attempts; last error: {error}", self.count);
-            return Err(Error::new(error.code, text));
-        }
-        // Retry the first failure without delay: usually a single member has failed.
-        if self.count > 1 {
-            self.backoff.wait(deadline).await;
-        }
-        Ok(())
-    }
 }
 
 const _: () = assert!(HELD_MAX > FRAME_LEN_MAX as u64);

@@ -5,7 +5,7 @@ use super::SharedFile;
 use super::write_back::is_outdated;
 use crate::context::RequestContext;
 use crate::context::commit::RETRIES_MAX;
-use crate::data::assembler::{Assembler, Batch};
+use crate::data::assembler::{Assembler, Batch, Written};
 use crate::file::extents::{Segment, Window};
 use crate::meta::unexpected;
 use crate::transport::SyncFuture;
@@ -40,25 +40,40 @@ impl SharedFile {
     #[inline(never)]
     pub(super) fn append_now(&self, bytes: Bytes) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
+            let (link, len) = (&self.context.shared.data, bytes.len() as u64);
+            let appender = self.state().appender.take();
+            let mut appender = appender.unwrap_or_else(|| Box::new((self.new_writer(), 0)));
+            let (writer, end) = &mut *appender;
+            let mut start = std::mem::replace(end, *end + len);
+            writer.write(start, bytes.clone(), false).await?;
+            let mut written = writer.end_step(false).finish().await?;
+            self.state().appender = Some(appender);
             for _ in 0..RETRIES_MAX {
-                match self.append_once(bytes.clone()).await {
+                match self.commit_append(&written, start, len).await {
                     // The commit was rejected, so nothing was appended. Write the data to new chunks.
+                    Err(error) if link.staging.handle_refusal(&written, &error) => {}
                     Err(error) if is_outdated(&error) => {
                         tracing::info!(name = self.name, %error, "retrying an append");
                     }
                     other => return other,
                 }
+                let mut record = Assembler::new(link.clone(), self.inode.shard());
+                record.write(0, bytes.clone()).await?;
+                (written, start) = (record.take().await?, 0);
             }
-            self.append_once(bytes).await
+            self.commit_append(&written, start, len).await
         })
     }
 
-    async fn append_once(&self, bytes: Bytes) -> Result<u64> {
-        let len = bytes.len() as u64;
-        let mut record = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
-        record.write(0, bytes).await?;
-        let written = record.take().await?;
-        let Batch { extents, receipts } = Batch::of(&written);
+    /// Commits a record that its writer has placed at `start`.
+    async fn commit_append(&self, written: &[Written], start: u64, len: u64) -> Result<u64> {
+        let Batch {
+            mut extents,
+            receipts,
+        } = Batch::of(written);
+        for extent in &mut extents {
+            extent.offset.0 -= start;
+        }
         let op = Op::Append {
             inode: self.inode,
             extents,

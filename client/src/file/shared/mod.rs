@@ -28,8 +28,8 @@ use self::origin::Origin;
 use self::write_back::WriteBack;
 use super::reader::Reader;
 use crate::context::RequestContext;
-use crate::data::assembler::Assembler;
 use crate::data::budget::MemoryBudget;
+use crate::data::incremental::IncrementalWriter;
 use crate::transport::SyncFuture;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
@@ -88,6 +88,8 @@ pub struct SharedFile {
 struct State {
     dirty: Dirty,
     appended: Appended,
+    /// The writer of the last append, and the number of bytes that it has written.
+    appender: Option<Box<(IncrementalWriter, u64)>>,
     /// The dirty and appended bytes that are charged to the memory budget.
     counted: u64,
     /// When the first and last uncommitted write happened, and the wall-clock time of the last.
@@ -130,7 +132,7 @@ impl SharedFile {
     /// Opens the file that `reader` reads. The caller registers it in `table`.
     fn from_reader(reader: Reader, table: Arc<SharedFiles>, is_shared: bool) -> Arc<SharedFile> {
         let context = reader.context.clone();
-        let assembler = Assembler::new(context.shared.data.clone(), reader.inode.shard());
+        let writer = IncrementalWriter::new(context.shared.data.clone(), reader.inode.shard());
         let budget = context.shared.budget.clone();
         Arc::new(SharedFile {
             context,
@@ -140,7 +142,7 @@ impl SharedFile {
             name: reader.name.clone(),
             reader: Arc::new(reader),
             state: Mutex::default(),
-            write_back: tokio::sync::Mutex::new(WriteBack::new(assembler)),
+            write_back: tokio::sync::Mutex::new(WriteBack::new(writer)),
             budget,
             due: Notify::new(),
             fewer: Notify::new(),

@@ -6,6 +6,7 @@ use super::{FRESH_DUE, SharedFile};
 use crate::context::RequestContext;
 use crate::context::commit::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch, PACKED_LEN_MAX, Written};
+use crate::data::incremental::IncrementalWriter;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::CHUNK_LEN_MAX;
@@ -31,15 +32,15 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Data that was sent and is not committed yet.
 pub(super) struct WriteBack {
-    assembler: Assembler,
+    writer: IncrementalWriter,
     /// Durable, non-overlapping ranges, in the order of the writes.
     uncommitted: Vec<Written>,
 }
 
 impl WriteBack {
-    pub(super) fn new(assembler: Assembler) -> WriteBack {
+    pub(super) fn new(writer: IncrementalWriter) -> WriteBack {
         WriteBack {
-            assembler,
+            writer,
             uncommitted: Vec::new(),
         }
     }
@@ -48,8 +49,11 @@ impl WriteBack {
 impl SharedFile {
     /// Cancels the transfers in progress, and abandons the chunks that are not committed.
     pub(super) fn abandon(&self, write_back: &mut WriteBack) {
-        let assembler = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
-        *write_back = WriteBack::new(assembler);
+        *write_back = WriteBack::new(self.new_writer());
+    }
+
+    pub(super) fn new_writer(&self) -> IncrementalWriter {
+        IncrementalWriter::new(self.context.shared.data.clone(), self.inode.shard())
     }
 
     /// Discards all uncommitted data, and records the cause.
@@ -98,10 +102,7 @@ impl SharedFile {
             self.fewer.notify_waiters();
             let is_packed = packs_writes && run.end - run.start <= PACKED_LEN_MAX;
             for (offset, bytes) in pieces {
-                match is_packed {
-                    true => write_back.assembler.write_packed(offset, bytes).await?,
-                    false => write_back.assembler.write(offset, bytes).await?,
-                }
+                write_back.writer.write(offset, bytes, is_packed).await?;
             }
             self.limit_uncommitted(write_back).await?;
         }
@@ -110,17 +111,13 @@ impl SharedFile {
 
     /// Commits durable ranges while there are too many or they hold too much memory.
     async fn limit_uncommitted(&self, write_back: &mut WriteBack) -> Result<()> {
-        write_back
-            .uncommitted
-            .extend(write_back.assembler.take_done());
+        write_back.uncommitted.extend(write_back.writer.take_done());
         if write_back.uncommitted.len() >= UNCOMMITTED_MAX {
             self.commit_durable(write_back).await?;
         }
         while self.state().dirty.in_flight_len() > IN_FLIGHT_MAX {
-            let waited = write_back.assembler.settle_oldest().await?;
-            write_back
-                .uncommitted
-                .extend(write_back.assembler.take_done());
+            let waited = write_back.writer.settle_oldest().await?;
+            write_back.uncommitted.extend(write_back.writer.take_done());
             self.commit_durable(write_back).await?;
             if !waited {
                 break;
@@ -131,7 +128,7 @@ impl SharedFile {
 
     /// Commits all data in flight.
     pub(super) async fn commit_in_flight(&self, write_back: &mut WriteBack) -> Result<()> {
-        let rest = write_back.assembler.take().await?;
+        let rest = write_back.writer.end_step(false).finish().await?;
         write_back.uncommitted.extend(rest);
         self.commit_durable(write_back).await
     }
@@ -165,6 +162,16 @@ impl SharedFile {
                     // The commit was not applied, and a retry may succeed.
                     Err(error) if is_transient(&error) && begun.elapsed() < timeout => {
                         tokio::time::sleep(PAUSE).await;
+                    }
+                    Err(error)
+                        if self
+                            .context
+                            .shared
+                            .data
+                            .staging
+                            .handle_refusal(&some, &error) =>
+                    {
+                        some = self.write_again(&ranges(&some)).await?;
                     }
                     // The commit was rejected: the session was lost, or the members of a placement group changed.
                     Err(error) if is_outdated(&error) && repeats < RETRIES_MAX => {
@@ -220,7 +227,7 @@ impl SharedFile {
     ) -> BoxFuture<'a, Result<Option<Attr>>> {
         Box::pin(async move {
             self.send(write_back, 1).await?;
-            let rest = write_back.assembler.take().await?;
+            let rest = write_back.writer.end_step(false).finish().await?;
             write_back.uncommitted.extend(rest);
             let some = &write_back.uncommitted;
             let has_size = sets.iter().any(|set| set.size.is_some());

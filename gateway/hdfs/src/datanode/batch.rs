@@ -1,6 +1,6 @@
 //! Group commit: decides which packets of a stream are committed together.
 //!
-//! Each commit ends a chunk, so batches should be large. But a flush has no mark on the wire: the client just stops
+//! Each commit costs a sync, so batches should be large. But a flush has no mark on the wire: the client just stops
 //! sending and waits. The length of its latest packet tells how likely that is.
 
 use crate::proto::PacketHeader;

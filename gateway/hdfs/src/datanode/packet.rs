@@ -67,7 +67,7 @@ impl Crcs {
         let crc: fn(&[u8]) -> u32 = match self.kind {
             ChecksumType::ChecksumNull => return Vec::new(),
             ChecksumType::ChecksumCrc32 => crc32fast::hash,
-            ChecksumType::ChecksumCrc32c => crc_fast::crc32_iscsi,
+            ChecksumType::ChecksumCrc32c => crc32c,
         };
         let mut crcs = Vec::with_capacity(self.len_for(data.len()));
         for piece in data.chunks(self.piece_len) {
@@ -75,6 +75,26 @@ impl Crcs {
         }
         crcs
     }
+}
+
+/// The CRC-32C of one piece. The library is tuned for long inputs, and its setup dominates at 512 bytes.
+fn crc32c(piece: &[u8]) -> u32 {
+    #[cfg(target_arch = "x86_64")]
+    if let (words, []) = piece.as_chunks::<8>()
+        && is_x86_feature_detected!("sse4.2")
+    {
+        #[target_feature(enable = "sse4.2")]
+        fn of_words(words: &[[u8; 8]]) -> u32 {
+            let mut crc = u64::from(u32::MAX);
+            for word in words {
+                crc = std::arch::x86_64::_mm_crc32_u64(crc, u64::from_le_bytes(*word));
+            }
+            !(crc as u32)
+        }
+        // SAFETY: the processor has SSE 4.2.
+        return unsafe { of_words(words) };
+    }
+    crc_fast::crc32_iscsi(piece)
 }
 
 /// A received packet whose CRCs were right.

@@ -10,7 +10,7 @@ use crate::proto::{
     AppendRequest, AppendResponse, CreateFlag, CreateRequest, CreateResponse, FileStatus,
 };
 use quarry_common::Code;
-use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved};
+use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved, WriteLease};
 
 /// The largest replication that HDFS accepts.
 const REPLICATION_MAX: u32 = 512;
@@ -32,7 +32,22 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
     let src = &request.src;
     let layout = requested_layout(&request).map_err(|error| error.context(src))?;
     let mode = new_mode(&request.masked, request.unmasked.as_ref());
-    let place = find_place(call, &request).await?;
+    let path = paths::live_path(call, src).await?;
+    let replace = request.create_flag & CreateFlag::Overwrite as u32 != 0;
+    let holder = (request.client_name.as_str(), call.key);
+    let respond = |(attr, lease): (Attr, WriteLease)| {
+        call.gateway.recent_leases.insert(attr.inode, lease);
+        CreateResponse {
+            fs: Some(status_for_writer(call, &attr, layout)),
+        }
+    };
+    let direct = call
+        .client
+        .try_create_leased_at(&path, mode, replace, Some(layout), holder);
+    if let Some(created) = direct.await? {
+        return Ok(respond(created));
+    }
+    let place = find_place(call, &request, &path).await?;
     if let Some(other) = place.attr.as_ref().filter(|old| old.kind != FileKind::File) {
         let what = match other.kind {
             FileKind::Directory => "a directory",
@@ -44,17 +59,12 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
     let created = call.client.create_leased(
         (place.parent.inode, &place.name),
         mode,
-        request.create_flag & CreateFlag::Overwrite as u32 != 0,
+        replace,
         Some(layout),
-        (&request.client_name, call.key),
+        holder,
     );
     match created.await {
-        Ok((attr, lease)) => {
-            call.gateway.recent_leases.insert(attr.inode, lease);
-            Ok(CreateResponse {
-                fs: Some(status_for_writer(call, &attr, layout)),
-            })
-        }
+        Ok(created) => Ok(respond(created)),
         Err(error) if error.code == Code::Exists => {
             if let Some(old) = &place.attr
                 && let Ok(Some(lease)) = live_lease(call, old.inode).await
@@ -87,12 +97,11 @@ fn requested_layout(request: &CreateRequest) -> Result<Layout> {
 }
 
 /// Resolves the directory and name of a new file, and creates the directory if the request allows it.
-async fn find_place(call: &Call, request: &CreateRequest) -> Result<Resolved> {
-    let path = paths::live_path(call, &request.src).await?;
-    match call.client.resolve_through(&path).await {
+async fn find_place(call: &Call, request: &CreateRequest, path: &[u8]) -> Result<Resolved> {
+    match call.client.resolve_through(path).await {
         Err(error) if error.code == Code::NotFound && request.create_parent => {
-            make_parents(call, &path).await?;
-            Ok(call.client.resolve_through(&path).await?)
+            make_parents(call, path).await?;
+            Ok(call.client.resolve_through(path).await?)
         }
         Err(error) if error.code == Code::NotFound => Err(Class::FileNotFound.error(format!(
             "{}: the parent directory does not exist",

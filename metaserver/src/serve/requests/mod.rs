@@ -17,6 +17,7 @@ pub(super) mod protected;
 pub(super) mod publishing;
 mod reads;
 mod sessions;
+mod staging;
 
 use super::ShardService;
 use crate::session::{ClientLiveness, LockQueues};
@@ -35,6 +36,7 @@ pub(super) struct HandlerState {
     client_liveness: Mutex<ClientLiveness<Connection>>,
     recounts: fsck::Recounts,
     queues: overload::RequestQueues,
+    staging: Mutex<staging::StagingBudget>,
 }
 
 impl HandlerState {
@@ -48,6 +50,7 @@ impl HandlerState {
             client_liveness: Mutex::default(),
             recounts: Default::default(),
             queues: Default::default(),
+            staging: Mutex::default(),
         }
     }
 }

@@ -90,9 +90,12 @@ impl ShardService {
     /// The operation's own; `NotYet` while present members do not answer: a new request, later.
     async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
-        if mutation.op.receipts().next().is_none() {
+        let refusal = self.admit_staged(&mutation.op)?;
+        if refusal.is_some() || mutation.op.receipts().next().is_none() {
             let _permit = self.handlers.queues.mutation(client, cost).await?;
-            return self.propose(mutation.seen, mutation.action(None)).await;
+            return self
+                .propose(mutation.seen, mutation.action(refusal.map(Err)))
+                .await;
         }
         if !self.is_first() && self.lacks_records_for(&mutation.op)? {
             Box::pin(self.catch_up()).await?;

@@ -163,7 +163,8 @@ impl Lowering<'_, '_> {
                 DelegationOp::Reserve { .. } | DelegationOp::Batch(_) | DelegationOp::Return { .. },
             )
             | Op::Lease(
-                LeaseOp::Acquire { .. }
+                LeaseOp::CreatePath { .. }
+                | LeaseOp::Acquire { .. }
                 | LeaseOp::Write { .. }
                 | LeaseOp::Release { .. }
                 | LeaseOp::Revoke { .. },

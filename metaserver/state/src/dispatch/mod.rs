@@ -21,7 +21,7 @@ use crate::ops::files::{
 };
 use crate::ops::history::{purge_removed, schedules, snapshot, undelete};
 use crate::ops::{lock, set_attr, xattrs};
-use quarry_common::wire::meta::{Op, OpReply, SnapshotChange};
+use quarry_common::wire::meta::{LeaseOp, Op, OpReply, SnapshotChange};
 
 /// Runs one operation.
 pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
@@ -171,6 +171,24 @@ pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpRep
             transaction::run(txn, actor, transaction).map(OpReply::Transacted)
         }
         Op::Delegation(op) => delegation::run(txn, actor, op),
+        Op::Lease(LeaseOp::CreatePath {
+            path,
+            mode,
+            replace,
+            layout,
+            holder,
+            call,
+        }) => transaction::run_at_path(txn, actor, path, |parent, name| {
+            Op::Lease(LeaseOp::Create {
+                parent,
+                name,
+                mode: *mode,
+                replace: *replace,
+                layout: *layout,
+                holder: holder.clone(),
+                call: *call,
+            })
+        }),
         Op::Lease(op) => crate::ops::gateway::leases::run(txn, actor, op),
         Op::Once {
             key,

@@ -26,7 +26,10 @@ pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpR
             });
             dispatch::dispatch(txn, actor, op)
         }
-        Op::Transact(_) | Op::Object(_) | Op::PublishPath(_) => dispatch::dispatch(txn, actor, op),
+        Op::Transact(_)
+        | Op::Object(_)
+        | Op::PublishPath(_)
+        | Op::Lease(LeaseOp::CreatePath { .. }) => dispatch::dispatch(txn, actor, op),
         Op::Create { .. }
         | Op::Mkdir { .. }
         | Op::MakeNode { .. }

@@ -1,10 +1,11 @@
 //! Lists the extents of a file that are visible to readers.
 
 use crate::format::keys;
-use crate::format::records::{ExtentRecord, InodeRecord, Record, Trim};
+use crate::format::records::{ExtentRecord, ExtentSource, InodeRecord, Record, Trim};
 use crate::format::refusal::Refusal;
 use crate::format::span::{Span, window_start};
 use quarry_common::ids::{FileOffset, InodeId, Version};
+use quarry_common::limits::INLINE_LEN_MAX;
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use std::ops::{Bound, ControlFlow};
@@ -90,8 +91,16 @@ impl From<TooMany> for Error {
 /// Extents with their offsets, and whether there are more.
 pub type Found = (Vec<(u64, ExtentRecord)>, bool);
 
-/// At most `limit` extents that readers see of `span`, whole, in ascending order, and whether there
-/// are more.
+/// A staged extent counts as several, so that a limit on extents also bounds their bytes. Any other counts as one.
+pub(crate) fn weight(extent: &ExtentRecord) -> usize {
+    match &extent.source {
+        ExtentSource::Inline(bytes) => bytes.len().div_ceil(INLINE_LEN_MAX).max(1),
+        ExtentSource::Chunk { .. } => 1,
+    }
+}
+
+/// The visible extents that touch `span`, in ascending order, and whether there are more. There are at most `limit`,
+/// and fewer if some are staged.
 pub fn visible(
     state: &dyn KvRead,
     inode: InodeId,
@@ -101,7 +110,7 @@ pub fn visible(
     looks: &mut ScanBudget,
 ) -> Result<Result<Found, TooMany>> {
     let mut found = Vec::new();
-    let mut more = false;
+    let (mut more, mut found_weight) = (false, 0);
     let Some(span) = span.common(Span {
         start: 0,
         end: file.size,
@@ -110,17 +119,18 @@ pub fn visible(
     };
     let mut enough = true;
     stored(state, inode, span, |offset, extent| {
-        enough = looks.look();
+        enough = looks.take(weight(&extent));
         if !enough {
             return ControlFlow::Break(());
         }
         if is_dead(&file.trims, offset, extent.modified_at) {
             return ControlFlow::Continue(());
         }
-        if found.len() == limit {
+        if found_weight >= limit {
             more = true;
             return ControlFlow::Break(());
         }
+        found_weight += weight(&extent);
         found.push((offset, extent));
         ControlFlow::Continue(())
     })?;

@@ -4,11 +4,13 @@
 
 use super::command::{Action, Command};
 use quarry_common::codec;
-use quarry_common::wire::meta::{Op, Removal, Step};
+use quarry_common::limits::STAGED_LEN_MAX;
+use quarry_common::wire::meta::{LeaseOp, Op, Removal, Step};
 use quarry_metaserver_store::entry::Entry;
 
 /// The limits on a light entry. A larger one amortizes the change of threads, and is not worth decoding twice.
 const LEN_MAX: usize = 2 << 10;
+const STAGED_ENTRY_LEN_MAX: usize = LEN_MAX + STAGED_LEN_MAX;
 const COMMANDS_MAX: usize = 8;
 
 /// Whether an encoded entry holds only a few changes of single files.
@@ -16,13 +18,22 @@ pub(crate) fn is_light(entry: &[u8]) -> bool {
     let is_light_command = |bytes: &[u8]| {
         matches!(
             codec::decode("a command", bytes),
-            Ok(Command { action: Action::Mutate { op, .. }, .. }) if is_light_op(&op)
+            Ok(Command { action: Action::Mutate { op, .. }, .. }) if is_light_op(&op) && (entry.len() <= LEN_MAX || is_short_write(&op))
         )
     };
-    entry.len() <= LEN_MAX
+    entry.len() <= STAGED_ENTRY_LEN_MAX
         && Entry::decode(entry).is_ok_and(|Entry { commands, .. }| {
             commands.len() <= COMMANDS_MAX && commands.iter().all(|bytes| is_light_command(bytes))
         })
+}
+
+/// Whether an operation writes a few extents, so that its length can only be due to staged data.
+fn is_short_write(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::CommitExtents { extents, .. } | Op::Append { extents, .. } | Op::Lease(LeaseOp::Write { extents, .. })
+            if extents.len() <= COMMANDS_MAX
+    )
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]

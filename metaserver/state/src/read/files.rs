@@ -8,11 +8,12 @@ use crate::format::records::InodeRecord;
 use crate::format::span::Span;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::limits::INLINE_LEN_MAX;
 use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::files::{
     FileRead, FileReply, LISTED_EXTENTS_MAX, LISTED_FILES_MAX, LISTED_LEN_MAX, ListedContents,
 };
-use quarry_common::wire::meta::{ExtentPage, FileKind, ReadReply};
+use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, FileKind, ReadReply};
 
 impl Reader<'_> {
     pub(super) fn files(&self, read: &FileRead, capability: Capabilities<'_>) -> Result<ReadReply> {
@@ -90,7 +91,9 @@ impl Reader<'_> {
             end: file.size,
         };
         let page = self.page(inode, file, (all, LISTED_EXTENTS_MAX), capability)?;
-        Ok(Some(page).filter(|page| !page.more))
+        // A listing has no space for staged data.
+        let is_staged = |extent: &Extent| matches!(&extent.source, ExtentSource::Inline(bytes) if bytes.len() > INLINE_LEN_MAX);
+        Ok(Some(page).filter(|page| !page.more && !page.extents.iter().any(is_staged)))
     }
 }
 

@@ -84,6 +84,7 @@ async fn fragmented_files_are_merged_and_old_chunks_deleted() -> Result<()> {
     cluster.set("QUARRY_DOOM_GRACE_SECONDS", "2");
     cluster.set("QUARRY_SESSION_LEASE_SECONDS", "10");
     cluster.set("QUARRY_COLLECT_EVERY_SECONDS", "3");
+    cluster.set("QUARRY_STAGING_RATE_MIB", "0");
     cluster.start_all(DATASERVERS)?;
     let mount = Mount::new(cluster.quarry(["mount"]), &scratch.path().join("mount"))?;
     let files = Files::write(&mount)?;

@@ -91,6 +91,9 @@ pub struct Run {
     /// Archive the log next to the scheduled checkpoints [default: true]
     #[arg(long, value_name = "BOOL", env = "QUARRY_ARCHIVE_LOG")]
     archive_log: Option<bool>,
+    /// Accept this much of short synced writes per second into each shard's log; 0 turns that off [default: 16]
+    #[arg(long, value_name = "MIB", env = "QUARRY_STAGING_RATE_MIB", value_parser = setting(Unit::Mebibytes))]
+    staging_rate_mib: Option<i64>,
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9410 [default: off]
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
     metrics_listen: Option<String>,
@@ -217,6 +220,7 @@ impl Run {
         file.set("commit_protocol", self.commit_protocol.clone());
         file.set("audit_log_max_mib", self.audit_log_max_mib);
         file.set("archive_log", self.archive_log);
+        file.set("staging_rate_mib", self.staging_rate_mib);
         file.set("audit_log_keep", self.audit_log_keep);
         if let Some(log) = server::path(&mut file, "audit_log", &self.audit_log)? {
             let log = std::path::absolute(log).context("invalid path for 'audit_log'")?;

@@ -329,7 +329,7 @@ pub struct NewExtent {
 pub enum Source {
     /// In a chunk that `receipts[receipt]` of the same operation is for.
     Chunk { receipt: u32, chunk_offset: u32 },
-    /// Inline in the metadata: at most 256 bytes.
+    /// Inline in the metadata: at most 256 bytes, or 16 KiB for a staged write to an existing file.
     Inline(Vec<u8>),
     /// Zeros that take no space.
     Hole,

@@ -61,7 +61,8 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::Object(ObjectOp::DeleteWithUmask { .. }) => FeatureLevel::V3,
+            Op::Object(ObjectOp::DeleteWithUmask { .. })
+            | Op::Lease(LeaseOp::CreatePath { .. }) => FeatureLevel::V3,
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
             | Op::PublishPath(_)
@@ -74,8 +75,8 @@ impl Op {
             })
             | Op::Transact(_)
             | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Once { .. } => FeatureLevel::V2,
+            | Op::Lease(_) => FeatureLevel::V2,
+            Op::Once { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V2, Ord::max),
             Op::List { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V1, Ord::max),
             Op::Create { .. }
             | Op::Mkdir { .. }
@@ -164,6 +165,7 @@ impl Op {
             Op::Delegation(DelegationOp::Batch(batch)) => Some(batch.root),
             Op::Delegation(DelegationOp::Return { roots }) => roots.first().copied(),
             Op::Publish(file) | Op::PublishPath(file) => Some(file.parent),
+            Op::Lease(LeaseOp::CreatePath { .. }) => Some(InodeId::ROOT),
             Op::Clone(range) => Some(range.to),
             Op::GrantRange { .. } => None,
             Op::List { expectations, ops }
@@ -444,6 +446,7 @@ impl Op {
             | Op::Transact(_)
             | Op::Lease(
                 LeaseOp::Create { .. }
+                | LeaseOp::CreatePath { .. }
                 | LeaseOp::Acquire { .. }
                 | LeaseOp::Release { .. }
                 | LeaseOp::Revoke { .. },

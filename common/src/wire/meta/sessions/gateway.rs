@@ -106,6 +106,16 @@ pub enum LeaseOp {
         inode: InodeId,
         generation: Option<Version>,
     },
+    /// Like `Create`, at an absolute path. Fails with `CrossDevice` if its directory is in another shard. → `Leased`
+    #[doc(hidden)]
+    CreatePath {
+        path: Vec<u8>,
+        mode: NewMode,
+        replace: bool,
+        layout: Option<Layout>,
+        holder: String,
+        call: CallKey,
+    },
 }
 
 /// A byte range of a file.

@@ -6,6 +6,7 @@ mod tests;
 
 use self::stream::{Committing, Sink, Stream};
 use super::Connection;
+use super::batch::BATCH_LEN;
 use super::failure::{Failure, Result};
 use super::packet::Crcs;
 use crate::blocks::Access;
@@ -76,11 +77,14 @@ impl Sink for LeasedFile<'_> {
     }
 
     async fn start_commit(&mut self, pieces: Vec<Bytes>) -> quarry_common::Result<Committing> {
+        let start = self.end();
         for piece in pieces {
             self.written_bytes.add(piece.len() as u64);
             self.writer.write(piece).await?;
         }
-        let mut commit = self.writer.commit();
+        // Java's packets are a little shorter than 64 KiB.
+        let is_full_batch = self.end() - start >= BATCH_LEN as u64 * 9 / 10;
+        let mut commit = self.writer.commit_step(is_full_batch);
         let committing: Committing = Box::pin(async move { commit.wait().await.map(drop) });
         Ok(committing)
     }

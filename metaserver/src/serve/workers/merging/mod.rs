@@ -5,6 +5,7 @@
 
 mod chunk;
 mod file;
+mod staged;
 
 use self::file::FileMerge;
 use crate::serve::{ShardService, lookup};
@@ -48,7 +49,11 @@ pub async fn merge(service: Arc<ShardService>) {
         slots: Semaphore::new(0),
         claimed: Mutex::default(),
     });
-    tokio::join!(merger.follow_list(&worker), merger.follow_ledger(&worker));
+    tokio::join!(
+        merger.follow_list(&worker),
+        merger.follow_ledger(&worker),
+        merger.follow_staged()
+    );
 }
 
 impl Merger {

@@ -1,11 +1,11 @@
 //! Applies one operation's changes to the extents of one file.
 
 use super::chunk_use::is_mostly_dead;
-use super::cut;
 use super::fragments::LISTED_EVERY;
+use super::{cut, staged};
 use crate::contents::chunks;
 use crate::contents::rewrites::Moved;
-use crate::engine::extent_scan::{dead_since, is_dead, span_of, stored};
+use crate::engine::extent_scan::{dead_since, is_dead, span_of, stored, weight};
 use crate::engine::history::{self, Holders, Old};
 use crate::engine::txn::Txn;
 use crate::engine::usage::{self, UsageChange};
@@ -14,7 +14,7 @@ use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentRecord, ExtentSource, Flags, InodeRecord, Record};
 use crate::format::refusal::Refusal;
-use crate::format::span::Span;
+use crate::format::span::{Span, window_start};
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId, Version};
 use quarry_common::version::FeatureLevel;
 use quarry_metaserver_store::Family;
@@ -32,6 +32,8 @@ pub struct Edit<'t, 'a> {
     pub(crate) file: &'t mut InodeRecord,
     /// Per chunk: references and bytes that came (went, if negative).
     references: BTreeMap<(PoolId, ChunkId), (i64, i64)>,
+    /// Per window: the change in staged bytes.
+    staged: BTreeMap<u64, i64>,
     overwritten: usize,
     /// How many extents the file had.
     before: u64,
@@ -50,6 +52,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             inode,
             file,
             references: BTreeMap::new(),
+            staged: BTreeMap::new(),
             overwritten: 0,
             holders: None,
             merged: Vec::new(),
@@ -142,7 +145,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             keys::extent(self.inode, FileOffset(offset)),
             extent,
         );
-        self.count(extent, 1);
+        self.count(offset, extent, 1);
     }
 
     pub(super) fn delete(&mut self, offset: u64, extent: &ExtentRecord) {
@@ -150,7 +153,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             Family::Extents,
             keys::extent(self.inode, FileOffset(offset)),
         );
-        self.count(extent, -1);
+        self.count(offset, extent, -1);
     }
 
     /// Removes an extent that a truncation cut off.
@@ -192,11 +195,14 @@ impl<'t, 'a> Edit<'t, 'a> {
         Ok(())
     }
 
-    fn count(&mut self, extent: &ExtentRecord, sign: i64) {
+    fn count(&mut self, offset: u64, extent: &ExtentRecord, sign: i64) {
         // No extent is longer than 64 MiB, and no file longer than 2^63.
         let bytes = sign * extent.len as i64;
         self.file.extents = self.file.extents.saturating_add_signed(sign);
         self.file.stored = self.file.stored.saturating_add_signed(bytes);
+        if weight(extent) > 1 {
+            *self.staged.entry(window_start(offset)).or_default() += bytes;
+        }
         self.refer(extent, sign);
     }
 
@@ -271,6 +277,11 @@ impl<'t, 'a> Edit<'t, 'a> {
     pub fn finish(mut self) -> OpResult<()> {
         if self.file.extents / LISTED_EVERY > self.before / LISTED_EVERY {
             self.list_fragmented();
+        }
+        for (start, change) in &self.staged {
+            if *change != 0 {
+                staged::count(self.txn, self.inode, *start, *change)?;
+            }
         }
         let lists_dead = self.txn.level() >= FeatureLevel::V2 && self.file.links > 0;
         for ((pool, chunk), (references, bytes)) in std::mem::take(&mut self.references) {

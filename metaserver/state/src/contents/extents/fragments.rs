@@ -130,9 +130,7 @@ pub fn plan(
     now: Version,
     urgency: Urgency,
 ) -> Result<Plan> {
-    let last: Option<NumberRecord> =
-        load(state, Family::System, &keys::system(SystemKey::LastVersion))?;
-    let until = Version(last.unwrap_or_default().0);
+    let until = last_version(state)?;
     let mut plan = Plan {
         next: window_start(from),
         ..Plan::default()
@@ -161,6 +159,35 @@ pub fn plan(
         }
     }
     Ok(plan)
+}
+
+fn last_version(state: &dyn KvRead) -> Result<Version> {
+    let last: Option<NumberRecord> =
+        load(state, Family::System, &keys::system(SystemKey::LastVersion))?;
+    Ok(Version(last.unwrap_or_default().0))
+}
+
+/// The merges that move the inline data of the window at `start` to chunks, and copy nothing else.
+pub(super) fn inline_jobs(
+    state: &dyn KvRead,
+    inode: InodeId,
+    file: &InodeRecord,
+    start: u64,
+) -> Result<Vec<Job>> {
+    let end = start.saturating_add(WINDOW_LEN);
+    let mut inline: Vec<Placed> = Vec::new();
+    stored(state, inode, Span { start, end }, |offset, extent| {
+        let is_inline = matches!(extent.source, ExtentSource::Inline(_));
+        if is_inline && !is_dead(&file.trims, offset, extent.modified_at) {
+            inline.push((offset, extent));
+        }
+        match inline.len() < LOOKED_MAX {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    })?;
+    let runs = runs(&inline, &vec![true; inline.len()]);
+    Ok(jobs(&inline, runs, last_version(state)?))
 }
 
 /// Whether a window with these extents is merged once it is quiet, provided that its file is listed.

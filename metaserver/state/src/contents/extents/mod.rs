@@ -11,6 +11,8 @@ mod fragments;
 #[cfg(test)]
 mod model;
 mod overwritten;
+#[doc(hidden)]
+pub mod staged;
 mod trim;
 
 pub use edit::{Edit, OVERWRITTEN_MAX};

@@ -16,6 +16,7 @@ mod update;
 
 pub use object::change_object;
 pub use publish_path::publish_path;
+pub(super) use publish_path::run_at_path;
 pub(crate) use update::run_update;
 
 use crate::dispatch;

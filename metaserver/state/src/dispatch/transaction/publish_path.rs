@@ -1,4 +1,4 @@
-//! Publishes a file at a path, which saves the client a request to resolve it.
+//! Creates a file at a path, which saves the client a request to resolve it.
 
 use super::Run;
 use crate::engine::txn::{Actor, Txn};
@@ -13,12 +13,23 @@ pub fn publish_path(txn: &mut Txn<'_>, actor: &Actor<'_>, file: &Publish) -> OpR
         let text = "the parent of a file that is published by path must be the root directory";
         return Err(Error::new(Code::Invalid, text).into());
     }
+    run_at_path(txn, actor, &file.name, |parent, name| {
+        Op::Publish(Publish {
+            parent,
+            name,
+            ..file.clone()
+        })
+    })
+}
+
+/// Resolves the destination of a write, and runs the operation for its directory and name.
+pub fn run_at_path(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    path: &[u8],
+    op: impl FnOnce(InodeId, Vec<u8>) -> Op,
+) -> OpResult<OpReply> {
     let mut run = Run::new(txn, actor);
-    let entry = run.written_entry(&file.name)?;
-    let resolved = Publish {
-        parent: entry.parent.inode,
-        name: entry.name,
-        ..file.clone()
-    };
-    run.op(Op::Publish(resolved))
+    let entry = run.written_entry(path)?;
+    run.op(op(entry.parent.inode, entry.name))
 }

@@ -9,7 +9,7 @@ pub use sharding::shard_of;
 
 use super::audit::{Journal, JournalMark, Target, Value};
 use super::delegations;
-use super::extent_scan::{ScanBudget, TooMany, unchanged_since, visible};
+use super::extent_scan::{ScanBudget, TooMany, unchanged_since, visible, weight};
 use super::history::{self, AtSnapshot, Holders, Old, Table};
 use super::replies::{self, ReplyCache};
 use super::sharding::{crossing, recorder};
@@ -417,7 +417,9 @@ impl<'a> Txn<'a> {
                 // It counts by itself: most of what it looks at it does not show.
                 let then = AtSnapshot::within(&self.state, at, most);
                 let looked = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
-                match looks.take(then.looked()) || is_least {
+                let found = looked.iter().flatten().flat_map(|(found, _)| found);
+                let staged: usize = found.map(|(_, extent)| weight(extent) - 1).sum();
+                match looks.take(then.looked().saturating_add(staged)) || is_least {
                     true => looked,
                     false => Ok(Err(TooMany)),
                 }

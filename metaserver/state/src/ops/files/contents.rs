@@ -16,8 +16,11 @@ use crate::namespace::{access, acls, depth};
 use crate::ops::set_attr::drop_privileges;
 use crate::sessions::session;
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
-use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
+use quarry_common::limits::{
+    EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, STAGED_LEN_MAX,
+};
 use quarry_common::token::{OpenFileToken, Receipt};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{FileKind, NewExtent, Source, View};
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::Family;
@@ -147,6 +150,23 @@ pub fn accept(
     receipts: &[Receipt],
     split: bool,
 ) -> OpResult<Vec<Piece>> {
+    let inline_max = match txn.level() >= FeatureLevel::V3 {
+        true => STAGED_LEN_MAX,
+        false => INLINE_LEN_MAX,
+    };
+    accept_up_to(txn, actor, base, extents, receipts, split, inline_max)
+}
+
+/// Like [`accept`], with a limit on the length of inline extents.
+pub(super) fn accept_up_to(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    base: u64,
+    extents: &[NewExtent],
+    receipts: &[Receipt],
+    split: bool,
+    inline_max: usize,
+) -> OpResult<Vec<Piece>> {
     check_session(txn, actor)?;
     if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
         let count = extents.len().max(receipts.len());
@@ -160,7 +180,7 @@ pub fn accept(
         {
             return Err(refuse(extent, ExtentFault::CrossesWindow).into());
         }
-        let source = source(extent, receipts)?;
+        let source = source(extent, receipts, inline_max)?;
         if let Source::Chunk { receipt, .. } = extent.source {
             used[receipt as usize] = true;
         }
@@ -214,11 +234,15 @@ pub fn too_long() -> Error {
     Refusal::FileTooLong.into()
 }
 
-fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSource>> {
+fn source(
+    extent: &NewExtent,
+    receipts: &[Receipt],
+    inline_max: usize,
+) -> Result<Option<ExtentSource>> {
     match &extent.source {
         Source::Hole | Source::Punch => Ok(None),
         Source::Inline(bytes) => {
-            if bytes.len() as u64 != extent.len || bytes.len() > INLINE_LEN_MAX {
+            if bytes.len() as u64 != extent.len || bytes.len() > inline_max {
                 return Err(refuse(extent, ExtentFault::InlineLen(bytes.len())));
             }
             Ok(Some(ExtentSource::Inline(bytes.clone())))

@@ -14,7 +14,7 @@ use crate::ops::entries::make;
 use crate::ops::xattrs;
 use crate::sessions::session;
 use quarry_common::ids::InodeId;
-use quarry_common::limits::FILE_LEN_MAX;
+use quarry_common::limits::{FILE_LEN_MAX, INLINE_LEN_MAX};
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{
     Contents, FileKind, NewExtent, NewMode, OpReply, Publish, XattrMode,
@@ -118,7 +118,7 @@ fn fill(
     if size > FILE_LEN_MAX {
         return Err(contents::too_long().into());
     }
-    let pieces = contents::accept(txn, actor, 0, extents, receipts, false)?;
+    let pieces = contents::accept_up_to(txn, actor, 0, extents, receipts, false, INLINE_LEN_MAX)?;
     if pieces.iter().any(|piece| piece.goes_beyond(size)) {
         return Err(Refusal::ExtentBeyondFile { size }.into());
     }

@@ -70,6 +70,9 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
             let inode = make(txn, actor, (*parent, name), *mode, *layout)?;
             grant(txn, actor, inode, holder, *call)
         }
+        LeaseOp::CreatePath { .. } => {
+            Err(Error::bug("the path of a new file was not resolved").into())
+        }
         LeaseOp::Acquire {
             inode,
             holder,

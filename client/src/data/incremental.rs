@@ -1,0 +1,108 @@
+//! Writes the data of an open file, which is committed in steps.
+//!
+//! A long sequential write keeps its chunk open across commits. A short one may be [staged](super::staging).
+
+use super::DataLink;
+use super::assembler::{Assembler, Written};
+use super::staging::RecentCommits;
+use bytes::Bytes;
+use quarry_common::error::Result;
+use quarry_common::ids::ShardId;
+use quarry_common::limits::STAGED_LEN_MAX;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The writes to one file. Those of the same step must not overlap.
+pub struct IncrementalWriter {
+    link: Arc<DataLink>,
+    assembler: Assembler,
+    /// The writes of this step, while they are short enough to be staged.
+    held: Vec<Write>,
+    step_len: u64,
+    recent: RecentCommits,
+}
+
+struct Write {
+    offset: u64,
+    bytes: Bytes,
+    is_packed: bool,
+}
+
+impl Write {
+    async fn send(self, assembler: &mut Assembler) -> Result<()> {
+        match self.is_packed {
+            true => assembler.write_packed(self.offset, self.bytes).await,
+            false => assembler.write(self.offset, self.bytes).await,
+        }
+    }
+}
+
+/// The data of one commit. Later steps can be written while it becomes durable.
+pub struct Step {
+    assembler: Assembler,
+    held: Vec<Write>,
+}
+
+impl IncrementalWriter {
+    /// Creates the writer of a file in `shard`.
+    pub fn new(link: Arc<DataLink>, shard: ShardId) -> IncrementalWriter {
+        IncrementalWriter {
+            assembler: Assembler::new(link.clone(), shard),
+            link,
+            held: Vec::new(),
+            step_len: 0,
+            recent: RecentCommits::default(),
+        }
+    }
+
+    /// Like [`Assembler::write`], or [`Assembler::write_packed`] if `is_packed` is set.
+    pub async fn write(&mut self, offset: u64, bytes: Bytes, is_packed: bool) -> Result<()> {
+        self.step_len += bytes.len() as u64;
+        self.held.push(Write {
+            offset,
+            bytes,
+            is_packed,
+        });
+        if self.step_len > STAGED_LEN_MAX as u64 {
+            for write in self.held.drain(..) {
+                write.send(&mut self.assembler).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// See [`Assembler::take_done`].
+    pub fn take_done(&mut self) -> Vec<Written> {
+        self.assembler.take_done()
+    }
+
+    /// See [`Assembler::settle_oldest`].
+    pub async fn settle_oldest(&mut self) -> Result<bool> {
+        self.assembler.settle_oldest().await
+    }
+
+    /// Ends a step. See [`Assembler::split_off`] for `expects_more`.
+    pub fn end_step(&mut self, expects_more: bool) -> Step {
+        self.step_len = 0;
+        let held = std::mem::take(&mut self.held);
+        let mut assembler = self.assembler.split_off(expects_more);
+        let (offsets, now) = (held.iter().map(|write| write.offset), Instant::now());
+        if self.recent.record(offsets, now) && self.link.staging.is_allowed(now) {
+            assembler.stage_writes();
+        }
+        Step { assembler, held }
+    }
+}
+
+impl Step {
+    /// Waits until the data is ready to be committed.
+    ///
+    /// # Errors
+    /// Those of [`Assembler::take`]. The writer must not be used afterwards.
+    pub async fn finish(mut self) -> Result<Vec<Written>> {
+        for write in self.held {
+            write.send(&mut self.assembler).await?;
+        }
+        self.assembler.take().await
+    }
+}
