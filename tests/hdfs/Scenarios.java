@@ -102,7 +102,7 @@ public class Scenarios {
     write(first, file, 2 * BLOCK + 1);
     assertEquals(1, readsPer(() -> assertEquals(BLOCK, second.getFileStatus(file).getBlockSize())));
     assertEquals(1, readsPer(() -> assertEquals(3, second.getFileBlockLocations(file, 0, DATA.length).length)));
-    assertEquals(1, readsPer(() -> first.create(new Path(dir, "empty")).close()));
+    assertEquals(0, readsPer(() -> first.create(new Path(dir, "empty")).close()));
     try (var in = second.open(file)) {
       assertEquals(0, readsPer(() -> in.readFully(BLOCK, new byte[1000])));
     }
@@ -484,7 +484,6 @@ public class Scenarios {
     return AclEntry.parseAclSpec(entries, true);
   }
 
-  /** Every file of these tests holds a prefix of DATA. */
   /** The metaserver's reads per call, rounded down because the gateways also send some of their own. */
   private static long readsPer(Executable call) throws Throwable {
     long calls = 50;
@@ -504,6 +503,7 @@ public class Scenarios {
     }
   }
 
+  /** Every file of these tests holds a prefix of DATA. */
   private static void writeUpTo(FSDataOutputStream out, int end) throws IOException {
     int start = (int) out.getPos();
     out.write(DATA, start, end - start);
