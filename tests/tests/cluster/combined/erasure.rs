@@ -12,7 +12,7 @@ use std::net::TcpStream;
 /// A test has its own network namespace, so this port is free.
 const METRICS: &str = "127.0.0.1:9411";
 
-/// Writes `bytes[from..]` at `from`, with a sync and so a new chunk after every `record_len` bytes.
+/// Writes `bytes[from..]` at `from`, and closes the file after every `record_len` bytes, which ends a chunk.
 fn write(
     cluster: &Processes<'_>,
     path: &str,
@@ -28,15 +28,14 @@ fn write(
             create: true,
             ..OpenOptions::default()
         };
-        let mut file = client.open(path.as_bytes(), options).await?;
         for (at, record) in (from..)
             .step_by(record_len)
             .zip(bytes[from..].chunks(record_len))
         {
+            let mut file = client.open(path.as_bytes(), options).await?;
             file.write_at(at as u64, record.to_vec().into()).await?;
-            file.sync().await?;
+            file.close().await?;
         }
-        file.close().await?;
         client.close().await
     }))?;
     Ok(())
