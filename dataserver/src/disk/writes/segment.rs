@@ -21,6 +21,7 @@ use crate::disk::shared::Shared;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::{Code, Error, Result};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -34,6 +35,9 @@ const AHEAD_LEN: u64 = 4 << 20;
 
 /// The least length of a segment that is closed because its chunks are being deleted.
 const SHORT_LEN_MIN: u64 = 12 << 20;
+
+/// Deletions in this many earlier short segments keep the active one short too.
+const RECENT_MAX: usize = 8;
 
 /// A queued write of a small chunk.
 pub struct SmallWrite {
@@ -67,6 +71,8 @@ pub struct SegmentWriter {
     shared: Arc<Shared>,
     next: SegmentId,
     active: Option<Active>,
+    /// The latest segments that were closed early, with the bytes of their records.
+    recent: VecDeque<(SegmentId, u64)>,
     buffer: Buffer,
     /// A group that did not fit into the last batch.
     left: Option<Vec<SmallWrite>>,
@@ -80,6 +86,7 @@ impl SegmentWriter {
             shared,
             next,
             active: None,
+            recent: VecDeque::new(),
             buffer,
             left: None,
         }
@@ -114,14 +121,24 @@ impl SegmentWriter {
         }
     }
 
-    /// Closes the segment once a sixteenth of it has been deleted. Compaction skips the active segment, and frees
-    /// short-lived chunks sooner and with less copying if they are in short ones.
+    /// Closes the segment once a sixteenth of it, or of a recent one, has been deleted. Compaction skips the active
+    /// segment, and needs space for a segment and its copy, so short-lived chunks belong in short segments. Deletions lag
+    /// behind a fast writer, whose segment would be long by the time that they reach it.
     fn close_if_dying(&mut self) {
+        let is_dying = |(segment, written): (SegmentId, u64)| {
+            self.shared.index.live_in(segment) < written - written / 16
+        };
         let closed = self.active.take_if(|active| {
-            let live = self.shared.index.live_in(active.segment);
-            active.at >= SHORT_LEN_MIN && live < active.written - active.written / 16
+            let mut segments = self
+                .recent
+                .iter()
+                .copied()
+                .chain([(active.segment, active.written)]);
+            active.at >= SHORT_LEN_MIN && segments.any(is_dying)
         });
         if let Some(active) = closed {
+            self.recent.push_front((active.segment, active.written));
+            self.recent.truncate(RECENT_MAX);
             if let Err(error) = active.file.set_len(active.at, &self.shared.health) {
                 tracing::warn!("{error}; the segment keeps its zero padding");
             }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const LIVE_MIN: u64 = CHUNK_LEN_MAX as u64;
 
 /// Writers wait once this many steps of overwritten data are unreclaimed.
-const STEPS_MAX: u64 = 3;
+const STEPS_MAX: u64 = 2;
 
 /// A file's chunks are collected when this many are listed, whatever their length.
 const FILE_CHUNKS_MAX: usize = 32_768;
@@ -178,7 +178,7 @@ mod tests {
         ledger.handle_overwritten(old(1), 100, now);
         assert_eq!(ledger.due(GRACE, now), [FILE]);
         assert!(!ledger.must_wait(FILE));
-        ledger.handle_overwritten(old(200), 100, now);
+        ledger.handle_overwritten(old(100), 100, now);
         assert!(ledger.must_wait(FILE));
         ledger.settle(FILE, 100);
         assert!(!ledger.must_wait(FILE));
