@@ -4,7 +4,7 @@ use crate::BoxFuture;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, input_file};
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use tokio_rustls::TlsAcceptor;
@@ -77,6 +77,18 @@ impl<T: Send + Sync + 'static> Reloader<T> {
 }
 
 impl Certificate {
+    /// Loads a certificate chain and its key from PEM files.
+    #[doc(hidden)]
+    pub fn from_files(chain: PathBuf, key: PathBuf) -> Result<Arc<Certificate>> {
+        Certificate::new(Duration::ZERO, move |_| {
+            parse(&read_pem(&chain, "TLS")?, &read_pem(&key, "TLS")?).map_err(|why| {
+                let (chain, key) = (chain.display(), key.display());
+                let text = format!("cannot use the certificate {chain} with the key {key}: {why}");
+                Error::new(Code::Configuration, text)
+            })
+        })
+    }
+
     /// Accepts HTTP/1.1 over TLS 1.2 and 1.3, with the certificate that is current at each handshake.
     pub fn https_acceptor(self: &Arc<Self>) -> Result<TlsAcceptor> {
         let mut config =

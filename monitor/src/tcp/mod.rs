@@ -1,6 +1,10 @@
 //! Accepts TCP connections, within limits on their number.
 
 mod slots;
+#[doc(hidden)]
+pub mod socket;
+#[doc(hidden)]
+pub mod stall;
 
 pub use slots::Slot;
 

@@ -1,13 +1,13 @@
 //! Wraps the bodies of requests and responses, to bound and count them.
 
 use super::chunks::ChunkLimiter;
-use super::stall::StallTimer;
 use crate::exchange::{Exchange, Peer};
 use crate::gateway::Gateway;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use quarry_monitor::tcp::stall::StallTimer;
 use s3s::{S3Error, S3Result, s3_error};
 use std::io;
 use std::pin::Pin;

@@ -3,8 +3,6 @@
 mod body;
 mod chunks;
 mod handler;
-mod socket;
-mod stall;
 pub(crate) mod tls;
 
 use crate::exchange::Peer;
@@ -12,9 +10,9 @@ use crate::gateway::Gateway;
 use handler::Handler;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use quarry_monitor::tcp::socket::Socket;
 use quarry_monitor::tcp::{self, Acceptor};
 use s3s::service::S3Service;
-use socket::Socket;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

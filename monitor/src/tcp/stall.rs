@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Sleep, sleep};
 
 /// Measures how long a read or a write has been pending. Time that the gateway spends elsewhere does not count.
-pub(super) struct StallTimer {
+pub struct StallTimer {
     limit: Duration,
     running: Option<Pin<Box<Sleep>>>,
 }

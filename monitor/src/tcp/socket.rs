@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep};
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's connection, beneath TLS.
-pub(super) struct Socket<S> {
+pub struct Socket<S> {
     stream: S,
     write_stall: StallTimer,
     has_unread_body: Arc<AtomicBool>,
