@@ -103,6 +103,9 @@ features! {
     ExactQuotas: V3, "exact quotas across shards and with hard links";
     CancellingShards: V3, "cancelling a pending shard";
     ProtectedCheckpoints: V3, "checkpoints that are encrypted and survive conversion and merging";
+    Roles: V3, "subtree superusers, proxy users and imported accounts";
+    RenewableTokens: V3, "delegation tokens that can be renewed and cancelled";
+    AuditEvents: V3, "refusals and administrative changes in the audit log";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -147,6 +147,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<accounts::RevokedRecord>("RevokedRecord"),
         record::<accounts::AppliedRecord>("AppliedRecord"),
         record::<accounts::AccessKeyRecord>("AccessKeyRecord"),
+        record::<quarry_common::wire::meta::roles::Roles>("Roles"),
+        record::<quarry_common::wire::meta::roles::Imported>("Imported"),
         record::<accounts::GroupRecord>("GroupRecord"),
         record::<accounts::RemovedUserRecord>("RemovedUserRecord"),
         record::<certificates::CertificatesRecord>("CertificatesRecord"),

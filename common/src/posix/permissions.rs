@@ -6,6 +6,7 @@
 use crate::acl::{Acl, Whose};
 use crate::ids::{Gid, Uid};
 use crate::limits::FILE_LEN_MAX;
+use crate::wire::meta::roles::Claim;
 use crate::wire::meta::{Attr, Caller, FileKind, SetAttr, SetTime};
 
 /// The attribute that holds a program's file capabilities (capabilities(7)).
@@ -129,11 +130,11 @@ impl Ownership {
     }
 
     /// A new inode in this directory, before [`Ownership::masked`]. A directory with the set-group-id bit passes on its
-    /// group, and to a new directory also the bit.
+    /// group, and to a new directory also the bit. By the rules of HDFS, every directory passes on its group.
     #[must_use]
     pub fn child(self, caller: &Caller, kind: FileKind, mode: u16) -> Ownership {
         let inherits = self.mode & SET_GID != 0;
-        let gid = match inherits {
+        let gid = match inherits || caller.has_claim(Claim::HdfsRules) {
             true => self.gid,
             false => caller.gids.first().copied().unwrap_or(NO_GROUP),
         };
@@ -214,6 +215,9 @@ impl Ownership {
         for time in [set.mtime, set.atime].into_iter().flatten() {
             match time {
                 SetTime::Now => require(may_write(), SetAttrFault::NotWritable)?,
+                SetTime::To(_) if caller.has_claim(Claim::HdfsRules) => {
+                    require(may_write(), SetAttrFault::NotWritable)?
+                }
                 SetTime::To(_) => require(owns, SetAttrFault::TimesByOther)?,
             }
         }

@@ -10,6 +10,7 @@ use quarry_common::wire::meta::account::{
     SecretKey,
 };
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::roles::Registry;
 use quarry_common::wire::meta::{AdminOp, User};
 
 /// Returns `QK` and 90 random bits in base 32.
@@ -38,11 +39,59 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn accounts(&self) -> Result<Accounts> {
+        Ok(self.registry().await?.accounts)
+    }
+
+    /// Returns all accounts with their roles.
+    #[doc(hidden)]
+    pub async fn registry(&self) -> Result<Registry> {
+        Box::pin(self.registry_unless(None))
+            .await?
+            .ok_or_else(|| unexpected("accounts"))
+    }
+
+    /// Like [`Client::registry`], or `None` if `known` is the current number of changes.
+    #[doc(hidden)]
+    pub async fn registry_unless(&self, known: Option<u64>) -> Result<Option<Registry>> {
+        let mut all = Registry::default();
+        loop {
+            let from = all.accounts.users.len() as u32;
+            let (page, more) = match self.account(AccountOp::Page { known, from }).await {
+                Ok(AccountReply::Page { page: None, .. }) => return Ok(None),
+                Ok(AccountReply::Page {
+                    page: Some(page),
+                    more,
+                }) => (page, more),
+                Ok(_) => return Err(unexpected("a page of accounts")),
+                Err(error) if error.code == Code::NotSupported => {
+                    let accounts = self.accounts_in_one_reply().await?;
+                    return Ok(Some(Registry {
+                        accounts,
+                        ..Registry::default()
+                    }));
+                }
+                Err(error) => return Err(error),
+            };
+            if from == 0 {
+                all = *page;
+            } else if page.changes == all.changes {
+                all.accounts.users.extend(page.accounts.users);
+            } else {
+                all = Registry::default();
+                continue;
+            }
+            if !more {
+                return Ok(Some(all));
+            }
+        }
+    }
+
+    async fn accounts_in_one_reply(&self) -> Result<Accounts> {
         match self.account(AccountOp::Accounts).await {
             Ok(AccountReply::Accounts(accounts)) => Ok(*accounts),
             Ok(_) => Err(unexpected("accounts")),
             Err(error) if error.code == Code::NotSupported => Ok(Accounts {
-                users: self.users().await?,
+                users: self.users_in_one_reply().await?,
                 ..Accounts::default()
             }),
             Err(error) => Err(error),

@@ -190,6 +190,10 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn users(&self) -> Result<Vec<User>> {
+        Ok(self.accounts().await?.users)
+    }
+
+    async fn users_in_one_reply(&self) -> Result<Vec<User>> {
         let reply = self.admin(AdminOp::Users).await?;
         expect_reply!(reply, AdminReply::Users(users) => users, "users")
     }

@@ -19,13 +19,15 @@ use quarry_common::wire::meta::{
 };
 
 impl Client {
-    async fn gateway_read(&self, read: GatewayRead) -> Result<GatewayAnswer> {
+    #[doc(hidden)]
+    pub async fn gateway_read(&self, read: GatewayRead) -> Result<GatewayAnswer> {
         let view = self.view();
         let reply = self.read(Read::Gateway { view, read }).await?;
         expect_reply!(reply, ReadReply::Gateway(answer) => answer, "an answer for a gateway")
     }
 
-    async fn gateway_request(&self, op: GatewayOp) -> Result<GatewayReply> {
+    #[doc(hidden)]
+    pub async fn gateway_request(&self, op: GatewayOp) -> Result<GatewayReply> {
         let reply = self.admin(AdminOp::Gateway(op)).await?;
         expect_reply!(reply, AdminReply::Gateway(reply) => reply, "a reply for a gateway")
     }

@@ -9,12 +9,23 @@ use crate::wire::meta::{GatewayRead, MetaBody, Read};
 
 /// Notes that the current request is this one, to a metaserver.
 pub fn describe_meta(body: &MetaBody) {
+    set(of_meta(body));
+}
+
+/// The name of a request to a metaserver, and the inode that it concerns.
+#[doc(hidden)]
+pub fn meta_label(body: &MetaBody) -> (&'static str, Option<InodeId>) {
+    let request = of_meta(body);
+    (request.op, request.inode)
+}
+
+fn of_meta(body: &MetaBody) -> Request {
     let on_inode = |(op, inode), class| Request {
         inode,
         ..Request::new(op, class)
     };
     let control = |op| Request::new(op, Class::Control);
-    set(match body {
+    match body {
         MetaBody::Read(read) => on_inode(of_read(read), Class::Read),
         MetaBody::Mutate {
             session,
@@ -41,7 +52,7 @@ pub fn describe_meta(body: &MetaBody) {
         | MetaBody::GroupCodedChunks { .. } => control("backfill"),
         MetaBody::Accessed(_) => control("atime"),
         _ => control("other"),
-    });
+    }
 }
 
 /// Notes that the current request is this one, to a dataserver.

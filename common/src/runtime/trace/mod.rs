@@ -11,6 +11,8 @@ pub use describe::{
     describe_write_stream,
 };
 pub use slow::{SLOW_REQUEST_VARIABLE, slow_requests};
+#[doc(hidden)]
+pub use {describe::meta_label, slow::RateLimit};
 
 use crate::error::Code;
 use crate::ids::{ChunkId, DiskId, InodeId, RequestNumber, SessionId};

@@ -46,7 +46,10 @@ fn parse_threshold(text: &str) -> Result<Option<Duration>, String> {
     }
 }
 
-struct RateLimit {
+/// Limits a log to 20 lines in 10 seconds.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct RateLimit {
     window_start: Option<Instant>,
     logged: u32,
     suppressed: u64,
@@ -62,7 +65,7 @@ impl RateLimit {
     }
 
     /// If a line may be logged, returns how many were suppressed since the previous one.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
+    pub fn admit(&mut self, now: Instant) -> Option<u64> {
         if self.window_start.is_none_or(|start| now >= start + WINDOW) {
             (self.window_start, self.logged) = (Some(now), 0);
         }

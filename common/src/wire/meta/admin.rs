@@ -1,5 +1,6 @@
 //! Messages that administrators and dataservers exchange with the metaservers.
 
+use super::GatewayOp;
 use super::account::{AccountOp, AccountReply};
 use super::certificate::{CertificateOp, CertificateReply};
 use super::join::{JoinOp, JoinReply};
@@ -61,7 +62,7 @@ pub enum AdminOp {
     /// A request about the capability and receipt keys. → `Keys`
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
-    Gateway(super::GatewayOp),
+    Gateway(GatewayOp),
     /// A request about checkpoints or a restore. → `Recovery`
     Recovery(super::recovery::RecoveryOp),
     /// A request about taking disks and dataservers out of service. → `Retirement`
@@ -118,6 +119,19 @@ impl AdminOp {
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(WorkersOp::SyncTimes(_) | WorkersOp::SlowDisks) => Revision::V3,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
+            AdminOp::Account(AccountOp::Page { .. }) => Revision::V3,
+            AdminOp::Account(AccountOp::Change { change, .. })
+                if change.level() >= crate::version::FeatureLevel::V3 =>
+            {
+                Revision::V3
+            }
+            AdminOp::Gateway(
+                GatewayOp::Token(..)
+                | GatewayOp::Refused(_)
+                | GatewayOp::SetRedundancy(..)
+                | GatewayOp::Publish(..)
+                | GatewayOp::Published,
+            ) => Revision::V3,
             AdminOp::Servers
             | AdminOp::Upgrade(_)
             | AdminOp::Recovery(_)

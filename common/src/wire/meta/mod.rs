@@ -19,6 +19,8 @@ pub use history::snapshot;
 #[doc(hidden)]
 pub use namespace::settings;
 pub use namespace::{attr, files, key_listing, object, quota, transaction};
+#[doc(hidden)]
+pub use security::roles;
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
 pub use sessions::{delegation, gateway, lock, push};
 pub use sharding::{border, shards, txn};
@@ -189,7 +191,7 @@ impl MetaBody {
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
             MetaBody::GroupCodedChunks { .. } => Revision::V2,
             MetaBody::Read(Read::Gateway {
-                read: GatewayRead::Describe { .. },
+                read: GatewayRead::Describe { .. } | GatewayRead::Leases { .. },
                 ..
             }) => Revision::V3,
             MetaBody::Read(Read::Border {

@@ -33,6 +33,7 @@ impl Read {
             Read::AllQuotas { .. } | Read::Redundancies => None,
             Read::Gateway { read, .. } => match read {
                 GatewayRead::Lease(inode)
+                | GatewayRead::Leases { after: inode }
                 | GatewayRead::Describe { base: inode, .. }
                 | GatewayRead::LeaseForBlock { inode, .. } => Some(*inode),
                 GatewayRead::Applied(_) => None,

@@ -10,6 +10,8 @@ use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
 use quarry_common::net::Connection;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::roles::{Claim, Roles, SUBTREES_MAX};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::accounts;
@@ -47,10 +49,16 @@ struct Account {
     changes: u64,
     user: User,
     /// Set for a gateway.
-    protected: Option<Protected>,
+    protected: Option<Arc<Protected>>,
+    /// The roles of the users as whom it may act.
+    roles: Roles,
 }
 
 impl Account {
+    fn rights(&self) -> (&User, &[InodeId]) {
+        (&self.user, self.roles.subtrees(self.user.uid))
+    }
+
     fn check_may_act_as(&self, other: &Caller) -> Result<()> {
         let name = &self.user.name;
         let text = match &self.protected {
@@ -170,10 +178,16 @@ impl ShardService {
             Error::new(Code::AccessDenied, text)
         })?;
         let protected = match accounts::is_gateway(&*view, name)? {
-            true => Some(Protected::of(&accounts::all(&*view)?)),
+            true => Some(Arc::clone(&self.registry()?.protected)),
             false => None,
         };
+        let mut superusers = accounts::roles(&*view)?.superusers;
+        superusers.retain(|uid, _| *uid == user.uid || user.admin || protected.is_some());
         let account = Arc::new(Account {
+            roles: Roles {
+                superusers,
+                ..Roles::default()
+            },
             changes,
             user,
             protected,
@@ -187,7 +201,8 @@ impl ShardService {
     pub(super) async fn rights_changed(&self, peer: &Peer) -> Result<()> {
         let mut changed = self.admitted.subscribe();
         let first = self.account_of(peer)?;
-        while changed.changed().await.is_ok() && self.account_of(peer)?.user == first.user {}
+        while changed.changed().await.is_ok() && self.account_of(peer)?.rights() == first.rights() {
+        }
         Ok(())
     }
 
@@ -202,15 +217,33 @@ impl ShardService {
         let opened = self.opened(peer, opened);
         if let Some(other) = act_as {
             account.check_may_act_as(&other)?;
-            return Ok(Caller { opened, ..other });
+            let is_granted = |claim: &Claim| match claim {
+                Claim::SuperuserOf(dir) => account.roles.subtrees(other.uid).contains(dir),
+                Claim::RealUser(_) | Claim::HdfsRules => true,
+            };
+            let claims: Vec<_> = other
+                .claims()
+                .filter(is_granted)
+                .take(SUBTREES_MAX + 2)
+                .collect();
+            let mut caller = Caller { opened, ..other };
+            // Replicas of earlier releases would ignore the claims, and diverge.
+            if !claims.is_empty() && self.offers(Feature::Roles)? {
+                claims.into_iter().for_each(|claim| caller.add_claim(claim));
+            }
+            return Ok(caller);
         }
-        let user = &account.user;
-        Ok(Caller {
+        let (user, subtrees) = account.rights();
+        let mut caller = Caller {
             uid: user.uid,
             gids: user.gids.clone(),
             superuser: user.admin,
             opened,
-        })
+        };
+        for dir in subtrees {
+            caller.add_claim(Claim::SuperuserOf(*dir));
+        }
+        Ok(caller)
     }
 
     /// What a peer has open. An opening that is not good counts for nothing: the mode decides then.

@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use super::publishing::Mutation;
-use super::{locks, overload};
+use super::{auditing, locks, overload};
 use crate::serve::{ShardService, lookup};
 use bytes::Bytes;
 use quarry_common::identity::Role;
@@ -48,6 +48,11 @@ impl ShardService {
             Ok(request) => self.answer(peer, request, bytes.len(), &mut watched).await,
             Err(error) => Err(error),
         };
+        if let Some(error) = auditing::refusal(&result)
+            && let Ok(request) = decode()
+        {
+            Box::pin(self.audit_refusal(peer, request, error)).await;
+        }
         // The version may be older than the reply's: it is read before the reply is sent, after it was made.
         let (version, mut result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
             // The client must not take it for a version of the shard that it asked.
@@ -185,7 +190,14 @@ impl ShardService {
                 self.consensus.read_barrier().await?;
                 Ok(MetaReply::Map(self.map().update_since(since, from)))
             }
-            MetaBody::Admin(op) => self.admin(peer, op).await.map(MetaReply::Admin),
+            MetaBody::Admin(op) => {
+                let event = self.audit_admin(peer, &op).await;
+                let reply = self.admin(peer, op).await;
+                if let (Some(event), Err(error)) = (event, &reply) {
+                    self.audit_admin_failure(event, error).await;
+                }
+                reply.map(MetaReply::Admin)
+            }
             MetaBody::Introduce { address, process } => {
                 cluster()?.introduce(peer, address, process).await
             }

@@ -4,6 +4,7 @@
 //! admits it. Mutations go through Raft, and reads through a read barrier and a view of the state.
 
 mod admin;
+mod auditing;
 pub(super) mod caller;
 pub(super) mod connection;
 mod delegations;
@@ -16,6 +17,7 @@ mod overload;
 pub(super) mod protected;
 pub(super) mod publishing;
 mod reads;
+pub(super) mod registry;
 mod sessions;
 mod staging;
 
@@ -26,7 +28,7 @@ use quarry_common::identity::Authority;
 use quarry_common::ids::KeyNumber;
 use quarry_common::net::Connection;
 use quarry_common::token::Key;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 /// The state of a shard that only its request handlers use.
 pub(super) struct HandlerState {
@@ -37,6 +39,8 @@ pub(super) struct HandlerState {
     recounts: fsck::Recounts,
     queues: overload::RequestQueues,
     staging: Mutex<staging::StagingBudget>,
+    registry: Mutex<Option<Arc<registry::CachedRegistry>>>,
+    refusal_limits: Mutex<auditing::RefusalLimits>,
 }
 
 impl HandlerState {
@@ -51,6 +55,8 @@ impl HandlerState {
             recounts: Default::default(),
             queues: Default::default(),
             staging: Mutex::default(),
+            registry: Mutex::default(),
+            refusal_limits: Mutex::default(),
         }
     }
 }

@@ -11,3 +11,5 @@ pub mod protection;
 pub mod recovery;
 pub mod rotation;
 pub mod scrub;
+#[doc(hidden)]
+pub mod tokens;

@@ -20,6 +20,7 @@ use quarry_common::map::DiskState;
 use quarry_common::time::Nanos;
 use quarry_common::token::{Key, Receipt};
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::gateway::{TokenChange, TokenId};
 use quarry_common::wire::meta::{Caller, Complete, Op, OpReply, Registration, User};
 use serde::{Deserialize, Serialize};
 
@@ -244,6 +245,12 @@ pub enum Action {
     /// Changes the key of checkpoints, or how far back they are protected. → `Nothing`
     #[doc(hidden)]
     Protection(crate::cluster::protection::Change),
+    /// Issues, renews or cancels a delegation token. → `Nothing`
+    #[doc(hidden)]
+    Token(TokenId, TokenChange),
+    /// Adds a record to the audit log, and changes nothing. → `Nothing`
+    #[doc(hidden)]
+    Audit(crate::engine::audit::Event),
 }
 
 impl Action {
@@ -251,6 +258,8 @@ impl Action {
     #[deny(clippy::wildcard_enum_match_arm)]
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Action::Account(accounts::Change::Request { change, .. }) => change.level(),
+            Action::Token(..) | Action::Audit(_) => FeatureLevel::V3,
             Action::Account(_) | Action::Certificate(_) | Action::Join(_) | Action::Rotate(_) => {
                 FeatureLevel::V2
             }

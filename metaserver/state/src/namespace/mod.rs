@@ -10,5 +10,6 @@ pub mod placement;
 pub(crate) mod quota;
 pub mod retired_directories;
 pub(crate) mod shadows;
+pub(crate) mod subtrees;
 pub mod undelete;
 pub mod xattr_store;

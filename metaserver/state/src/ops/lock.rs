@@ -4,6 +4,7 @@ use crate::engine::txn::{Actor, Txn};
 use crate::format::held_lock::HeldBy;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
+use crate::namespace::subtrees;
 use crate::namespace::{access, acls};
 use crate::sessions::locks;
 use quarry_common::ids::{InodeId, LockOwner};
@@ -40,7 +41,8 @@ pub fn lock(
     check(lock.kind, &(lock.start..lock.end))?;
     let record = txn.inode(inode)?;
     let acl = acls::access(txn.state(), inode, &record).map_err(OpError::Broken)?;
-    access::check_lock(actor.caller, &record, acl.as_ref())?;
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    access::check_lock(&caller, &record, acl.as_ref())?;
     let holder = (actor.session, lock.owner);
     let all = locks::held(txn.state(), inode, lock.kind).map_err(OpError::Broken)?;
     if let Some(blocker) = locks::blocker(&all, holder, &lock.held()) {

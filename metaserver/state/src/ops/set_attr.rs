@@ -9,6 +9,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{AtimeRecord, Flags, InodeRecord};
 use crate::format::refusal::{OwnerAction, Refusal, Subject};
 use crate::namespace::access::{self, ownership};
+use crate::namespace::subtrees;
 use crate::namespace::xattr_store::{self, CAPABILITIES};
 use crate::namespace::{acls, depth};
 use quarry_common::ids::InodeId;
@@ -29,6 +30,11 @@ pub fn set_attr(
     if *set == SetAttr::default() {
         return Ok(OpReply::Attr(txn.attr(inode, &record)?));
     }
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    let actor = &Actor {
+        caller: &caller,
+        ..*actor
+    };
     check(txn, actor, inode, &record, set)?;
     let before = ownership(&record);
     if let Some(size) = set.size {

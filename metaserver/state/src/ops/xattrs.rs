@@ -8,6 +8,7 @@ use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal, Subject};
 use crate::namespace::access::{self, owns};
 use crate::namespace::acls;
+use crate::namespace::subtrees;
 use crate::namespace::xattr_store::{forget, keep, no_attribute};
 use quarry_common::Result;
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
@@ -42,6 +43,11 @@ pub fn set(
     value: &[u8],
     mode: XattrMode,
 ) -> OpResult<()> {
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    let actor = &Actor {
+        caller: &caller,
+        ..*actor
+    };
     if namespace(name)? == Namespace::Acl {
         return acls::set(txn, actor, inode, record, name, value);
     }
@@ -64,6 +70,11 @@ pub fn remove_xattr(
     name: &[u8],
 ) -> OpResult<OpReply> {
     let mut record = txn.inode(inode)?;
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    let actor = &Actor {
+        caller: &caller,
+        ..*actor
+    };
     let is_acl = namespace(name)? == Namespace::Acl;
     match is_acl {
         // What can have none has none.

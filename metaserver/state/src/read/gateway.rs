@@ -45,6 +45,9 @@ impl Reader<'_> {
                 }
                 GatewayAnswer::Lease(lease)
             }
+            GatewayRead::Leases { after } => {
+                GatewayAnswer::Leases(leases::page(self.state, *after)?)
+            }
             GatewayRead::Applied(key) => {
                 GatewayAnswer::Applied(calls::is_applied(self.state, self.caller.uid, *key)?)
             }

@@ -29,6 +29,7 @@ use crate::format::records::{DentryRecord, Flags, InodeRecord};
 use crate::format::text::quoted;
 use crate::namespace::access::{self, shown};
 use crate::namespace::acls;
+use crate::namespace::subtrees;
 use crate::sessions::locks;
 use border::{Reached, in_other_shard};
 use path::{Last, Walk};
@@ -36,9 +37,11 @@ use quarry_common::ids::{ChunkId, InodeId, PoolId, Version};
 use quarry_common::limits::{NAME_LEN_MAX, PAGE_ENTRIES_MAX, SHARDS_MAX};
 use quarry_common::token::Capability;
 use quarry_common::wire::meta::border::Goal;
+use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Attr, Caller, FileKind, Read, ReadReply, Resolved, View};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead};
+use std::borrow::Cow;
 
 /// Issues the right to read a chunk.
 type Capabilities<'a> = &'a dyn Fn(PoolId, ChunkId) -> Capability;
@@ -74,11 +77,12 @@ fn in_view(
         });
     };
     history::find(state, dir, at)?;
-    // What it has open is open as it is now.
-    let caller = Caller {
-        opened: Vec::new(),
-        ..caller.clone()
-    };
+    // Open-file tokens apply only to the live tree.
+    let mut caller = caller.clone();
+    caller.close_files();
+    if subtrees::contains(state, &caller, dir)? {
+        caller.add_claim(Claim::SuperuserOf(dir));
+    }
     answer(&Reader {
         state: &AtSnapshot::new(state, at),
         caller: &caller,
@@ -181,7 +185,7 @@ impl Reader<'_> {
             } => {
                 let file = self.inode(*inode)?;
                 let acl = acls::access(self.state, *inode, &file)?;
-                access::check_lock(self.caller, &file, acl.as_ref())?;
+                access::check_lock(&*self.caller_at(*inode)?, &file, acl.as_ref())?;
                 let held = locks::held(self.state, *inode, lock.kind)?;
                 let blocker = locks::blocker(&held, (*session, lock.owner), &lock.held());
                 Ok(ReadReply::Blocker(blocker.map(|lock| lock.told())))
@@ -265,15 +269,24 @@ impl Reader<'_> {
         Ok(record)
     }
 
+    fn caller_at(&self, inode: InodeId) -> Result<Cow<'_, Caller>> {
+        subtrees::caller_at(self.state, self.caller, inode)
+    }
+
     fn permits(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<bool> {
         let acl = acls::access(self.state, inode, record)?;
-        Ok(access::permits(self.caller, record, acl.as_ref(), want))
+        Ok(access::permits(
+            &*self.caller_at(inode)?,
+            record,
+            acl.as_ref(),
+            want,
+        ))
     }
 
     /// Refuses with `AccessDenied` what the caller may not do with an inode.
     fn check(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
         let acl = acls::access(self.state, inode, record)?;
-        access::check(self.caller, record, acl.as_ref(), want)
+        access::check(&*self.caller_at(inode)?, record, acl.as_ref(), want)
     }
 
     fn attr(&self, inode: InodeId, record: &InodeRecord) -> Result<Attr> {

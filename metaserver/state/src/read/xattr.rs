@@ -18,7 +18,7 @@ impl Reader<'_> {
     pub(super) fn get_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         let record = self.inode(inode)?;
         let acl = acls::access(self.state, inode, &record)?;
-        check_may_get(self.caller, &record, acl.as_ref(), name)?;
+        check_may_get(&*self.caller_at(inode)?, &record, acl.as_ref(), name)?;
         if let (ACCESS, Some(acl)) = (name, acl) {
             // As the mode has it by now.
             return Ok(acl.to_bytes());
@@ -34,12 +34,13 @@ impl Reader<'_> {
         if record.xattr_names_len == 0 {
             return Ok(names);
         }
+        let caller = self.caller_at(inode)?;
         let prefix = keys::inode(inode);
         let to = after_prefix(&prefix);
         self.state
             .scan(Family::Xattrs, &prefix, to.as_deref(), &mut |key, _| {
                 let name = &key[prefix.len()..];
-                if is_listed(self.caller, name) {
+                if is_listed(&caller, name) {
                     names.push(name.to_vec());
                 }
                 ControlFlow::Continue(())

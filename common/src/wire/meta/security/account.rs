@@ -1,7 +1,8 @@
 //! Requests about users, groups, access keys and revocation, and their replies.
 
+use super::roles::{ProxyRule, Registry};
 use crate::identity::Revocations;
-use crate::ids::{Gid, ServerId, Uid};
+use crate::ids::{Gid, InodeId, ServerId, Uid};
 use crate::time::Nanos;
 use crate::version::FeatureLevel;
 use crate::wire::meta::admin::User;
@@ -45,6 +46,9 @@ pub enum AccountOp {
         /// The `changes` of the last reply, if there was one.
         known: Option<u64>,
     },
+    /// The accounts and roles, with the users from this index on. Open to all users. → `Page`
+    #[doc(hidden)]
+    Page { known: Option<u64>, from: u32 },
 }
 
 /// A change to users, groups, access keys or revocations.
@@ -117,6 +121,34 @@ pub enum AccountChange {
         /// Its id.
         id: String,
     },
+    /// Replaces the directories in which a user is a superuser.
+    #[doc(hidden)]
+    SetSuperuser { user: String, dirs: Vec<InodeId> },
+    /// Replaces or removes the rule by which a user may impersonate others.
+    #[doc(hidden)]
+    SetProxy {
+        user: String,
+        rule: Option<ProxyRule>,
+    },
+    /// Adds groups, and adds or updates ordinary users.
+    #[doc(hidden)]
+    Import {
+        groups: Vec<Group>,
+        users: Vec<User>,
+    },
+}
+
+impl AccountChange {
+    /// The feature level that introduced this change.
+    #[doc(hidden)]
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Self::SetSuperuser { .. } | Self::SetProxy { .. } | Self::Import { .. } => {
+                FeatureLevel::V3
+            }
+            _ => FeatureLevel::V2,
+        }
+    }
 }
 
 /// The reply to an [`AccountOp`].
@@ -141,6 +173,12 @@ pub enum AccountReply {
     AccessKeys(Vec<AccessKey>),
     /// `None` if the keyring that the gateway knows is current.
     Keyring(Option<Keyring>),
+    /// `page` is `None` if the accounts that the client knows are current.
+    #[doc(hidden)]
+    Page {
+        page: Option<Box<Registry>>,
+        more: bool,
+    },
 }
 
 /// The public half of the credentials with which a user signs S3 requests.

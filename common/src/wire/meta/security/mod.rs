@@ -6,3 +6,5 @@ pub mod dashboard;
 pub mod join;
 pub mod keys;
 pub mod read_encryption;
+#[doc(hidden)]
+pub mod roles;

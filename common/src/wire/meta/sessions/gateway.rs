@@ -10,8 +10,9 @@ use crate::limits::EXTENTS_PER_COMMAND_MAX;
 use crate::time::Nanos;
 use crate::token::Receipt;
 use crate::wire::bounds;
+use crate::wire::meta::convert::RedundancyPolicy;
 use crate::wire::meta::key_listing::{KeyPage, KeyQuery};
-use crate::wire::meta::{Attr, NewExtent, NewMode};
+use crate::wire::meta::{Attr, Caller, NewExtent, NewMode};
 use serde::{Deserialize, Serialize};
 
 /// The longest name of a lease holder, a protocol or a host, in bytes.
@@ -151,6 +152,9 @@ pub enum GatewayRead {
         path: Vec<u8>,
         detail: Detail,
     },
+    /// Up to [`GATEWAY_READS_MAX`] write leases in the shard of `after`, by inode. Needs protocol revision 3.
+    #[doc(hidden)]
+    Leases { after: InodeId },
 }
 
 /// The level of detail of [`GatewayRead::Describe`].
@@ -185,6 +189,8 @@ pub enum GatewayAnswer {
     Keys(Box<KeyPage>),
     #[doc(hidden)]
     Describe(Box<Description<(PoolId, ChunkId, u64)>>),
+    #[doc(hidden)]
+    Leases(Vec<(InodeId, WriteLease)>),
 }
 
 /// A running gateway.
@@ -198,7 +204,7 @@ pub struct GatewayInfo {
     pub host: String,
 }
 
-/// A request that the leader answers from its memory. Only gateways and admins may send one, except as noted.
+/// A request to the leader of shard 0. Only gateways and admins may send one, except as noted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum GatewayOp {
     /// Reports that a gateway is alive. → `Gateways`
@@ -215,6 +221,61 @@ pub enum GatewayOp {
     Secret,
     /// A MAC of a message for a user, who may also ask for it. It changes when the user is revoked. → `Secret`
     Sign { user: String, message: Vec<u8> },
+    /// Reads a renewable token's expiry, after an optional change. → `Expiry`
+    #[doc(hidden)]
+    Token(TokenId, Option<TokenChange>),
+    /// Adds a refusal to the audit log. → `Done`
+    #[doc(hidden)]
+    Refused(GatewayRefusal),
+    /// Sets a directory's redundancy for a user. → `Done`
+    #[doc(hidden)]
+    SetRedundancy(Caller, InodeId, Option<RedundancyPolicy>),
+    /// Publishes the settings that the clients of an announced gateway need. → `Done`
+    #[doc(hidden)]
+    Publish(GatewayInfo, ClientSettings),
+    /// The published settings of the running gateways; for every user. → `Published`
+    #[doc(hidden)]
+    Published,
+}
+
+/// The security settings of an HDFS gateway, and the URL of its WebHDFS. Those that it lacks are empty.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientSettings {
+    pub principal: String,
+    pub protection: String,
+    pub url: String,
+}
+
+/// Identifies a renewable delegation token.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenId {
+    /// The time beyond which it cannot be renewed, in milliseconds since 1970.
+    pub ends_at: u64,
+    pub uid: Uid,
+    pub serial: u32,
+}
+
+/// A change to a renewable token. `until` is its expiry, in milliseconds since 1970.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TokenChange {
+    Issue { until: u64 },
+    Renew { until: u64 },
+    Cancel,
+}
+
+/// A login or a call that a gateway has refused. A failed login has no user.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GatewayRefusal {
+    pub uid: Option<Uid>,
+    pub real_user: Option<Uid>,
+    pub call: String,
+    pub path: Option<String>,
+    pub address: String,
+    pub reason: String,
 }
 
 /// The reply to a [`GatewayOp`].
@@ -222,6 +283,12 @@ pub enum GatewayOp {
 pub enum GatewayReply {
     Gateways(Vec<GatewayInfo>),
     Done,
-    Idle { milliseconds: u64 },
+    Idle {
+        milliseconds: u64,
+    },
     Secret([u8; 32]),
+    #[doc(hidden)]
+    Expiry(Option<u64>),
+    #[doc(hidden)]
+    Published(Vec<(GatewayInfo, ClientSettings)>),
 }

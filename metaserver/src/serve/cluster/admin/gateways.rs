@@ -10,10 +10,12 @@ use quarry_common::ids::{KeyNumber, Uid};
 use quarry_common::sync::lock;
 use quarry_common::token::Key;
 use quarry_common::version::Feature;
+use quarry_common::wire::meta::gateway::ClientSettings;
 use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
-use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::cluster::{accounts, tokens};
 use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_state::machine::command::Action;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
@@ -35,6 +37,7 @@ const PRUNE_EVERY: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(in crate::serve::cluster) struct Gateways {
     announced: BTreeMap<GatewayInfo, Instant>,
+    published: BTreeMap<GatewayInfo, ClientSettings>,
     renewed: HashMap<(Uid, String), Instant>,
     /// When the silent holders are next removed.
     prune_at: Option<Instant>,
@@ -44,6 +47,8 @@ impl Gateways {
     fn list(&mut self, now: Instant) -> GatewayReply {
         self.announced
             .retain(|_, at| now.duration_since(*at) < LISTED_FOR);
+        self.published
+            .retain(|gateway, _| self.announced.contains_key(gateway));
         GatewayReply::Gateways(self.announced.keys().cloned().collect())
     }
 
@@ -81,7 +86,7 @@ impl ClusterService {
         self.consensus.read_barrier().await?;
         self.require(Feature::Gateways, "a gateway")?;
         match &op {
-            GatewayOp::List => drop(self.caller(peer, None, &[])?),
+            GatewayOp::List | GatewayOp::Published => drop(self.caller(peer, None, &[])?),
             GatewayOp::Sign { user, .. } if user == peer.user()? => {
                 drop(self.caller(peer, None, &[])?)
             }
@@ -121,6 +126,36 @@ impl ClusterService {
                 Ok(GatewayReply::Idle {
                     milliseconds: idle.as_millis() as u64,
                 })
+            }
+            GatewayOp::Publish(gateway, settings) => {
+                check_labels(&[&settings.principal, &settings.protection, &settings.url])?;
+                let mut gateways = self.gateways();
+                if gateways.announced.contains_key(&gateway) {
+                    gateways.published.insert(gateway, settings);
+                }
+                Ok(GatewayReply::Done)
+            }
+            GatewayOp::Published => Ok(GatewayReply::Published(Vec::from_iter(
+                self.gateways().published.clone(),
+            ))),
+            GatewayOp::Token(id, change) => {
+                self.require(Feature::RenewableTokens, "a renewable delegation token")?;
+                if let Some(change) = change {
+                    self.propose(Default::default(), Action::Token(id, change))
+                        .await?;
+                }
+                tokens::expiry(&*self.kv, id).map(GatewayReply::Expiry)
+            }
+            GatewayOp::Refused(refusal) => {
+                self.audit_gateway_refusal(peer, refusal).await;
+                Ok(GatewayReply::Done)
+            }
+            GatewayOp::SetRedundancy(caller, dir, policy) => {
+                let caller = self.caller(peer, Some(caller), &[])?;
+                let change = Box::pin(self.policy_change(&caller, dir, policy)).await?;
+                self.propose(Default::default(), Action::Policies(change))
+                    .await?;
+                Ok(GatewayReply::Done)
             }
             GatewayOp::Secret => Ok(GatewayReply::Secret(
                 self.capability_key()?.derive(b"gateway secret"),

@@ -9,10 +9,12 @@ use crate::shards::link::join_all;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{InodeId, ShardId, Uid, Version};
 use quarry_common::version::Feature;
+use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::convert::{
     ConvertOp, ConvertReply, ConvertState, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
     Skipped,
 };
+use quarry_common::wire::meta::roles::Claim;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::contents::conversion::Totals;
 use quarry_metaserver_state::contents::policies::{self, Change, PassRecord, Query};
@@ -29,23 +31,8 @@ impl ClusterService {
             ConvertOp::Skipped => return self.skipped().await.map(ConvertReply::Skipped),
             ConvertOp::Policy(dir) => return self.policy_of(dir).await.map(ConvertReply::Policy),
             ConvertOp::SetPolicy { dir, policy } => {
-                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
-                let (owner, _) = self.find_directory(dir).await?;
-                let caller = self.caller(peer, None, &[])?;
-                if caller.uid != owner && !caller.superuser {
-                    let text = "only the directory's owner or an admin may set its redundancy";
-                    return Err(Error::new(Code::NotPermitted, text));
-                }
-                if let Some(RedundancyPolicy::Erasure { scheme, .. }) = policy {
-                    pool_of(&self.map(), scheme)?;
-                }
-                Change::Set {
-                    dir,
-                    policy,
-                    convert_back: false,
-                    // This only tidies up, so a shard without a leader must not prevent the change.
-                    remove: self.obsolete_policies(None).await.unwrap_or_default(),
-                }
+                self.policy_change(&self.caller(peer, None, &[])?, dir, policy)
+                    .await?
             }
             ConvertOp::ToReplicas(dir) => {
                 self.check_admin(peer)?;
@@ -67,6 +54,34 @@ impl ClusterService {
         let action = Action::Policies(change);
         self.propose(Version::default(), action).await?;
         Ok(ConvertReply::Done)
+    }
+
+    /// Checks a new policy, and returns the change that sets it.
+    pub(super) async fn policy_change(
+        &self,
+        caller: &Caller,
+        dir: InodeId,
+        policy: Option<RedundancyPolicy>,
+    ) -> Result<Change> {
+        self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
+        let (owner, ancestors) = self.find_directory(dir).await?;
+        let is_in_subtree = ancestors
+            .into_iter()
+            .any(|dir| caller.has_claim(Claim::SuperuserOf(dir)));
+        if caller.uid != owner && !caller.superuser && !is_in_subtree {
+            let text = "only the directory's owner or an admin may set its redundancy";
+            return Err(Error::new(Code::NotPermitted, text));
+        }
+        if let Some(RedundancyPolicy::Erasure { scheme, .. }) = policy {
+            pool_of(&self.map(), scheme)?;
+        }
+        Ok(Change::Set {
+            dir,
+            policy,
+            convert_back: false,
+            // This only tidies up, so a shard without a leader must not prevent the change.
+            remove: self.obsolete_policies(None).await.unwrap_or_default(),
+        })
     }
 
     /// The owner of a directory, and the directories from it up to the root.

@@ -5,8 +5,10 @@
 
 mod access_keys;
 mod groups;
+mod import;
 mod read_encryption;
 mod records;
+mod roles;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -19,6 +21,8 @@ pub use records::{
     last_revoked, revocations, revoked_until, was_applied,
 };
 pub(crate) use users::claim_uid;
+#[doc(hidden)]
+pub use {import::imported, roles::roles};
 
 use super::{certificates, rotation};
 use crate::engine::txn::Txn;
@@ -94,6 +98,9 @@ fn change_account(
         }
         AccountChange::AddAccessKey { user, id } => access_keys::add(txn, user, id)?,
         AccountChange::RemoveAccessKey { user, id } => access_keys::remove(txn, &user, &id)?,
+        AccountChange::SetSuperuser { user, dirs } => roles::set_superuser(txn, &user, dirs)?,
+        AccountChange::SetProxy { user, rule } => roles::set_proxy(txn, &user, rule)?,
+        AccountChange::Import { groups, users } => import::import(txn, groups, users)?,
         // The leader has checked what depends on the Raft group and on which disks are up.
         AccountChange::RevokeDataserver { id, .. } => {
             revoke(txn, Role::Dataserver, &id.to_string(), clock)?

@@ -1,6 +1,6 @@
 //! Adds, revokes and removes users.
 
-use super::{groups, records};
+use super::{groups, import, records, roles};
 use crate::cluster::map_state::users::{self, add_user};
 use crate::engine::txn::Txn;
 use crate::engine::{callers, level};
@@ -80,6 +80,8 @@ pub(super) fn remove(txn: &mut Txn<'_>, by: &str, name: &str) -> OpResult<()> {
         return Err(Error::new(Code::Busy, text).into());
     }
     records::set_gateway(txn, name, false);
+    roles::forget(txn, uid)?;
+    import::forget(txn, uid)?;
     let removed = RemovedUser {
         name: name.to_owned(),
         uid,

@@ -36,7 +36,7 @@ pub(super) fn apply(
             return Err(too_big(done));
         }
         let inodes = check(txn, root, &mut record, step).map_err(|error| in_step(error, done))?;
-        caller.opened.clear();
+        caller.close_files();
         caller.opened.push((inodes[0], READ_WRITE));
         let actor = Actor {
             caller: &caller,

@@ -2,13 +2,16 @@
 
 use super::json::{self, TimeFormat};
 use super::paths::Paths;
-use super::{Position, Records, Target, Value};
+use super::{Event, Position, Records, Target, Value};
 use crate::engine::callers;
+use crate::engine::txn::load;
+use crate::format::keys;
 use crate::format::place::Place;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId, Uid, Version};
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::Caller;
 use quarry_common::{Error, Result};
-use quarry_metaserver_store::KvRead;
+use quarry_metaserver_store::{Family, KvRead};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -38,6 +41,7 @@ pub(crate) struct Journal {
     user: Option<String>,
     /// The fields that name a caller, by session and effective uid.
     callers: BTreeMap<(SessionId, Uid), Vec<u8>>,
+    names: Names,
     paths: Paths,
     time_format: TimeFormat,
     /// A buffer for the path that is being written.
@@ -53,6 +57,7 @@ struct Command {
     steps: u32,
     /// `None` for the cluster's own commands.
     request: Option<(SessionId, RequestNumber, Uid)>,
+    real_user: Option<Uid>,
 }
 
 /// A point within a command to roll a [`Journal`] back to.
@@ -80,13 +85,15 @@ impl Journal {
             time,
             steps: 0,
             request: None,
+            real_user: None,
         };
         self.user = None;
     }
 
-    /// Attributes the current command to a client's request, which runs as `uid`.
-    pub fn set_request(&mut self, session: SessionId, number: RequestNumber, uid: Uid) {
-        self.command.request = Some((session, number, uid));
+    /// Attributes the current command to a client's request, which runs as `caller`.
+    pub fn set_request(&mut self, session: SessionId, number: RequestNumber, caller: &Caller) {
+        self.command.request = Some((session, number, caller.uid));
+        self.command.real_user = caller.real_user();
     }
 
     /// Names the user of the current request, whose session need not be in this shard.
@@ -137,6 +144,7 @@ impl Journal {
 
     /// A user is added, changed or removed.
     pub fn forget_callers(&mut self) {
+        self.names.0.clear();
         self.callers.clear();
     }
 
@@ -153,6 +161,15 @@ impl Journal {
         {
             return;
         }
+        self.add_line(|journal| journal.append(state, op, target, fields));
+    }
+
+    /// Records a refusal or an administrative request.
+    pub fn record_event(&mut self, state: &dyn KvRead, event: &Event) {
+        self.add_line(|journal| journal.append_event(state, event));
+    }
+
+    fn add_line(&mut self, append_fields: impl FnOnce(&mut Journal) -> Result<()>) {
         let step = self.command.steps;
         self.command.steps += 1;
         let position = Position {
@@ -166,27 +183,64 @@ impl Journal {
             self.dropped += 1;
             return;
         }
-        match self.append(state, step, op, target, fields) {
-            Ok(()) => self.count += 1,
-            Err(error) => self.failure = self.failure.take().or(Some(error)),
-        }
-    }
-
-    fn append(
-        &mut self,
-        state: &dyn KvRead,
-        step: u32,
-        op: &str,
-        target: Target<'_>,
-        fields: &[(&str, Value<'_>)],
-    ) -> Result<()> {
         self.lines.extend_from_slice(b"{\"time\":\"");
         self.time_format.append(&mut self.lines, self.command.time);
         self.lines.extend_from_slice(b"\",\"version\":");
         json::number(&mut self.lines, self.command.version.0);
         self.lines.extend_from_slice(b",\"step\":");
         json::number(&mut self.lines, step.into());
+        match append_fields(self) {
+            Ok(()) => self.count += 1,
+            Err(error) => self.failure = self.failure.take().or(Some(error)),
+        }
+        self.lines.extend_from_slice(b"}\n");
+    }
+
+    fn append_event(&mut self, state: &dyn KvRead, event: &Event) -> Result<()> {
+        match event.uid {
+            Some(uid) => {
+                self.lines
+                    .extend(caller_fields(state, &mut self.names, &event.user, uid)?)
+            }
+            None => json::text(&mut self.lines, "user", event.user.as_bytes()),
+        }
+        self.append_real_user(state, event.real_user)?;
+        json::text(&mut self.lines, "op", event.op.as_bytes());
+        self.path = event.path.as_deref().unwrap_or("/").into();
+        if let Some(inode) = event.inode
+            && let Some(record) = load(state, Family::Inodes, &keys::inode(inode))?
+        {
+            self.find_target(state, Target::Inode(inode, &record))?;
+        }
+        json::text(&mut self.lines, "path", &self.path);
+        self.append_field(state, "inode", Value::of(event.inode, Value::Inode))?;
+        for (key, text) in &event.fields {
+            json::text(&mut self.lines, key, text.as_bytes());
+        }
+        let suppressed = Some(event.suppressed).filter(|count| *count > 0);
+        self.append_field(state, "suppressed", Value::of(suppressed, Value::Number))
+    }
+
+    fn append_real_user(&mut self, state: &dyn KvRead, uid: Option<Uid>) -> Result<()> {
+        if let Some(uid) = uid {
+            json::text(
+                &mut self.lines,
+                "real_user",
+                self.names.of(state, uid)?.as_bytes(),
+            );
+        }
+        Ok(())
+    }
+
+    fn append(
+        &mut self,
+        state: &dyn KvRead,
+        op: &str,
+        target: Target<'_>,
+        fields: &[(&str, Value<'_>)],
+    ) -> Result<()> {
         self.append_request(state)?;
+        self.append_real_user(state, self.command.real_user)?;
         self.lines.extend_from_slice(b",\"op\":\"");
         self.lines.extend_from_slice(op.as_bytes());
         self.lines.push(b'"');
@@ -196,7 +250,6 @@ impl Journal {
         for (key, value) in fields {
             self.append_field(state, key, *value)?;
         }
-        self.lines.extend_from_slice(b"}\n");
         Ok(())
     }
 
@@ -216,7 +269,12 @@ impl Journal {
                     Some(name) => Some(name.clone()),
                     None => callers::find(state, session)?.map(|record| record.user),
                 };
-                unknown.insert(caller_fields(state, &name.unwrap_or_default(), uid)?)
+                unknown.insert(caller_fields(
+                    state,
+                    &mut self.names,
+                    &name.unwrap_or_default(),
+                    uid,
+                )?)
             }
         };
         out.extend_from_slice(caller);
@@ -293,17 +351,32 @@ impl Journal {
     }
 }
 
+/// The names of all users, which are read at the first lookup.
+#[derive(Debug, Default)]
+struct Names(BTreeMap<Uid, String>);
+
+impl Names {
+    /// The name of a user, or else the uid.
+    fn of(&mut self, state: &dyn KvRead, uid: Uid) -> Result<String> {
+        if self.0.is_empty() {
+            self.0.extend(
+                callers::users(state)?
+                    .into_iter()
+                    .map(|user| (user.uid, user.name)),
+            );
+        }
+        Ok(self.0.get(&uid).cloned().unwrap_or_else(|| uid.to_string()))
+    }
+}
+
 /// The fields `user`, `uid` and, if the session's user acts for someone else, `on_behalf_of`.
-fn caller_fields(state: &dyn KvRead, name: &str, uid: Uid) -> Result<Vec<u8>> {
+fn caller_fields(state: &dyn KvRead, names: &mut Names, name: &str, uid: Uid) -> Result<Vec<u8>> {
     let mut fields = Vec::new();
     json::text(&mut fields, "user", name.as_bytes());
     json::key(&mut fields, "uid");
     json::number(&mut fields, uid.0.into());
     if callers::user(state, name)?.is_some_and(|user| user.uid != uid) {
-        let other = callers::users(state)?
-            .into_iter()
-            .find(|user| user.uid == uid);
-        let other = other.map_or_else(|| uid.to_string(), |user| user.name);
+        let other = names.of(state, uid)?;
         json::text(&mut fields, "on_behalf_of", other.as_bytes());
     }
     Ok(fields)

@@ -14,8 +14,9 @@ pub(crate) use journal::{Journal, JournalMark};
 
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
-use quarry_common::ids::{InodeId, Version};
+use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::time::Nanos;
+use serde::{Deserialize, Serialize};
 
 /// A point in the history of a cluster: the state after the command with this version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +49,23 @@ pub trait Sink: Send + Sync {
 
     /// Takes the records of an entry, which may have none.
     fn push(&self, records: Records<'_>);
+}
+
+/// A refusal or an administrative request, which the leader describes.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    pub op: String,
+    /// The name in the sender's certificate.
+    pub user: String,
+    pub uid: Option<Uid>,
+    pub real_user: Option<Uid>,
+    /// The object, by path or by inode. Without either it is recorded as `/`.
+    pub path: Option<String>,
+    pub inode: Option<InodeId>,
+    pub fields: Vec<(String, String)>,
+    /// The user's earlier refusals that were not recorded.
+    pub suppressed: u64,
 }
 
 /// The object of a change.

@@ -277,6 +277,13 @@ impl<'a> Txn<'a> {
         }
     }
 
+    /// Records something that is no change of the namespace.
+    pub(crate) fn audit_event(&mut self, event: &super::audit::Event) {
+        if let Some(journal) = &mut self.journal {
+            journal.record_event(&*self.state.inner, event);
+        }
+    }
+
     /// The rest of a command has a version of its own.
     pub fn go_on(&mut self, version: Version) {
         self.version = version;

@@ -387,6 +387,13 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::CorrectCounts(list) => crate::fsck::correct(txn, &list).map(|()| Reply::Nothing),
         Action::NoteRead { caller, read } => atimes::note(txn, &caller, &read),
         Action::BootstrapAt(begin, level) => map_state::bootstrap::bootstrap_at(txn, begin, level),
+        Action::Token(id, change) => {
+            crate::cluster::tokens::apply(txn, id, change).map(|()| Reply::Nothing)
+        }
+        Action::Audit(event) => {
+            txn.audit_event(&event);
+            Ok(Reply::Nothing)
+        }
         Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),
         Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
         Action::Copies(change) => copies::apply(txn, change).map(|()| Reply::Nothing),

@@ -33,7 +33,7 @@ pub(super) fn mutate(
         return Ok((answer, None));
     }
     if let Some(journal) = &mut txn.journal {
-        journal.set_request(session, number, caller.uid);
+        journal.set_request(session, number, caller);
     }
     if stores_usage(op) {
         txn.settle_usage()?;

@@ -9,6 +9,7 @@ use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{Flags, InodeRecord, XattrRecord};
 use crate::format::refusal::{OwnerAction, Refusal, Subject};
+use crate::namespace::subtrees;
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::permissions::ACL_LEN_MAX as LEN_MAX;
@@ -58,7 +59,8 @@ pub fn check(
     want: AccessMask,
 ) -> OpResult<()> {
     let acl = access(txn.state(), inode, record).map_err(OpError::Broken)?;
-    Ok(access::check(actor.caller, record, acl.as_ref(), want)?)
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    Ok(access::check(&caller, record, acl.as_ref(), want)?)
 }
 
 /// Refuses who may not change the lists of an inode, and what has none.

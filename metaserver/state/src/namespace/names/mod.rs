@@ -19,6 +19,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, InodeRecord};
 use crate::format::refusal::{Name, Refusal, Subject};
+use crate::namespace::subtrees;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::{Error, Result};
@@ -102,7 +103,8 @@ pub fn check_may_remove(
     victim: &InodeRecord,
 ) -> OpResult<()> {
     acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
-    Ok(access::check_sticky(actor.caller, record, victim)?)
+    let caller = subtrees::effective(txn, actor.caller, parent)?;
+    Ok(access::check_sticky(&caller, record, victim)?)
 }
 
 /// Gives an inode its first name or another one, as [`links::add`] describes.

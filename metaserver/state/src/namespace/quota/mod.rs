@@ -22,6 +22,7 @@ use crate::engine::audit::{Target, Value};
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::format::refusal::Subject;
+use crate::namespace::subtrees;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::quota::QuotaChange;
 use quarry_common::{Code, Error};
@@ -34,7 +35,7 @@ pub(crate) fn set(
     change: QuotaChange,
 ) -> OpResult<()> {
     let mut record = txn.directory(dir)?;
-    if !actor.caller.superuser {
+    if !subtrees::effective(txn, actor.caller, dir)?.superuser {
         let dir = Subject::of(&record);
         let text = format!("only an administrator can change the quota of {dir}");
         return Err(Error::new(Code::NotPermitted, text).into());

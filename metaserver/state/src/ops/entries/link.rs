@@ -6,6 +6,7 @@ use crate::format::keys::{self, SessionKey};
 use crate::format::op_error::OpResult;
 use crate::format::place::Place;
 use crate::format::refusal::{Refusal, Subject};
+use crate::namespace::subtrees;
 use crate::namespace::{depth, names};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
@@ -31,6 +32,7 @@ pub fn link(
         let dir = Subject::of(&record);
         return Err(Refusal::LinkToDirectory { dir }.into());
     }
+    subtrees::check_may_bring(txn, actor.caller, (inode, &record), parent)?;
     if record.links == 0 {
         let held = keys::session(actor.session, SessionKey::Unnamed(inode));
         if txn.get_bytes(Family::Sessions, &held)?.is_none() {

@@ -8,8 +8,10 @@ use crate::format::op_error::OpResult;
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, InodeRecord};
 use crate::format::refusal::{Name, Refusal, Subject};
+use crate::namespace::subtrees;
 use crate::namespace::{acls, depth, names};
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{OpReply, RenameMode};
 
 /// One of the two names of a rename.
@@ -177,14 +179,19 @@ fn exchange(
     Ok(OpReply::Nothing)
 }
 
-/// A directory that gets another parent is written itself: its `..` changes.
+/// By POSIX rules, moving a directory to another parent needs write permission on it, because its `..` changes.
 pub fn check_may_move(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
     (from, to): (Place<'_>, Place<'_>),
     (inode, record): (InodeId, &InodeRecord),
 ) -> OpResult<()> {
-    if record.is_directory() && from.parent != to.parent {
+    // A name that stays within the subtree brings nothing new into it.
+    if !subtrees::effective(txn, actor.caller, from.parent)?.superuser {
+        subtrees::check_may_bring(txn, actor.caller, (inode, record), to.parent)?;
+    }
+    let is_posix = !actor.caller.has_claim(Claim::HdfsRules);
+    if record.is_directory() && from.parent != to.parent && is_posix {
         acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
     }
     Ok(())

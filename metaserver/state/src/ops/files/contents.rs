@@ -11,6 +11,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentSource, InodeRecord};
 use crate::format::refusal::{ExtentFault, Refusal, Subject};
 use crate::format::span::Span;
+use crate::namespace::subtrees;
 use crate::namespace::xattr_store::{self, CAPABILITIES};
 use crate::namespace::{access, acls, depth};
 use crate::ops::set_attr::drop_privileges;
@@ -61,7 +62,8 @@ fn readable_then(
     let record = record.ok_or(Refusal::NotInSnapshot { inode })?;
     check_file(inode, &record)?;
     let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
-    access::check(actor.caller, &record, acl.as_ref(), AccessMask::READ)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    access::check(&caller, &record, acl.as_ref(), AccessMask::READ)?;
     Ok(record)
 }
 

@@ -13,13 +13,15 @@ use crate::ops::xattrs;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::token::{OpenFileToken, Receipt};
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{
-    CallKey, Caller, FileKind, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp, NewExtent, NewMode,
-    OpReply, WriteLease, XattrMode,
+    CallKey, Caller, FileKind, GATEWAY_READS_MAX, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp,
+    NewExtent, NewMode, OpReply, WriteLease, XattrMode,
 };
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_store::{Family, KvRead};
+use quarry_metaserver_store::{Family, KvRead, try_scan};
 use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
 
 /// The stored form of a lease.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -36,6 +38,29 @@ fn key(inode: InodeId) -> Vec<u8> {
 /// The lease of a file, if it has one.
 pub fn of(state: &dyn KvRead, inode: InodeId) -> Result<Option<WriteLease>> {
     Ok(load::<LeaseRecord>(state, Family::System, &key(inode))?.map(|record| record.0))
+}
+
+/// A page of this shard's leases, by inode.
+pub(crate) fn page(state: &dyn KvRead, after: InodeId) -> Result<Vec<(InodeId, WriteLease)>> {
+    let (from, to) = (
+        key(InodeId(after.0.saturating_add(1))),
+        key(InodeId(u64::MAX)),
+    );
+    let mut found = Vec::new();
+    try_scan(state, Family::System, &from, Some(&to), |key, value| {
+        let id = key
+            .last_chunk()
+            .ok_or_else(|| Error::malformed("the key of a write lease"))?;
+        found.push((
+            InodeId(u64::from_be_bytes(*id)),
+            LeaseRecord::from_bytes(value)?.0,
+        ));
+        Ok(match found.len() < GATEWAY_READS_MAX {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        })
+    })?;
+    Ok(found)
 }
 
 fn find(txn: &Txn<'_>, inode: InodeId) -> OpResult<Option<WriteLease>> {
@@ -96,7 +121,11 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
             receipts,
         } => write(txn, actor, (*inode, *generation), extents, receipts),
         LeaseOp::Release { inode, generation } => {
-            let (record, _) = held(txn, actor, *inode, *generation)?;
+            let (mut record, _) = held(txn, actor, *inode, *generation)?;
+            if actor.caller.has_claim(Claim::HdfsRules) {
+                (record.mtime, record.ctime) = (txn.time(), txn.time());
+                txn.put_inode(*inode, &mut record)?;
+            }
             txn.delete(Family::System, key(*inode));
             Ok(OpReply::Attr(txn.attr(*inode, &record)?))
         }

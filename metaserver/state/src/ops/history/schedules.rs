@@ -11,6 +11,7 @@ use crate::format::records::Record;
 use crate::format::refusal::{OwnerAction, Refusal, stored_text};
 use crate::format::step::Run;
 use crate::namespace::access::require_owner;
+use crate::namespace::subtrees;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY_MAX};
 use quarry_common::retention::Retention;
@@ -75,7 +76,8 @@ impl ScheduleRecord {
 /// Adds a schedule to a directory.
 pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    require_owner(actor.caller, &record, OwnerAction::AddSchedule)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::AddSchedule)?;
     if plan.backup.is_some() && !actor.caller.superuser {
         return Err(Refusal::BackupNeedsAdmin.into());
     }
@@ -149,7 +151,8 @@ pub fn change(
     change: ScheduleChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    require_owner(actor.caller, &record, OwnerAction::ChangeSchedule)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::ChangeSchedule)?;
     let key = keys::snapshot(dir, number);
     let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
         return Err(Refusal::ScheduleMissing { number }.into());

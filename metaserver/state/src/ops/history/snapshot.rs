@@ -12,6 +12,7 @@ use crate::format::records::{InodeRecord, UsageRecord};
 use crate::format::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::namespace::access::require_owner;
 use crate::namespace::names::check_name;
+use crate::namespace::subtrees;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{
@@ -25,7 +26,8 @@ use quarry_metaserver_store::Family;
 pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
     check_name(name)?;
     let record = txn.directory(dir)?;
-    require_owner(actor.caller, &record, OwnerAction::TakeSnapshot)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::TakeSnapshot)?;
     let others = check_may_have_more(txn, dir, &record)?;
     check_free(&record, &others, name)?;
     let snapshot = put(txn, dir, name, None)?;
@@ -129,7 +131,8 @@ pub fn change(
     change: &SnapshotChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    require_owner(actor.caller, &record, OwnerAction::ChangeSnapshot)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::ChangeSnapshot)?;
     let key = keys::snapshot(dir, at);
     let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
         let dir = Subject::of(&record);

@@ -10,6 +10,7 @@ use crate::format::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::format::removed_record::RemovedRecord;
 use crate::format::{hidden, keys};
 use crate::namespace::access::require_owner;
+use crate::namespace::subtrees;
 use crate::namespace::{depth, names, undelete};
 use crate::ops::entries::rename::{check_may_hold, check_may_move};
 use quarry_common::ids::{InodeId, Version};
@@ -76,7 +77,8 @@ pub fn set_period(
     seconds: Option<u32>,
 ) -> OpResult<OpReply> {
     let mut record = txn.directory(dir)?;
-    require_owner(actor.caller, &record, OwnerAction::SetUndelete)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::SetUndelete)?;
     if dir == InodeId::ROOT && seconds.is_none() {
         return Err(Refusal::RootCannotInherit.into());
     }

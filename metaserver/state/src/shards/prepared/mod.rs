@@ -243,7 +243,7 @@ pub fn commit(txn: &mut Txn<'_>, id: TxnId, version: Version) -> Result<Bytes> {
     let part = &record.part;
     txn.settle_usage()?;
     if let (Some(journal), Some(request)) = (&mut txn.journal, part.request) {
-        journal.set_request(request.session, request.number, part.caller.uid);
+        journal.set_request(request.session, request.number, &part.caller);
         journal.set_user(&part.user);
     }
     let (own, now) = (txn.version(), txn.time());

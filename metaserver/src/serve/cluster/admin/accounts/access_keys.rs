@@ -3,6 +3,7 @@
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::requests::protected::Protected;
+use crate::serve::requests::registry::shorten;
 use quarry_common::ids::KeyNumber;
 use quarry_common::token::Key;
 use quarry_common::version::Feature;
@@ -12,6 +13,7 @@ use quarry_common::{Result, codec};
 use quarry_metaserver_state::cluster::accounts::{self, AccessKeyRecord};
 use quarry_metaserver_state::cluster::map_state::users;
 use quarry_metaserver_state::engine::callers;
+use quarry_metaserver_store::blocking;
 use std::collections::HashSet;
 
 /// A secret is this many bytes in hexadecimal, which gives it the 40 characters that S3 tools expect.
@@ -44,7 +46,7 @@ impl ClusterService {
         if known == Some(changes) {
             return Ok(None);
         }
-        let all = accounts::all(&*view)?;
+        let mut all = blocking(|| accounts::all(&*view))?;
         let is_admin = all.user(peer.user()?).is_some_and(|own| own.admin);
         let protected = Protected::of(&all);
         // A secret would let a gateway act as its user through another gateway that has more rights.
@@ -61,6 +63,8 @@ impl ClusterService {
             let secret = is_served.then(|| derive_secret(&master, &record));
             keys.push((record.key, secret));
         }
+        let holders: HashSet<&str> = keys.iter().map(|(key, _)| key.user.as_str()).collect();
+        shorten(&mut all.users, |user| holders.contains(user.name.as_str()));
         Ok(Some(Keyring {
             changes,
             users: all.users,

@@ -30,6 +30,18 @@ impl ClusterService {
                 let all = accounts::all(&*self.kv.view())?;
                 Ok(AccountReply::Accounts(Box::new(all)))
             }
+            AccountOp::Page { known, from } => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                self.require(Feature::Groups, "listing accounts in pages")?;
+                Ok(match known == Some(accounts::changes(&*self.kv)?) {
+                    true => AccountReply::Page {
+                        page: None,
+                        more: false,
+                    },
+                    false => self.registry()?.page(from as usize),
+                })
+            }
             AccountOp::Change { request, change } => {
                 self.change_account(peer, request, change).await?;
                 Ok(AccountReply::Done)
@@ -68,6 +80,9 @@ impl ClusterService {
             AccountChange::AddAccessKey { .. } | AccountChange::RemoveAccessKey { .. } => {
                 (Feature::Gateways, "an access key")
             }
+            _ if change.level() >= Feature::Roles.level() => {
+                (Feature::Roles, "a role or an import of accounts")
+            }
             _ => (Feature::Groups, "changing groups, gateways and revocations"),
         };
         self.require(feature, what)?;
@@ -80,7 +95,12 @@ impl ClusterService {
         };
         self.propose(Default::default(), Action::Account(command))
             .await?;
-        tracing::info!(%by, ?change, "changed the accounts");
+        match &change {
+            AccountChange::Import { users, .. } => {
+                tracing::info!(%by, users = users.len(), "imported accounts")
+            }
+            _ => tracing::info!(%by, ?change, "changed the accounts"),
+        }
         self.enforce_revocation(&change).await
     }
 

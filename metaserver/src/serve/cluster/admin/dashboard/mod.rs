@@ -5,15 +5,19 @@ mod samples;
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
+use crate::serve::requests::registry::shorten;
 use crate::serve::shards::reports::SCHEDULES_LEN_MAX;
 use crate::serve::shards::{Call, SHORT_CALL};
+use quarry_common::identity::Role;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
+use quarry_common::wire::meta::certificate::Known;
 use quarry_common::wire::meta::dashboard::{
     DashboardOp, DashboardReply, LinkIssuer, SCHEDULES_MAX,
 };
 use quarry_common::{Result, codec};
 use quarry_metaserver_state::cluster::accounts;
+use quarry_metaserver_state::cluster::certificates;
 use quarry_metaserver_store::blocking;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -68,7 +72,17 @@ impl ClusterService {
         let changes = accounts::changes(&*view)?;
         let accounts = match known == Some(changes) {
             true => None,
-            false => Some((changes, Box::new(blocking(|| accounts::all(&*view))?))),
+            false => {
+                let mut all = blocking(|| accounts::all(&*view))?;
+                let has_none = |name: &str| {
+                    matches!(
+                        certificates::known(&*view, Role::User, name),
+                        Ok(Known::Nothing)
+                    )
+                };
+                blocking(|| shorten(&mut all.users, |user| !has_none(&user.name)));
+                Some((changes, Box::new(all)))
+            }
         };
         let samples = self.load_history().after(after);
         Ok(DashboardReply::Poll { samples, accounts })
