@@ -39,6 +39,8 @@ if $needs_binary; then
   # NBD clients.
   quarry_install qemu-utils libnbd-bin fio openssl
   scripts/hadoop.sh install
+  # A KDC, and packet captures, for secured HDFS gateways.
+  quarry_install krb5-kdc krb5-admin-server krb5-user tcpdump
   scripts/setup/s3-clients.sh >/dev/null
   scripts/setup/web-tools.sh --browser >/dev/null
   scripts/setup/prometheus.sh >/dev/null

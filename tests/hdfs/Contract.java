@@ -9,7 +9,8 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.parallel.Isolated;
 
 /**
- * Hadoop's file system contract tests, with HDFS's own options, against fs.defaultFS. Run them with Suite.
+ * Hadoop's file system contract tests, with HDFS's own options, against CONTRACT_FS or fs.defaultFS.
+ * Run them with Suite.
  *
  * <p>They delete everything in the file system.
  */
@@ -18,7 +19,8 @@ public final class Contract {
 
   static {
     OPTIONS.addResource("contract/hdfs.xml");
-    OPTIONS.set("fs.contract.test.fs.hdfs", OPTIONS.get("fs.defaultFS"));
+    OPTIONS.set("fs.defaultFS", System.getenv().getOrDefault("CONTRACT_FS", OPTIONS.get("fs.defaultFS")));
+    OPTIONS.set("fs.contract.test.fs." + FileSystem.getDefaultUri(OPTIONS).getScheme(), OPTIONS.get("fs.defaultFS"));
   }
 
   /** Gives each class of tests its own directory, so that the classes can run at the same time. */
@@ -26,7 +28,7 @@ public final class Contract {
     return new AbstractBondedFSContract(new Configuration(OPTIONS)) {
       @Override
       public String getScheme() {
-        return "hdfs";
+        return FileSystem.getDefaultUri(OPTIONS).getScheme();
       }
 
       @Override

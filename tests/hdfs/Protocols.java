@@ -12,6 +12,7 @@ import org.apache.hadoop.thirdparty.protobuf.Descriptors.Descriptor;
 import org.apache.hadoop.thirdparty.protobuf.Descriptors.EnumDescriptor;
 import org.apache.hadoop.thirdparty.protobuf.Descriptors.FieldDescriptor;
 import org.apache.hadoop.thirdparty.protobuf.Descriptors.FileDescriptor;
+import org.apache.hadoop.tools.proto.GetUserMappingsProtocolProtos;
 
 /**
  * Prints Hadoop's protocol buffer declarations: a line with the name of each message or enumeration, and then one
@@ -24,6 +25,7 @@ public final class Protocols {
     print(ClientNamenodeProtocolProtos.getDescriptor());
     print(ClientDatanodeProtocolProtos.getDescriptor());
     print(DataTransferProtos.getDescriptor());
+    print(GetUserMappingsProtocolProtos.getDescriptor());
     print(HAServiceProtocolProtos.getDescriptor());
     print(IpcConnectionContextProtos.getDescriptor());
     print(ProtobufRpcEngine2Protos.getDescriptor());

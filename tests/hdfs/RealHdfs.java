@@ -20,6 +20,7 @@ public final class RealHdfs {
     boolean ownAddresses = conf.get("dfs.datanode.hostname") != null;
     MiniDFSCluster cluster = new MiniDFSCluster.Builder(conf, new File(args[0]))
         .nameNodePort(Integer.parseInt(args[1]))
+        .nameNodeHttpPort(conf.getInt("http.port", 0))
         .numDataNodes(Integer.parseInt(args[2]))
         .checkDataNodeAddrConfig(ownAddresses)
         .checkDataNodeHostConfig(ownAddresses)

@@ -26,6 +26,7 @@ public final class Trust {
 
   private static final Configuration CONF = new Configuration();
   private static final Map<String, Client> CLIENTS = new HashMap<>();
+  private static FSDataOutputStream log;
 
   public static void main(String[] args) throws Exception {
     // Connections stay open, so that a revocation has to reach them.
@@ -85,6 +86,12 @@ public final class Trust {
             return in.readUTF();
           }
         }
+      }
+      case "log" -> {
+        log = log == null ? fs.create(new Path("/log")) : log;
+        log.writeBytes(words[2]);
+        log.hflush();
+        return "flushed";
       }
       case "fetch" -> {
         Token<?> token = fs.getDelegationToken("yarn");

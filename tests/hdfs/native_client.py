@@ -7,7 +7,7 @@ import sys
 from hdfs_native import Client, WriteOptions
 
 # This client uses a token only if its configuration says that security is on.
-security = "kerberos" if "HADOOP_TOKEN_FILE_LOCATION" in os.environ else "simple"
+security = "kerberos" if {"HADOOP_TOKEN_FILE_LOCATION", "KEYTAB"} & os.environ.keys() else "simple"
 client = Client("hdfs://quarry", {"hadoop.security.authentication": security})
 data = random.Random(1).randbytes(3_000_000)
 

@@ -32,14 +32,16 @@ pub fn group_name(gid: Gid) -> Option<String> {
     Some(unistd::Group::from_gid(gid.0.into()).ok()??.name)
 }
 
+/// Whether a cluster accepts this name for a user or a group.
+pub fn is_valid_name(name: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=64).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
+}
+
 /// Returns the current user as a cluster user with the same name, uid and groups. An account with
 /// no name, or one that is invalid in a cluster, is named after its uid.
 pub fn caller(admin: bool) -> User {
     let uid = Uid(rustix::process::getuid().as_raw());
-    let fits = |name: &String| {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        (1..=64).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
-    };
     let name = user_name(uid);
     let first = Gid(rustix::process::getgid().as_raw());
     let others = rustix::process::getgroups().unwrap_or_default();
@@ -47,7 +49,9 @@ pub fn caller(admin: bool) -> User {
     let mut gids = vec![first];
     gids.extend(others.filter(|gid| *gid != first));
     User {
-        name: name.filter(fits).unwrap_or_else(|| format!("uid-{uid}")),
+        name: name
+            .filter(|name| is_valid_name(name))
+            .unwrap_or_else(|| format!("uid-{uid}")),
         uid,
         gids,
         admin,

@@ -1,6 +1,6 @@
 //! The context of one IPC call.
 
-use crate::auth::Proof;
+use crate::auth::{Proof, Session};
 use crate::error::Result;
 use crate::gateway::Gateway;
 use quarry_client::Client;
@@ -25,6 +25,19 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    pub fn new(gateway: &Arc<Gateway>, session: &Session, peer: SocketAddr, key: CallKey) -> Call {
+        Call {
+            gateway: Arc::clone(gateway),
+            client: gateway.client.act_as(session.caller.clone()),
+            user: Arc::clone(&session.user),
+            caller: session.caller.clone(),
+            key,
+            is_retry: false,
+            peer,
+            proof: session.proof.clone(),
+        }
+    }
+
     /// Returns the name of an owner, or its number. The caller's own files carry the name that the caller has for
     /// itself, because MapReduce and YARN refuse a staging directory of any other owner.
     pub fn user_name(&self, uid: Uid) -> String {

@@ -1,8 +1,11 @@
 //! The settings of a gateway.
 
 use crate::auth::Network;
+use crate::auth::kerberos::Principal;
+use crate::sasl::Protection;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The settings of a gateway. Start from [`Config::default`].
@@ -16,6 +19,18 @@ pub struct Config {
     pub advertise: Option<String>,
     /// Allows SIMPLE authentication. Default: only tokens are accepted.
     pub simple: Option<Simple>,
+    /// Lets SIMPLE clients act as a subtree superuser. Default: they are treated like those that name an admin.
+    pub simple_superusers: bool,
+    /// Allows Kerberos authentication. Default: off.
+    pub kerberos: Option<Kerberos>,
+    /// The levels that clients may choose, for both calls and data. Default: authentication.
+    pub protection: Vec<Protection>,
+    /// How long a token of a Kerberos client lasts without a renewal. Default: one day.
+    pub token_renew_interval: Duration,
+    /// How long deleted entries stay in the trash. Default: clients decide whether to use it, and nothing empties it.
+    pub trash_interval: Option<Duration>,
+    /// Serves WebHDFS. Default: off.
+    pub web: Option<Web>,
     /// Limits and timeouts.
     pub limits: Limits,
 }
@@ -26,12 +41,69 @@ impl Default for Config {
             listen: (Ipv4Addr::LOCALHOST, 8020).into(),
             advertise: None,
             simple: None,
+            simple_superusers: false,
+            kerberos: None,
+            protection: vec![Protection::Authentication],
+            token_renew_interval: Duration::from_secs(86_400),
+            trash_interval: None,
+            web: None,
             limits: Limits::default(),
         }
     }
 }
 
-/// SIMPLE authentication, which trusts the user name that a client sends. It never yields a superuser.
+impl Config {
+    pub(crate) fn allows_plain(&self) -> bool {
+        self.protection.contains(&Protection::Authentication)
+    }
+
+    pub(crate) fn requires_privacy(&self) -> bool {
+        self.protection
+            .iter()
+            .all(|level| *level == Protection::Privacy)
+    }
+
+    /// Whether clients are expected to start data connections with a handshake.
+    pub(crate) fn is_secured(&self) -> bool {
+        self.kerberos.is_some() || self.protection != [Protection::Authentication]
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        let is_exposed = |web: &Web| web.tls.is_none() && !web.listen.ip().is_loopback();
+        let text = if self.protection.is_empty() {
+            "at least one level of protection must be allowed"
+        } else if self.simple.is_some() && !self.allows_plain() {
+            "SIMPLE connections cannot be protected: omit --simple, or add authentication to --protection"
+        } else if self.web.as_ref().is_some_and(is_exposed) && !self.allows_plain() {
+            "this protection needs TLS for WebHDFS: add --tls-cert and --tls-key"
+        } else if self.token_renew_interval < Duration::from_secs(1) {
+            "the renew interval of tokens must be at least a second"
+        } else {
+            return self.limits.check();
+        };
+        Err(Error::new(Code::Configuration, text))
+    }
+}
+
+/// The gateway's identity in Kerberos.
+#[derive(Clone, Debug)]
+pub struct Kerberos {
+    /// A file with the keys of `principal`, and for WebHDFS those of `HTTP/HOST`.
+    pub keytab: PathBuf,
+    /// The principal for which IPC clients get a ticket.
+    pub principal: Principal,
+}
+
+/// The listener for WebHDFS.
+#[derive(Clone, Debug)]
+pub struct Web {
+    /// Its address.
+    pub listen: SocketAddr,
+    /// PEM files with a certificate chain and its key, for HTTPS.
+    pub tls: Option<(PathBuf, PathBuf)>,
+}
+
+/// SIMPLE authentication, which trusts the user name that a client sends. It never yields an admin.
 #[derive(Clone, Debug)]
 pub struct Simple {
     /// The networks from which it is accepted.

@@ -21,8 +21,11 @@ macro_rules! classes {
 
 classes! {
     Io = "java.io.IOException",
+    EndOfFile = "java.io.EOFException",
     FileNotFound = "java.io.FileNotFoundException",
     UnsupportedOperation = "java.lang.UnsupportedOperationException",
+    BadParameter = "java.lang.IllegalArgumentException",
+    Security = "java.lang.SecurityException",
     Sasl = "javax.security.sasl.SaslException",
     IllegalArgument = "org.apache.hadoop.HadoopIllegalArgumentException",
     FileAlreadyExists = "org.apache.hadoop.fs.FileAlreadyExistsException",
@@ -47,6 +50,7 @@ classes! {
     RpcServer = "org.apache.hadoop.ipc.RpcServerException",
     Standby = "org.apache.hadoop.ipc.StandbyException",
     AccessControl = "org.apache.hadoop.security.AccessControlException",
+    Authorization = "org.apache.hadoop.security.authorize.AuthorizationException",
     InvalidToken = "org.apache.hadoop.security.token.SecretManager$InvalidToken",
 }
 

@@ -1,10 +1,12 @@
 //! The live HDFS gateways of the cluster, which clients see as its DataNodes.
 
 use quarry_client::Client;
-use quarry_common::Result;
 use quarry_common::map::ClusterMap;
 use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::wire::meta::GatewayInfo;
+use quarry_common::wire::meta::GatewayOp;
+use quarry_common::wire::meta::gateway::ClientSettings;
+use quarry_common::{Code, Result};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
@@ -104,10 +106,22 @@ impl Peers {
         &self.own.address
     }
 
-    pub async fn announce(&self) -> Result<()> {
+    pub async fn reload(&self) -> Result<()> {
         self.update(self.client.gateways().await?);
-        self.client.announce_gateway(self.own.clone()).await?;
         Ok(())
+    }
+
+    pub async fn announce(&self, settings: &ClientSettings) -> Result<()> {
+        self.reload().await?;
+        self.client.announce_gateway(self.own.clone()).await?;
+        match self
+            .client
+            .gateway_request(GatewayOp::Publish(self.own.clone(), settings.clone()))
+            .await
+        {
+            Err(error) if error.code == Code::NotSupported => Ok(()),
+            published => published.map(drop),
+        }
     }
 
     pub async fn withdraw(&self) -> Result<()> {

@@ -1,15 +1,19 @@
 //! Starts and stops a gateway.
 
+use crate::auth::kerberos::Acceptor;
 use crate::auth::{Signer, policy};
 use crate::config::Config;
 use crate::datanode;
 use crate::gateway::Gateway;
 use crate::listener;
-use crate::namenode::SafeMode;
+use crate::namenode::{SafeMode, trash};
 use crate::peers::Peers;
+use crate::sasl::Protection;
 use crate::users::Users;
+use crate::web;
 use quarry_client::Client;
 use quarry_common::task::Stop;
+use quarry_common::wire::meta::gateway::ClientSettings;
 use quarry_common::{Code, Error, Result};
 use quarry_monitor::gateway::Metrics;
 use std::net::{IpAddr, SocketAddr};
@@ -29,6 +33,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Server {
     gateway: Arc<Gateway>,
     local_address: SocketAddr,
+    web_url: Option<String>,
     refreshes: Stop,
 }
 
@@ -53,7 +58,7 @@ impl Server {
     }
 
     async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
-        config.limits.check()?;
+        config.check()?;
         let signer = Signer::load(client.clone()).await?;
         let users = Users::load(client.clone()).await?;
         let simple = config.simple.as_ref();
@@ -67,7 +72,28 @@ impl Server {
             Some(text) => parse_advertised(text, local_address.port())?,
             None => default_advertised(&client, local_address).await,
         };
+        let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+        let host_name = match address.parse::<SocketAddr>() {
+            Ok(_) => client.host(),
+            Err(_) => host,
+        };
+        let kerberos = config
+            .kerberos
+            .as_ref()
+            .map(|settings| Acceptor::new(settings, host_name))
+            .transpose()?;
+        let web = config.web.as_ref().map(web::Listener::bind).transpose()?;
+        let web_url = web.as_ref().map(|web| web.url(host));
+        let settings = ClientSettings {
+            principal: kerberos
+                .as_ref()
+                .map(|own| own.principal.to_string())
+                .unwrap_or_default(),
+            protection: Protection::list(&config.protection),
+            url: web_url.clone().unwrap_or_default(),
+        };
         let peers = Peers::join(client.clone(), address).await?;
+        Box::pin(peers.announce(&settings)).await?;
         client.prefer_own_host();
         let gateway = Arc::new(Gateway {
             client,
@@ -76,6 +102,7 @@ impl Server {
             users,
             peers,
             signer,
+            kerberos,
             datanode: datanode::State::default(),
             recent_leases: Default::default(),
             safe_mode: SafeMode::default(),
@@ -83,13 +110,25 @@ impl Server {
             stop: Stop::new(),
         });
         let refreshes = gateway.stop.part();
-        refreshes.spawn_cancellable("hdfs refresh", refresh(Arc::clone(&gateway)));
+        refreshes.spawn_cancellable("hdfs refresh", refresh(Arc::clone(&gateway), settings));
+        if let Some(interval) = gateway.config.trash_interval {
+            refreshes.spawn_cancellable(
+                "hdfs trash",
+                trash::empty_periodically(Arc::clone(&gateway), interval),
+            );
+        }
+        if let Some(web) = web {
+            gateway
+                .stop
+                .spawn_cancellable("webhdfs listener", web.accept(Arc::clone(&gateway)));
+        }
         refreshes.spawn_cancellable("hdfs metrics", gateway.metrics.publish());
         let accepting = listener::accept(Arc::clone(&gateway), socket);
         gateway.stop.spawn_cancellable("hdfs listener", accepting);
         Ok(Server {
             gateway,
             local_address,
+            web_url,
             refreshes,
         })
     }
@@ -102,6 +141,11 @@ impl Server {
     /// Returns the `HOST:PORT` that clients are given for this gateway.
     pub fn advertised_address(&self) -> &str {
         self.gateway.peers.own_address()
+    }
+
+    /// Returns the `http` or `https` URL of WebHDFS, if it is on.
+    pub fn web_url(&self) -> Option<&str> {
+        self.web_url.as_deref()
     }
 
     /// Withdraws the gateway, answers the calls in flight and closes all connections. The client stays open.
@@ -124,12 +168,12 @@ impl Drop for Server {
     }
 }
 
-async fn refresh(gateway: Arc<Gateway>) {
+async fn refresh(gateway: Arc<Gateway>, settings: ClientSettings) {
     let mut was_failing = false;
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
         let (announced, users, secret, map) = tokio::join!(
-            Box::pin(gateway.peers.announce()),
+            Box::pin(gateway.peers.announce(&settings)),
             Box::pin(gateway.users.reload()),
             Box::pin(gateway.signer.reload()),
             // Block locations come from the map, and a gateway that moves no data would never learn of a new one.

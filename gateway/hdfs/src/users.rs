@@ -6,7 +6,7 @@ use quarry_client::Client;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::wire::meta::User;
-use quarry_common::wire::meta::account::Accounts;
+use quarry_common::wire::meta::roles::{Registry, Roles};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::str::FromStr;
@@ -42,8 +42,8 @@ impl<Id: Copy + Eq + Hash + FromStr + ToString> Names<Id> {
 /// The accounts at one moment.
 #[derive(Debug)]
 pub(crate) struct Directory {
-    accounts: Accounts,
-    /// Indexes into `accounts.users`.
+    registry: Registry,
+    /// Indexes into the list of users.
     by_name: HashMap<String, usize>,
     by_uid: HashMap<Uid, usize>,
     owners: Names<Uid>,
@@ -51,7 +51,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    pub fn new(accounts: Accounts) -> Directory {
+    pub fn new(registry: Registry) -> Directory {
+        let accounts = &registry.accounts;
         let (mut owners, mut groups) = (Names::default(), Names::default());
         let (mut by_name, mut by_uid) = (HashMap::new(), HashMap::new());
         for group in &accounts.groups {
@@ -69,7 +70,7 @@ impl Directory {
         owners.add(Uid(0), "root");
         groups.add(Gid(0), "root");
         Directory {
-            accounts,
+            registry,
             by_name,
             by_uid,
             owners,
@@ -78,15 +79,19 @@ impl Directory {
     }
 
     pub fn user(&self, name: &str) -> Option<&User> {
-        Some(&self.accounts.users[*self.by_name.get(name)?])
+        Some(&self.registry.accounts.users[*self.by_name.get(name)?])
     }
 
     pub fn user_with_uid(&self, uid: Uid) -> Option<&User> {
-        Some(&self.accounts.users[*self.by_uid.get(&uid)?])
+        Some(&self.registry.accounts.users[*self.by_uid.get(&uid)?])
+    }
+
+    pub fn roles(&self) -> &Roles {
+        &self.registry.roles
     }
 
     pub fn was_removed(&self, name: &str) -> bool {
-        let mut removed = self.accounts.removed_users.iter();
+        let mut removed = self.registry.accounts.removed_users.iter();
         self.user(name).is_none() && removed.any(|user| user.name == name)
     }
 
@@ -108,7 +113,7 @@ pub(crate) struct Users {
 
 impl Users {
     pub async fn load(client: Client) -> quarry_common::Result<Users> {
-        let directory = Directory::new(client.accounts().await?);
+        let directory = Directory::new(client.registry().await?);
         Ok(Users {
             client,
             directory: RwLock::new(Arc::new(directory)),
@@ -123,9 +128,10 @@ impl Users {
 
     pub async fn reload(&self) -> quarry_common::Result<()> {
         let reload = async {
-            let accounts = self.client.accounts().await?;
-            if accounts != self.directory().accounts {
-                let new = Arc::new(Directory::new(accounts));
+            let old = self.directory();
+            let changed = self.client.registry_unless(old.registry.changes).await?;
+            if let Some(registry) = changed.filter(|new| *new != old.registry) {
+                let new = Arc::new(Directory::new(registry));
                 *write_lock(&self.directory) = new;
             }
             Ok(())
@@ -162,7 +168,7 @@ fn unknown(kind: &str, name: &str) -> crate::error::RemoteError {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use quarry_common::wire::meta::account::Group;
+    use quarry_common::wire::meta::account::{Accounts, Group};
 
     pub fn user(name: &str, uid: u32, gid: u32, admin: bool) -> User {
         User {
@@ -175,16 +181,19 @@ pub(crate) mod tests {
 
     #[test]
     fn every_id_has_a_name_that_leads_back_to_it() {
-        let directory = Directory::new(Accounts {
-            users: vec![
-                user("anna", 1000, 1000, false),
-                user("crew", 1001, 1001, false),
-            ],
-            groups: vec![Group {
-                name: "crew".to_owned(),
-                gid: Gid(10_000),
-            }],
-            ..Accounts::default()
+        let directory = Directory::new(Registry {
+            accounts: Accounts {
+                users: vec![
+                    user("anna", 1000, 1000, false),
+                    user("crew", 1001, 1001, false),
+                ],
+                groups: vec![Group {
+                    name: "crew".to_owned(),
+                    gid: Gid(10_000),
+                }],
+                ..Accounts::default()
+            },
+            ..Registry::default()
         });
         for (uid, name) in [(0, "root"), (1000, "anna"), (7, "7")] {
             assert_eq!(directory.user_name(Uid(uid)), name);

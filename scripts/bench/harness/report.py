@@ -66,6 +66,8 @@ STREAMS = {
     },
     "java-write": "Java, write",
     "java-read": "Java, read",
+    "private-write": "Java, encrypted write",
+    "private-read": "Java, encrypted read",
     "s3-large-put": "S3 put, 64 MiB",
     "s3-large-get": "S3 get, 64 MiB",
 }
@@ -103,6 +105,7 @@ AIMS = [
     Aim("java-create-1", ["hdfs"], 1.2),
     Aim("java-write-small", ["hdfs"], 5),
     Aim("java-read-small", ["hdfs"], 1.7),
+    Aim("private-read", ["hdfs"], 1),
     Aim("write", ["hdfs"], 0.6, cpu=True),
     Aim("mount-write", ["hdfs"], 0.75, cpu=True, baseline_row="write"),
     Aim("write-1500", FIRST, 0.85, cpu=True),

@@ -389,6 +389,17 @@ def hadoop(bench: Bench) -> None:
     bench.on("hdfs", Hdfs, steps)
 
 
+def privacy(bench: Bench) -> None:
+    """Streams a file with Java's client, over encrypted data connections."""
+    steps: list[Step[HadoopService]] = [
+        step("private-write", partial(hdfs_write, bench.size.stream_mib)),
+        step("private-read", partial(hdfs_read, bench)),
+    ]
+    if client := bench.programs.get("hdfs"):
+        bench.on("quarry", partial(QuarryHdfs, client, encrypted=True), steps)
+    bench.on("hdfs", partial(Hdfs, encrypted=True), steps)
+
+
 S3_SERVERS: Mapping[str, Callable[[Path, Path, Network], S3Server]] = {
     "quarry": QuarryS3,
     "seaweedfs": SeaweedS3,
@@ -422,7 +433,7 @@ def s3(bench: Bench) -> None:
         bench.on(name, kind, steps)
 
 
-SECTIONS = {section.__name__: section for section in (trees, meta, mount, synced, stream, link, hadoop, s3)}
+SECTIONS = {section.__name__: section for section in (trees, meta, mount, synced, stream, link, hadoop, privacy, s3)}
 
 # The systems that each section runs, so that no others are installed.
 SYSTEMS = {
@@ -433,5 +444,6 @@ SYSTEMS = {
     "stream": (*MOUNTABLE, "hdfs"),
     "link": (*RELEASES, "hdfs"),
     "hadoop": ("quarry", "hdfs"),
+    "privacy": ("quarry", "hdfs"),
     "s3": tuple(S3_SERVERS),
 }

@@ -316,18 +316,29 @@ class HadoopService(System):
 class QuarryHdfs(HadoopService, Quarry):
     """One gateway, which maps the client's users to an ordinary user."""
 
-    def __init__(self, hadoop: Path, program: Path, home: Path, network: Network) -> None:
+    def __init__(self, hadoop: Path, program: Path, home: Path, network: Network, encrypted: bool = False) -> None:
         super().__init__(program, home, network)
         self.hadoop = hadoop
+        self.encrypted = encrypted
 
     def start(self) -> None:
         super().start()
         self.cli("user", "add", "bench", "--uid", 2000)
         self.cli("chown", "bench", "/")
         host = self.network.metadata
-        options = ["--listen", f"{host.address}:8020", "--simple", host.address, "--simple-user", "bench"]
-        self.spawn("gateway", host, [*self.prefix, "gateway", "hdfs", *options]).wait_for_line("ready")
-        workload: Command = ["env", JVM_OPTIONS, self.hadoop, "run", "Workload", f"hdfs://{host.address}:8020"]
+        options = ["--simple", host.address, "--simple-user", "bench"]
+        environment = [JVM_OPTIONS]
+        address = f"{host.address}:8020"
+        settings = []
+        if self.encrypted:
+            token = self.home / "token"
+            self.cli("gateway", "hdfs", "token", "--user", "bench", "--gateway", address, "--out", token)
+            options = ["--protection", "privacy"]
+            environment.append(f"HADOOP_TOKEN_FILE_LOCATION={token}")
+            settings = ["hadoop.rpc.protection=privacy", "dfs.encrypt.data.transfer.cipher.suites=AES/CTR/NoPadding"]
+        gateway = self.spawn("gateway", host, [*self.prefix, "gateway", "hdfs", "--listen", address, *options])
+        gateway.wait_for_line("ready")
+        workload: Command = ["env", *environment, self.hadoop, "run", "Workload", f"hdfs://{address}", *settings]
         self.client = self.spawn("client", self.network.client, workload, pipes=True)
 
 

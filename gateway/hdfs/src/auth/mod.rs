@@ -1,18 +1,16 @@
-//! Authentication: SIMPLE, delegation tokens, and the MAC of block tokens.
+//! Authentication: SIMPLE, Kerberos, proxy users, delegation tokens, and the MAC of block tokens.
 
 mod calls;
-mod digest;
+pub(crate) mod kerberos;
 mod network;
 pub(crate) mod policy;
+pub(crate) mod refusals;
 mod session;
 mod signer;
 mod token;
-mod writable;
+pub(crate) mod writable;
 
 pub(crate) use calls::{cancel_delegation_token, get_delegation_token, renew_delegation_token};
-#[cfg(test)]
-pub(crate) use digest::tests::respond;
-pub(crate) use digest::{DigestChallenge, DigestResponse, REALM};
 pub use network::Network;
 pub(crate) use session::{Proof, Session};
 pub(crate) use signer::Signer;

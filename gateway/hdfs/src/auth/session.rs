@@ -1,17 +1,20 @@
 //! The authenticated user of an IPC connection, who is checked again before every call.
 
-use super::digest::DigestResponse;
 use super::policy;
 use super::token::{self, DelegationToken, Identifier};
 use crate::blocks;
 use crate::error::{Class, RemoteError, Result};
 use crate::gateway::Gateway;
+use crate::proto::Token;
+use crate::sasl::digest::{DigestResponse, Verified};
 use crate::users::Directory;
 use aws_lc_rs::constant_time;
 use quarry_common::Code;
 use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::Caller;
+use quarry_common::wire::meta::gateway::{TokenChange, TokenId};
+use quarry_common::wire::meta::roles::Claim;
+use quarry_common::wire::meta::{Caller, GatewayOp, GatewayReply};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -20,6 +23,8 @@ use std::sync::Arc;
 pub(crate) enum Proof {
     /// SIMPLE authentication from this address.
     Name(IpAddr),
+    /// A Kerberos ticket.
+    Ticket,
     DelegationToken(Arc<DelegationToken>),
     /// The identifier of a block token.
     BlockToken(Arc<[u8]>),
@@ -30,6 +35,8 @@ pub(crate) struct Session {
     pub user: Arc<str>,
     pub caller: Caller,
     pub proof: Proof,
+    /// The service that has logged in and impersonates `user`, and its address.
+    proxy: Option<(Arc<str>, IpAddr)>,
     /// The accounts as they were before the credential was last verified.
     verified_with: Arc<Directory>,
 }
@@ -72,6 +79,36 @@ pub(super) async fn verify(
     constant_time::verify_slices_are_equal(&current, password).map_err(|_| invalid_token())
 }
 
+/// Returns the expiry of a renewable token after an optional change, or `None` if it was cancelled.
+pub(super) async fn recorded_expiry(
+    gateway: &Gateway,
+    identifier: &Identifier,
+    change: Option<TokenChange>,
+) -> Result<Option<u64>> {
+    let id = TokenId {
+        ends_at: identifier.expires_at.unsigned_abs(),
+        uid: gateway.users.uid_of(&identifier.owner).await?,
+        serial: identifier.serial.cast_unsigned(),
+    };
+    match Box::pin(gateway.client.gateway_request(GatewayOp::Token(id, change))).await? {
+        GatewayReply::Expiry(expiry) => Ok(expiry),
+        _ => Err(quarry_common::Error::bug("the metaserver did not answer with an expiry").into()),
+    }
+}
+
+/// Refuses a token that was cancelled or not renewed. As in HDFS, open connections are not checked again.
+pub(super) async fn check_recorded(gateway: &Gateway, identifier: &Identifier) -> Result<()> {
+    if !identifier.is_renewable {
+        return Ok(());
+    }
+    let why = match recorded_expiry(gateway, identifier, None).await? {
+        Some(expiry) if token::millis(Nanos::now()).unsigned_abs() < expiry => return Ok(()),
+        Some(_) => "is expired, because it was not renewed",
+        None => "was cancelled",
+    };
+    Err(Class::InvalidToken.error(format!("the token of '{}' {why}", identifier.owner)))
+}
+
 fn block_token_user(identifier: &[u8]) -> Result<Uid> {
     blocks::token_user(identifier)
         .ok_or_else(|| Class::InvalidToken.error("the block token is malformed or has expired"))
@@ -80,11 +117,18 @@ fn block_token_user(identifier: &[u8]) -> Result<Uid> {
 /// Returns the name and rights of the user whom a verified credential stands for.
 async fn resolve(gateway: &Gateway, proof: &Proof, claimed: &str) -> Result<(Arc<str>, Caller)> {
     let users = &gateway.users;
+    let exists = |directory: &Directory| directory.user(claimed).map(drop);
     let user = match proof {
+        Proof::Ticket => {
+            users.find(exists).await?;
+            return Ok((
+                claimed.into(),
+                policy::ticket_caller(&users.directory(), claimed)?,
+            ));
+        }
         Proof::Name(peer) => {
             let simple = policy::simple_for(&gateway.config, *peer)?;
             // A user who was just added must not be taken for a stranger.
-            let exists = |directory: &Directory| directory.user(claimed).map(drop);
             users.find(exists).await?;
             let caller = policy::simple_caller(&users.directory(), simple, claimed)?;
             return Ok((claimed.into(), caller));
@@ -100,53 +144,123 @@ async fn resolve(gateway: &Gateway, proof: &Proof, claimed: &str) -> Result<(Arc
         }
     };
     let user = user.ok_or_else(invalid_token)?;
-    let caller = policy::token_caller(&users.directory(), &gateway.own_user, &user)?;
+    let directory = users.directory();
+    let mut caller = policy::token_caller(&directory, &gateway.own_user, &user)?;
+    if let Proof::DelegationToken(token) = proof
+        && let Some(real) = directory.user(&token.identifier.real_user)
+    {
+        caller.add_claim(Claim::RealUser(real.uid));
+    }
     Ok((user.name.into(), caller))
 }
 
 impl Session {
-    /// Admits a client that only claims a name.
-    pub async fn by_name(gateway: &Gateway, peer: IpAddr, name: &str) -> Result<Session> {
-        let (verified_with, proof) = (gateway.users.directory(), Proof::Name(peer));
-        let (user, caller) = resolve(gateway, &proof, name).await?;
-        Ok(Session {
-            user,
-            caller,
-            proof,
-            verified_with,
-        })
-    }
-
-    /// Admits the holder of a delegation token or a block token. Also returns the server's last SASL message.
-    pub async fn by_token(
-        gateway: &Gateway,
-        response: &DigestResponse,
-    ) -> Result<(Session, String)> {
+    /// Admits a client whose proof is verified. A token has its own user, and ignores `name`.
+    pub async fn new(gateway: &Gateway, proof: Proof, name: &str) -> Result<Session> {
         let verified_with = gateway.users.directory();
-        let bytes = response.identifier().ok_or_else(invalid_token)?;
-        let (reply, proof) = if bytes.first() == Some(&token::VERSION) {
-            let identifier = Identifier::decode(&bytes).ok_or_else(invalid_token)?;
-            let password = current_password(gateway, &identifier).await?;
-            let token = Arc::new(DelegationToken {
-                identifier,
-                password,
-            });
-            (response.verify(&password), Proof::DelegationToken(token))
-        } else {
-            block_token_user(&bytes)?;
-            let reply = gateway.signer.find(&bytes, |mac| response.verify(mac));
-            let reply = reply.await;
-            (reply, Proof::BlockToken(bytes.into()))
-        };
-        let reply = reply.ok_or_else(invalid_token)?;
-        let (user, caller) = resolve(gateway, &proof, "").await?;
+        let (user, caller) = resolve(gateway, &proof, name).await?;
         let session = Session {
             user,
             caller,
             proof,
+            proxy: None,
             verified_with,
         };
-        Ok((session, reply))
+        session.check_role(gateway).map(|()| session)
+    }
+
+    /// Admits the holder of a delegation token or a block token.
+    pub async fn by_token(
+        gateway: &Gateway,
+        response: &DigestResponse,
+    ) -> Result<(Session, Verified)> {
+        let bytes = response.identifier().ok_or_else(invalid_token)?;
+        if bytes.first() == Some(&token::VERSION) {
+            return Session::by_delegation(gateway, &bytes, |password| response.verify(password))
+                .await;
+        }
+        block_token_user(&bytes)?;
+        let verified = gateway
+            .signer
+            .find(&bytes, |mac| response.verify(mac))
+            .await
+            .ok_or_else(invalid_token)?;
+        Ok((
+            Session::new(gateway, Proof::BlockToken(bytes.into()), "").await?,
+            verified,
+        ))
+    }
+
+    /// Admits a client that has sent a whole delegation token.
+    pub async fn by_bearer(gateway: &Gateway, token: &Token) -> Result<Session> {
+        let matches = |password: &[u8]| {
+            constant_time::verify_slices_are_equal(password, &token.password).ok()
+        };
+        Ok(Session::by_delegation(gateway, &token.identifier, matches)
+            .await?
+            .0)
+    }
+
+    async fn by_delegation<T>(
+        gateway: &Gateway,
+        identifier: &[u8],
+        verify: impl Fn(&[u8]) -> Option<T>,
+    ) -> Result<(Session, T)> {
+        let verified_with = gateway.users.directory();
+        let identifier = Identifier::decode(identifier).ok_or_else(invalid_token)?;
+        let password = current_password(gateway, &identifier).await?;
+        let verified = verify(&password).ok_or_else(invalid_token)?;
+        check_recorded(gateway, &identifier).await?;
+        let proof = Proof::DelegationToken(Arc::new(DelegationToken {
+            identifier,
+            password,
+        }));
+        Ok((
+            Session {
+                verified_with,
+                ..Session::new(gateway, proof, "").await?
+            },
+            verified,
+        ))
+    }
+
+    /// Continues as the user whom the client names, which needs a proxy rule unless that is its own name.
+    pub async fn act_as(mut self, gateway: &Gateway, name: &str, peer: IpAddr) -> Result<Session> {
+        // A token alone says who the user is. Some clients also send the name of their OS user.
+        if name.is_empty()
+            || name == &*self.user
+            || !matches!(self.proof, Proof::Name(_) | Proof::Ticket)
+        {
+            return Ok(self);
+        }
+        let name = gateway.short_name(name).await?;
+        if name != *self.user {
+            let proxied =
+                |directory: &Directory| policy::proxied_caller(directory, &self.user, &name, peer);
+            // The rule may just have been added.
+            gateway
+                .users
+                .find(|directory| proxied(directory).ok())
+                .await?;
+            self.caller = proxied(&gateway.users.directory())?;
+            self.proxy = Some((std::mem::replace(&mut self.user, name.into()), peer));
+        }
+        self.check_role(gateway).map(|()| self)
+    }
+
+    /// Anybody can claim a name, so a superuser's is accepted only if the operator has allowed that.
+    fn check_role(&self, gateway: &Gateway) -> Result<()> {
+        if matches!(self.proof, Proof::Name(_))
+            && self.caller.has_subtrees()
+            && !gateway.config.simple_superusers
+        {
+            let text = format!(
+                "SIMPLE authentication admits the superuser '{}' only at a gateway with --simple-superusers",
+                self.user
+            );
+            return Err(Class::AccessControl.error(text));
+        }
+        Ok(())
     }
 
     /// Applies expiry, revocations and changes of the user's groups. It sends no request unless an account has changed.
@@ -154,7 +268,7 @@ impl Session {
         let directory = gateway.users.directory();
         let has_changed = !Arc::ptr_eq(&directory, &self.verified_with);
         match &self.proof {
-            Proof::Name(_) => {}
+            Proof::Name(_) | Proof::Ticket => {}
             Proof::DelegationToken(token) if has_changed => {
                 verify(gateway, &token.identifier, &token.password).await?;
             }
@@ -164,8 +278,13 @@ impl Session {
             }
         }
         if has_changed {
-            let (_, caller) = resolve(gateway, &self.proof, &self.user).await?;
-            self.caller = caller;
+            self.caller = match &self.proxy {
+                Some((service, peer)) => {
+                    policy::proxied_caller(&directory, service, &self.user, *peer)?
+                }
+                None => resolve(gateway, &self.proof, &self.user).await?.1,
+            };
+            self.check_role(gateway)?;
             self.verified_with = directory;
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Delegation tokens, and the files from which Hadoop reads them.
 //!
-//! Nobody stores a token. Its password is the leader's MAC of its identifier, which changes when the owner is revoked.
+//! A token's password is the leader's MAC of its identifier, which changes when the owner is revoked.
+//! Only a renewable token also has a record in the cluster.
 
 use super::writable::{put_bytes, put_number, take_number, take_text};
 use crate::proto::Token;
@@ -30,6 +31,10 @@ pub(super) const NAME_LEN_MAX: usize = 512;
 pub(super) struct Identifier {
     pub owner: String,
     pub renewer: String,
+    /// The service that impersonated the owner, or empty.
+    pub real_user: String,
+    /// Whether the token needs a record, which may expire before `expires_at`.
+    pub is_renewable: bool,
     /// Milliseconds since 1970.
     pub issued_at: i64,
     pub expires_at: i64,
@@ -45,6 +50,8 @@ impl Identifier {
         Identifier {
             owner: owner.to_owned(),
             renewer: renewer.to_owned(),
+            real_user: String::new(),
+            is_renewable: false,
             issued_at: millis(Nanos::now()),
             expires_at,
             serial: rand::random_range(1..=i32::MAX),
@@ -53,11 +60,16 @@ impl Identifier {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
-        // The third name is the real user behind a proxy user, and the last number the id of a master key.
-        for name in [self.owner.as_str(), self.renewer.as_str(), ""] {
+        for name in [&self.owner, &self.renewer, &self.real_user] {
             put_bytes(&mut out, name.as_bytes());
         }
-        for number in [self.issued_at, self.expires_at, self.serial.into(), 0] {
+        // In HDFS, the last number is the id of a master key.
+        for number in [
+            self.issued_at,
+            self.expires_at,
+            self.serial.into(),
+            self.is_renewable.into(),
+        ] {
             put_number(&mut out, number);
         }
         out
@@ -67,15 +79,19 @@ impl Identifier {
     pub fn decode(bytes: &[u8]) -> Option<Identifier> {
         let input = &mut bytes.get(1..)?;
         let mut name = || take_text(input).filter(|name| name.len() <= NAME_LEN_MAX);
-        let (owner, renewer, _) = (name()?.to_owned(), name()?.to_owned(), name()?);
+        let (owner, renewer, real_user) =
+            (name()?.to_owned(), name()?.to_owned(), name()?.to_owned());
         let identifier = Identifier {
             owner,
             renewer,
+            real_user,
             issued_at: take_number(input)?,
             expires_at: take_number(input)?,
             serial: take_number(input)?.try_into().ok()?,
+            is_renewable: take_number(input)? == 1,
         };
-        (identifier.encode() == bytes).then_some(identifier)
+        let is_consistent = identifier.is_renewable || identifier.real_user.is_empty();
+        (is_consistent && identifier.encode() == bytes).then_some(identifier)
     }
 
     pub fn expiry(&self) -> Nanos {
@@ -215,6 +231,8 @@ mod tests {
         Identifier {
             owner: "anna".to_owned(),
             renewer: "yarn".to_owned(),
+            real_user: String::new(),
+            is_renewable: false,
             issued_at: 1,
             expires_at: 0x1234,
             serial: 7,

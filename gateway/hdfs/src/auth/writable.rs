@@ -3,7 +3,7 @@
 //! An integer from -112 to 127 is one byte. Any other is a marker and up to 8 big-endian bytes. The marker is -112
 //! minus their count, or for a negative number -120 minus their count, and then the bytes hold its complement.
 
-pub(super) fn put_number(out: &mut Vec<u8>, number: i64) {
+pub(crate) fn put_number(out: &mut Vec<u8>, number: i64) {
     if (-112..=127).contains(&number) {
         return out.push(number as u8);
     }
@@ -16,12 +16,12 @@ pub(super) fn put_number(out: &mut Vec<u8>, number: i64) {
     out.extend_from_slice(bytes);
 }
 
-pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_number(out, bytes.len() as i64);
     out.extend_from_slice(bytes);
 }
 
-pub(super) fn take_number(input: &mut &[u8]) -> Option<i64> {
+pub(crate) fn take_number(input: &mut &[u8]) -> Option<i64> {
     let marker = i64::from(*input.split_off_first()? as i8);
     let (len, is_negative) = match marker {
         -112.. => return Some(marker),
@@ -33,9 +33,13 @@ pub(super) fn take_number(input: &mut &[u8]) -> Option<i64> {
     Some(if is_negative { !magnitude } else { magnitude })
 }
 
-pub(super) fn take_text<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
+pub(crate) fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = usize::try_from(take_number(input)?).ok()?;
-    std::str::from_utf8(input.split_off(..len)?).ok()
+    input.split_off(..len)
+}
+
+pub(crate) fn take_text<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
+    std::str::from_utf8(take_bytes(input)?).ok()
 }
 
 #[cfg(test)]

@@ -37,7 +37,8 @@ pub(crate) fn located_block(
     LocatedBlock {
         b: block.to_message(len, stamp),
         offset: block.start,
-        block_token: BlockToken::new(call.caller.uid, block, access).sign(&call.gateway.signer),
+        block_token: BlockToken::new(call.caller.uid, call.caller.real_user(), block, access)
+            .sign(&call.gateway),
         is_cached: vec![false; locs.len()],
         storage_types: vec![StorageType::Disk as i32; locs.len()],
         storage_ids: storage_ids.collect(),
@@ -77,7 +78,13 @@ pub(crate) async fn located_blocks(
     if client.view() == View::Live {
         client.note_read(&client.begin_read(attr), None);
     }
-    Ok(selection.describe(call, &Nodes::of(call), client.view(), &hosts))
+    // `-setrep -w` asks for exactly the whole file until each block has as many nodes as the factor. Java's readers ask
+    // for ten blocks at a time, and keep all nodes for failover.
+    let mut nodes = Nodes::of(call);
+    if (offset, len) == (0, attr.size) {
+        nodes = nodes.exactly(file.layout.replication.into());
+    }
+    Ok(selection.describe(call, &nodes, client.view(), &hosts))
 }
 
 /// Returns the blocks of the first entries of a listing, at least of one, and `None` for those that are not files.
@@ -171,7 +178,7 @@ impl<'a> Selection<'a> {
                 rack: &share.rack,
                 bytes: share.bytes,
             });
-            let locs = nodes.for_reading(holders.collect());
+            let locs = nodes.fit(nodes.for_reading(holders.collect()));
             let (start, access) = (range.offset, Access::Read { view, block_size });
             let block = (BlockId { inode, start }, range.len);
             let mut block = located_block(call, block, access, locs);

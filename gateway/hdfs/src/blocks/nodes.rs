@@ -13,6 +13,9 @@ pub(crate) const PIPELINE_LEN: usize = 3;
 /// Hosts that are named for a block. Schedulers expect about as many as there are replicas.
 const HOSTS_MAX: usize = 3;
 
+/// The highest replication factor for which a block lists as many nodes. It bounds the length of an answer.
+const LISTED_MAX: usize = 32;
+
 /// A host that holds bytes of a block.
 pub(super) struct Holder<'a> {
     pub host: &'a str,
@@ -27,6 +30,8 @@ pub(crate) struct Nodes {
     own: Peer,
     /// A gateway on the client's machine.
     local: Option<Peer>,
+    /// The number of nodes that each block must list, if that is fixed.
+    count: Option<usize>,
 }
 
 impl Nodes {
@@ -43,7 +48,12 @@ impl Nodes {
             true => Some(own.clone()),
             false => live.iter().find(|peer| is_local(peer)).cloned(),
         };
-        Nodes { live, own, local }
+        Nodes {
+            live,
+            own,
+            local,
+            count: None,
+        }
     }
 
     /// Ignores where the client runs.
@@ -54,6 +64,39 @@ impl Nodes {
         }
     }
 
+    /// Makes [`Nodes::fit`] return this many nodes.
+    pub(super) fn exactly(self, count: usize) -> Nodes {
+        Nodes {
+            count: Some(count.clamp(1, LISTED_MAX)),
+            ..self
+        }
+    }
+
+    /// Shortens or extends the nodes of a block to the fixed number.
+    pub(super) fn fit(&self, mut nodes: Vec<DatanodeInfo>) -> Vec<DatanodeInfo> {
+        let count = self.count.unwrap_or(nodes.len());
+        nodes.resize_with(count, || self.alias());
+        // With few nodes, a reader needs one that is certain to be alive.
+        if self.count.is_some_and(|count| count < HOSTS_MAX)
+            && !nodes.iter().any(|node| is_at(node, &self.own))
+            && let Some(last) = nodes.last_mut()
+        {
+            *last = node(
+                &self.own,
+                &last.id.host_name,
+                last.location.as_deref().unwrap_or(""),
+            );
+        }
+        nodes
+    }
+
+    /// This gateway under a new id, which clients take for a further node.
+    fn alias(&self) -> DatanodeInfo {
+        let mut node = datanode_info(&self.own);
+        node.id.datanode_uuid += &format!("#{:x}", rand::random::<u64>());
+        node
+    }
+
     /// Returns all gateways: the client's own, and then the others in random order, which spreads the load.
     fn ranked(&self) -> Vec<&Peer> {
         let mut peers: Vec<&Peer> = self.live.iter().collect();
@@ -62,7 +105,8 @@ impl Nodes {
         peers
     }
 
-    /// Returns up to `count` gateways that are not excluded, those in `favored` (`HOST:PORT`) first.
+    /// Returns `count` nodes: gateways that are not excluded, those in `favored` (`HOST:PORT`) first, and then aliases.
+    /// A writer fails if it gets too few, and it excludes a gateway for good after one restart.
     pub fn others(
         &self,
         count: usize,
@@ -72,17 +116,18 @@ impl Nodes {
         let mut peers = self.ranked();
         peers.retain(|peer| !excluded.iter().any(|node| is_at(node, peer)));
         peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
-        peers.into_iter().take(count).map(datanode_info).collect()
+        let aliases = std::iter::repeat_with(|| self.alias());
+        peers
+            .into_iter()
+            .map(datanode_info)
+            .chain(aliases)
+            .take(count)
+            .collect()
     }
 
-    /// Returns the pipeline for a writer. It is never empty.
+    /// Returns the pipeline for a writer.
     pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
-        let mut nodes = self.others(PIPELINE_LEN, excluded, favored);
-        if nodes.is_empty() {
-            // A client excludes a node for minutes after one failure.
-            nodes.push(datanode_info(&self.own));
-        }
-        nodes
+        self.others(PIPELINE_LEN, excluded, favored)
     }
 
     /// Returns the nodes for a reader, of which at least one is a gateway under its own name.
@@ -91,7 +136,7 @@ impl Nodes {
     /// with the address of another gateway, after the holders that have one.
     pub(super) fn for_reading(&self, mut holders: Vec<Holder<'_>>) -> Vec<DatanodeInfo> {
         if holders.is_empty() {
-            return self.pipeline(&[], &[]);
+            return self.others(self.live.len().clamp(1, HOSTS_MAX), &[], &[]);
         }
         let is_remote = |holder: &Holder<'_>| {
             let local = self.local.as_ref();
@@ -207,13 +252,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pipeline_avoids_excluded_gateways_but_is_never_empty() {
+    fn a_pipeline_avoids_excluded_gateways_but_is_always_full() {
         let nodes = nodes("10.0.0.2");
         let first = nodes.pipeline(&[], &[]);
         assert_eq!((first.len(), hosts(&first)[0]), (3, "h2"));
         let rest = nodes.pipeline(&first, &[]);
-        assert!(rest.len() == 1 && !first.contains(&rest[0]));
-        assert_eq!(hosts(&nodes.pipeline(&[first, rest].concat(), &[])), ["h1"]);
+        assert!(rest.len() == 3 && rest[1] != rest[2] && !first.contains(&rest[0]));
+        assert_eq!(
+            hosts(&nodes.pipeline(&[first, rest].concat(), &[])),
+            ["h1"; 3]
+        );
         let favored = nodes.pipeline(&[], &["h4:9866".to_owned()]);
         assert_eq!(hosts(&favored)[..2], ["h4", "h2"]);
     }

@@ -4,7 +4,11 @@
 
 use super::BlockId;
 use crate::auth::Signer;
+use crate::auth::writable::{put_number, take_number};
+use crate::gateway::Gateway;
 use crate::proto::Token;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, BufMut};
 use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::time::Nanos;
@@ -33,6 +37,8 @@ pub(crate) enum Access {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockToken {
     pub uid: Uid,
+    /// The service that impersonates the user.
+    pub real_user: Option<Uid>,
     pub block: BlockId,
     pub access: Access,
     /// Seconds since 1970.
@@ -41,9 +47,10 @@ pub(crate) struct BlockToken {
 
 impl BlockToken {
     /// Returns a token whose lifetime starts now.
-    pub fn new(uid: Uid, block: BlockId, access: Access) -> BlockToken {
+    pub fn new(uid: Uid, real_user: Option<Uid>, block: BlockId, access: Access) -> BlockToken {
         BlockToken {
             uid,
+            real_user,
             block,
             access,
             expires_at: Nanos::now().seconds() + LIFETIME_SECONDS,
@@ -51,10 +58,14 @@ impl BlockToken {
     }
 
     /// Returns the token as clients carry it.
-    pub fn sign(&self, signer: &Signer) -> Token {
-        let identifier = self.encode();
+    pub fn sign(&self, gateway: &Gateway) -> Token {
+        // Gateways of release 0.2.0, which cannot be secured, read only the bare layout.
+        let identifier = match gateway.config.is_secured() {
+            true => self.encode_for_handshake(),
+            false => self.encode(),
+        };
         Token {
-            password: signer.sign(&identifier).to_vec(),
+            password: gateway.signer.sign(&identifier).to_vec(),
             identifier,
             kind: KIND.to_owned(),
             service: String::new(),
@@ -82,10 +93,33 @@ impl BlockToken {
         for number in numbers.into_iter().chain(details) {
             bytes.put_u64(number);
         }
+        bytes.extend(self.real_user.iter().flat_map(|uid| uid.0.to_be_bytes()));
         bytes
     }
 
-    fn decode(mut bytes: &[u8], now: Nanos) -> Option<BlockToken> {
+    /// Clients parse the identifier in the data handshake, so this has Hadoop's layout, with the token as its user name.
+    fn encode_for_handshake(self) -> Vec<u8> {
+        let (mut bytes, name) = (Vec::new(), STANDARD.encode(self.encode()));
+        put_number(&mut bytes, self.expires_at as i64 * 1_000);
+        put_number(&mut bytes, 0);
+        bytes.put_u32(name.len() as u32);
+        bytes.extend(name.as_bytes());
+        // An empty pool name, block 0, and no modes, storage types or storage ids.
+        bytes.extend([0; 8]);
+        bytes
+    }
+
+    /// Decodes an identifier in either layout, unless it has expired.
+    pub fn decode(mut bytes: &[u8], now: Nanos) -> Option<BlockToken> {
+        if bytes.first()?.is_ascii() {
+            return BlockToken::decode_bare(bytes, now);
+        }
+        let _expiry_and_key = (take_number(&mut bytes)?, take_number(&mut bytes)?);
+        let len = bytes.try_get_u32().ok()? as usize;
+        BlockToken::decode_bare(&STANDARD.decode(bytes.get(..len)?).ok()?, now)
+    }
+
+    fn decode_bare(mut bytes: &[u8], now: Nanos) -> Option<BlockToken> {
         let tag = bytes.try_get_u8().ok()?;
         let uid = Uid(bytes.try_get_u32().ok()?);
         let mut number = || bytes.try_get_u64().ok();
@@ -107,8 +141,10 @@ impl BlockToken {
             },
             _ => return None,
         };
+        let real_user = bytes.try_get_u32().ok().map(Uid);
         (bytes.is_empty() && now.seconds() < expires_at).then_some(BlockToken {
             uid,
+            real_user,
             block: BlockId { inode, start },
             access,
             expires_at,
@@ -147,7 +183,15 @@ mod tests {
         let reads = [View::Live, View::Snapshot { dir, at }];
         let reads = reads.map(|view| Access::Read { view, block_size });
         for access in reads.into_iter().chain([Access::Write { generation: at }]) {
-            let token = BlockToken::new(Uid(1_000), block, access);
+            let token = BlockToken::new(Uid(1_000), None, block, access);
+            let proxied = BlockToken {
+                real_user: Some(Uid(7)),
+                ..token
+            };
+            assert_eq!(
+                BlockToken::decode(&proxied.encode_for_handshake(), Nanos::now()),
+                Some(proxied)
+            );
             let (bytes, now) = (token.encode(), Nanos::now());
             assert_eq!(BlockToken::decode(&bytes, now), Some(token));
             let later = Nanos::from_parts(token.expires_at as i64, 0);
@@ -157,6 +201,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn random_bytes_are_no_token_in_hadoops_layout(first in 128..=255_u8, rest: Vec<u8>) {
+            prop_assert_eq!(BlockToken::decode(&[vec![first], rest].concat(), Nanos(0)), None);
+        }
+
         #[test]
         fn an_identifier_has_one_encoding(tag in 0u8..5, rest in prop::collection::vec(any::<u8>(), 30..60)) {
             let bytes = [&[tag][..], &rest[..]].concat();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The largest buffer that needs no permit. It holds a packet of the usual size.
-pub(super) const FREE_LEN: usize = 128 << 10;
+pub(crate) const FREE_LEN: usize = 128 << 10;
 
 /// For data that is not committed yet. It is returned at the cluster's pace, not the client's, so writers wait for it.
 const UNCOMMITTED_LEN: usize = 128 << 20;
@@ -19,14 +19,14 @@ const READ_AHEAD_LEN: usize = 64 << 20;
 const LARGE_PACKETS_LEN: usize = 48 << 20;
 
 /// Large commits in flight. Their chunks share a few connections, and dozens of them would starve each other.
-pub(super) const UPLOADS_MAX: usize = 8;
+pub(crate) const UPLOADS_MAX: usize = 8;
 
 /// A share of the budget, which is returned on drop.
-pub(super) type Permit = OwnedSemaphorePermit;
+pub(crate) type Permit = OwnedSemaphorePermit;
 
 /// A handle to the budget.
 #[derive(Clone)]
-pub(super) struct Budget {
+pub(crate) struct Budget {
     uncommitted: Arc<Semaphore>,
     read_ahead: Arc<Semaphore>,
     large_packets: Arc<Semaphore>,

@@ -48,6 +48,15 @@ impl BlockDigest {
     }
 }
 
+/// Computes the checksum of all bytes of `source`.
+pub(crate) async fn digest(mut source: Source, kind: BlockChecksumType) -> Result<Vec<u8>> {
+    let mut digest = BlockDigest::new(kind);
+    while let Some(unit) = source.next().await? {
+        digest.add(&unit.data);
+    }
+    Ok(digest.finish())
+}
+
 /// Answers with the checksum of as many bytes of the block as the request names.
 pub(super) async fn block_checksum(connection: &mut Connection, op: OpBlockChecksum) -> Result<()> {
     let options = op.block_checksum_options.unwrap_or_default();
@@ -59,17 +68,14 @@ pub(super) async fn block_checksum(connection: &mut Connection, op: OpBlockCheck
         return Err(Failure::new(TransferStatus::ErrorUnsupported, text));
     };
     let len = op.header.block.num_bytes.unwrap_or(0);
-    let mut source = Source::open(connection, &op.header, 0..len).await?;
-    let mut digest = BlockDigest::new(kind);
-    while let Some(unit) = source.next().await? {
-        digest.add(&unit.data);
-    }
+    let source = Source::open(connection, &op.header, 0..len).await?;
+    let block_checksum = digest(source, kind).await?;
     let crcs = Crcs::DEFAULT.to_message();
     let response = BlockOpResponse {
         checksum_response: Some(OpBlockChecksumResponse {
             bytes_per_crc: crcs.bytes_per_checksum,
             crc_per_block: len.div_ceil(u64::from(crcs.bytes_per_checksum)),
-            block_checksum: digest.finish(),
+            block_checksum,
             crc_type: Some(crcs.kind),
             block_checksum_options: Some(BlockChecksumOptions {
                 block_checksum_type: Some(number),

@@ -1,13 +1,14 @@
 //! Why a data transfer ends early.
 
+use crate::error::{Class, RemoteError};
 use crate::proto::TransferStatus;
 use std::io;
 
-pub(super) type Result<T> = std::result::Result<T, Failure>;
+pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 /// The failure of an operation. The connection is closed after either kind.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The client has disconnected or stalled, and gets no reply.
     Connection(io::Error),
     /// The client gets the status, if the protocol still allows it.
@@ -64,5 +65,14 @@ impl From<prost::DecodeError> for Failure {
 impl From<tokio::task::JoinError> for Failure {
     fn from(error: tokio::task::JoinError) -> Failure {
         Failure::new(TransferStatus::Error, error.to_string())
+    }
+}
+
+impl From<Failure> for RemoteError {
+    fn from(failure: Failure) -> RemoteError {
+        Class::Io.error(match failure {
+            Failure::Connection(error) => error.to_string(),
+            Failure::Refused { message, .. } => message,
+        })
     }
 }

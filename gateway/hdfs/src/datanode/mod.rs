@@ -1,29 +1,36 @@
 //! The data transfer protocol: reading, writing and checksumming blocks.
 
 mod batch;
-mod budget;
-mod checksum;
+pub(crate) mod budget;
+pub(crate) mod checksum;
+mod cipher;
 mod failure;
+mod handshake;
 mod packet;
 mod read;
 mod readers;
-mod source;
+pub(crate) mod source;
 mod wire;
 mod write;
+
+pub(crate) use handshake::{MAGIC, get_data_encryption_key};
 
 use self::budget::Budget;
 use self::failure::{Failure, Result};
 use self::readers::Readers;
 use self::wire::{read_message, within, write_message};
+use crate::auth::refusals;
 use crate::blocks::{BlockId, BlockToken};
 use crate::gateway::Gateway;
 use crate::listener::Slot;
 use crate::proto::{BaseHeader, BlockOpResponse, OpTransferBlock, TransferStatus};
+use crate::sasl::Protection;
+use crate::sasl::stream::Streams;
 use quarry_client::Client;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 
 const VERSION: u16 = 28;
 
@@ -35,7 +42,7 @@ const TRANSFER_BLOCK: u8 = 86;
 /// The state that all data streams of a gateway share.
 #[derive(Default)]
 pub(crate) struct State {
-    budget: Budget,
+    pub budget: Budget,
     readers: Readers,
 }
 
@@ -43,30 +50,30 @@ pub(crate) struct State {
 struct Connection {
     gateway: Arc<Gateway>,
     slot: Arc<Slot>,
-    input: BufReader<OwnedReadHalf>,
-    output: OwnedWriteHalf,
+    streams: Streams,
+    peer: SocketAddr,
     /// Whether the current operation has had its response. A later failure can only close the connection.
     has_responded: bool,
 }
 
 /// Serves a data transfer connection until it ends.
-pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, slot: Arc<Slot>) {
-    let peer = stream.peer_addr().ok();
-    let (input, output) = stream.into_split();
+pub(crate) async fn serve(
+    gateway: Arc<Gateway>,
+    streams: Streams,
+    peer: SocketAddr,
+    slot: Arc<Slot>,
+) -> io::Result<()> {
     let mut connection = Connection {
         gateway,
         slot,
-        input: BufReader::new(input),
-        output,
+        streams,
+        peer,
         has_responded: false,
     };
     let served = Box::pin(connection.serve_operations()).await;
     match served {
         Ok(()) => {}
-        Err(Failure::Connection(error)) => {
-            tracing::debug!(?peer, %error, "a data connection ended");
-            return;
-        }
+        Err(Failure::Connection(error)) => return Err(error),
         Err(Failure::Refused { status, message }) => {
             match status {
                 TransferStatus::Error | TransferStatus::ErrorChecksum => {
@@ -81,21 +88,39 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, slot: Arc<Sl
                 ..BlockOpResponse::default()
             };
             if !connection.has_responded && connection.respond(response).await.is_err() {
-                return;
+                return Ok(());
             }
         }
     }
     connection.close().await;
+    Ok(())
 }
 
 impl Connection {
+    /// Runs the handshake if the client starts one, and refuses a plain connection where protection is required.
+    async fn protect(&mut self) -> Result<()> {
+        if self.streams.reader.fill_buf().await?.first() == MAGIC.first() {
+            return handshake::run(&self.gateway, &mut self.streams).await;
+        }
+        if self.gateway.config.allows_plain() {
+            return Ok(());
+        }
+        let levels = Protection::list(&self.gateway.config.protection);
+        let text = format!(
+            "a plain data connection is not allowed: set dfs.data.transfer.protection={levels}"
+        );
+        refusals::login(&self.gateway, self.peer, text.clone());
+        Err(Failure::invalid(text))
+    }
+
     /// Serves reads, after which the connection can be used again, and at most one other operation.
     async fn serve_operations(&mut self) -> Result<()> {
         let timeout = self.gateway.config.limits.handshake_timeout;
+        within(timeout, self.protect()).await?;
         loop {
             self.has_responded = false;
             let mut start = [0; 3];
-            within(timeout, self.input.read_exact(&mut start)).await?;
+            within(timeout, self.streams.reader.read_exact(&mut start)).await?;
             let version = u16::from_be_bytes([start[0], start[1]]);
             if version != VERSION {
                 let text =
@@ -104,20 +129,20 @@ impl Connection {
             }
             match start[2] {
                 READ_BLOCK => {
-                    let op = within(timeout, read_message(&mut self.input)).await?;
+                    let op = within(timeout, read_message(&mut self.streams.reader)).await?;
                     read::read_block(self, op).await?;
                 }
                 WRITE_BLOCK => {
-                    let op = within(timeout, read_message(&mut self.input)).await?;
+                    let op = within(timeout, read_message(&mut self.streams.reader)).await?;
                     return write::write_block(self, op).await;
                 }
                 BLOCK_CHECKSUM => {
-                    let op = within(timeout, read_message(&mut self.input)).await?;
+                    let op = within(timeout, read_message(&mut self.streams.reader)).await?;
                     return checksum::block_checksum(self, op).await;
                 }
                 TRANSFER_BLOCK => {
                     let op: OpTransferBlock =
-                        within(timeout, read_message(&mut self.input)).await?;
+                        within(timeout, read_message(&mut self.streams.reader)).await?;
                     self.authorize(&op.header.base_header).await?;
                     // The new gateway of a pipeline can already read all that was acknowledged.
                     return self.respond(BlockOpResponse::default()).await;
@@ -143,7 +168,7 @@ impl Connection {
             ));
         };
         self.slot.establish();
-        let client = self.gateway.client_of(token.uid).await;
+        let client = self.gateway.client_of(token.uid, token.real_user).await;
         let client = client.map_err(|error| Failure::new(TransferStatus::Error, error.message))?;
         Ok((token, client))
     }
@@ -152,7 +177,7 @@ impl Connection {
     async fn respond(&mut self, response: BlockOpResponse) -> Result<()> {
         self.has_responded = true;
         let timeout = self.gateway.config.limits.stall_timeout;
-        within(timeout, write_message(&mut self.output, &response)).await
+        within(timeout, write_message(&mut self.streams.writer, &response)).await
     }
 
     /// Waits for the client to close first. Closing with unread input would reset the connection, and could discard
@@ -160,8 +185,8 @@ impl Connection {
     async fn close(mut self) {
         let timeout = self.gateway.config.limits.handshake_timeout;
         let closing = async {
-            self.output.shutdown().await?;
-            tokio::io::copy_buf(&mut self.input, &mut tokio::io::sink()).await
+            self.streams.writer.shutdown().await?;
+            tokio::io::copy_buf(&mut self.streams.reader, &mut tokio::io::sink()).await
         };
         let _closed = within(timeout, closing).await;
     }

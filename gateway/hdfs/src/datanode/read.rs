@@ -51,7 +51,7 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
         if source.is_finished() {
             pieces.push(encode_head(offset, seqno, &[], crcs).into());
         }
-        write_pieces(&mut connection.output, &pieces, timeout).await?;
+        write_pieces(&mut connection.streams.writer, &pieces, timeout).await?;
         connection.gateway.metrics.read_bytes.add(len);
         pieces.clear();
         drop((unit, rest));
@@ -61,6 +61,7 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
         unit = source.next().await?;
     }
     drop(source);
-    let _status: ClientReadStatus = within(timeout, read_message(&mut connection.input)).await?;
+    let _status: ClientReadStatus =
+        within(timeout, read_message(&mut connection.streams.reader)).await?;
     Ok(())
 }

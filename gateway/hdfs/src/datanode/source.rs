@@ -5,6 +5,7 @@ use super::budget::{Budget, FREE_LEN, Permit};
 use super::failure::{Failure, Result};
 use super::readers::OpenFile;
 use crate::blocks::{Access, opened_version};
+use crate::gateway::Gateway;
 use crate::proto::{BaseHeader, TransferStatus};
 use bytes::Bytes;
 use quarry_client::{Client, Reader};
@@ -21,13 +22,19 @@ const UNIT_LEN: usize = 1 << 20;
 const UNITS_MAX: usize = 4;
 
 /// Bytes that were read, and the memory that they take.
-pub(super) struct Unit {
+pub(crate) struct Unit {
     pub data: Bytes,
     _permit: Option<Permit>,
 }
 
+impl AsRef<[u8]> for Unit {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
 /// Yields a range in units. All but the last are multiples of [`FREE_LEN`], so no checksummed piece spans two.
-pub(super) struct Source {
+pub(crate) struct Source {
     reader: Arc<Reader>,
     budget: Budget,
     /// The range of the file that has not been requested yet.
@@ -39,7 +46,7 @@ pub(super) struct Source {
 
 impl Source {
     /// Opens a range of the block that `header` names, if its token allows that.
-    pub async fn open(
+    pub(super) async fn open(
         connection: &Connection,
         header: &BaseHeader,
         range: Range<u64>,
@@ -70,13 +77,22 @@ impl Source {
             }
             None => Arc::new(open()?),
         };
-        Ok(Source {
+        Ok(Source::new(
+            &connection.gateway,
             reader,
-            budget: connection.gateway.datanode.budget.clone(),
-            rest: start + range.start..start + range.end,
+            start + range.start..start + range.end,
+        ))
+    }
+
+    /// Reads a range of a file.
+    pub fn new(gateway: &Gateway, reader: Arc<Reader>, range: Range<u64>) -> Source {
+        Source {
+            reader,
+            budget: gateway.datanode.budget.clone(),
+            rest: range,
             in_flight: VecDeque::new(),
             depth: 0,
-        })
+        }
     }
 
     /// Returns the next unit, or `None` at the end of the range. It is an error if the file ends earlier.

@@ -60,7 +60,7 @@ pub(super) async fn write_pieces(
             len => IoSlice::advance_slices(&mut rest, len),
         }
     }
-    Ok(())
+    within(timeout, output.flush()).await
 }
 
 /// Writes a message after its length as a varint.
@@ -69,7 +69,8 @@ pub(super) async fn write_message(
     message: &impl Message,
 ) -> io::Result<()> {
     let bytes = message.encode_length_delimited_to_vec();
-    output.write_all(&bytes).await
+    output.write_all(&bytes).await?;
+    output.flush().await
 }
 
 #[cfg(test)]

@@ -60,6 +60,7 @@ async fn send_responses(
 ) -> io::Result<()> {
     while let Some(response) = queue.recv().await {
         timeout_at(response.deadline, writer.write_all(&response.bytes)).await??;
+        timeout_at(response.deadline, writer.flush()).await??;
     }
     Ok(())
 }

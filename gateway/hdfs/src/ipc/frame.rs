@@ -20,7 +20,10 @@ pub(super) const CONTEXT_ID: i32 = -3;
 pub(super) const PING_ID: i32 = -4;
 pub(super) const SASL_ID: i32 = -33;
 
-/// The longest frame of a handshake. Frames up to this length do not count against the shared memory budgets, so peers
+/// The longest frame of a handshake. Tickets from Active Directory list all groups of their user.
+pub(super) const HANDSHAKE_LEN_MAX: u32 = 64 << 10;
+
+/// Frames up to this length do not count against the shared memory budgets, so peers
 /// that exhaust those do not delay ordinary calls.
 pub(super) const SMALL_LEN: u32 = 16 << 10;
 
@@ -112,6 +115,27 @@ impl Frame {
         let mut bytes = vec![0; len as usize];
         reader.read_exact(&mut bytes).await?;
         Frame::parse(bytes.into())
+    }
+
+    /// Reads a frame of a client that is not admitted yet.
+    pub async fn read_early(reader: &mut (impl AsyncRead + Unpin)) -> Result<Frame, Close> {
+        let len = read_len(reader, HANDSHAKE_LEN_MAX).await?;
+        Frame::read(reader, len).await
+    }
+
+    /// Reads the frame of the handshake that has this call id.
+    pub async fn expect(
+        reader: &mut (impl AsyncRead + Unpin),
+        call_id: i32,
+    ) -> Result<Frame, Close> {
+        let frame = Frame::read_early(reader).await?;
+        match frame.header.call_id {
+            found if found == call_id => Ok(frame),
+            found => Err(Close::violation(
+                found,
+                format!("the handshake is incomplete: expected call id {call_id}, not {found}"),
+            )),
+        }
     }
 
     pub fn parse(mut rest: Bytes) -> Result<Frame, Close> {

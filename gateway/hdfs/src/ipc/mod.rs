@@ -3,12 +3,17 @@
 mod calls;
 mod frame;
 mod handshake;
+mod negotiation;
 #[cfg(test)]
 mod tests;
 
-use crate::auth::DigestResponse;
+pub(crate) use negotiation::Offer;
+
 use crate::config::Limits;
 use crate::error::Result;
+use crate::sasl::digest::{DigestResponse, Verified};
+use crate::sasl::rejected;
+use crate::sasl::stream::Streams;
 use bytes::Bytes;
 use frame::Close;
 use quarry_common::task::Stop;
@@ -17,7 +22,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
@@ -43,12 +48,18 @@ pub(crate) struct Request {
 pub(crate) trait Backend {
     type Session;
 
-    fn offers_simple(&self) -> bool;
+    fn offer(&self) -> Offer<'_>;
 
     async fn log_in_by_name(&self, name: &str) -> Result<Self::Session>;
 
-    /// Also returns the server's last DIGEST-MD5 message.
-    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(Self::Session, String)>;
+    async fn log_in_by_token(&self, response: &DigestResponse)
+    -> Result<(Self::Session, Verified)>;
+
+    /// Admits the user of a verified Kerberos ticket.
+    async fn log_in_by_ticket(&self, name: &str) -> Result<Self::Session>;
+
+    /// Applies the effective user of the connection, which may be empty.
+    async fn act_as(&self, session: Self::Session, name: &str) -> Result<Self::Session>;
 
     /// Runs before each call. An error that is not transient closes the connection.
     async fn check(&self, session: &mut Self::Session) -> Result<()>;
@@ -83,15 +94,18 @@ impl Shared {
 pub(crate) async fn serve(
     shared: &Arc<Shared>,
     backend: &impl Backend,
-    (reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    mut streams: Streams,
     established: impl FnOnce(),
 ) -> io::Result<()> {
-    let mut reader = BufReader::new(reader);
-    let handshake = handshake::run(backend, &mut reader, &mut writer);
+    let handshake = handshake::run(backend, &mut streams, &shared.limits);
     let session = tokio::select! {
         session = timeout(shared.limits.handshake_timeout, handshake) => session?,
         () = shared.stop.stopped() => return Ok(()),
     };
+    let Streams {
+        mut reader,
+        mut writer,
+    } = streams;
     let outcome = match session {
         Ok(session) => {
             established();
@@ -102,7 +116,7 @@ pub(crate) async fn serve(
     let (last_frame, outcome) = match outcome {
         Ok(()) => (Vec::new(), Ok(())),
         Err(Close::Broken(error)) => return Err(error),
-        Err(Close::Fatal(fatal)) => (fatal.encode(), Err(io::Error::other(fatal.error.message))),
+        Err(Close::Fatal(fatal)) => (fatal.encode(), Err(rejected(fatal.error))),
     };
     let closing = async {
         writer.write_all(&last_frame).await?;

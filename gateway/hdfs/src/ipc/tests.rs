@@ -1,10 +1,10 @@
 //! The IPC server against a scripted client, over in-memory streams and with a paused clock.
 
-use super::frame::{CONTEXT_ID, Frame, PING_ID, SASL_ID, SMALL_LEN};
+use super::frame::{CONTEXT_ID, Frame, HANDSHAKE_LEN_MAX, PING_ID, SASL_ID};
 use super::*;
-use crate::auth::respond;
 use crate::error::Class;
 use crate::proto::*;
+use crate::sasl::{Protection, digest::tests::respond};
 use proptest::prelude::*;
 use prost::Message;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -23,8 +23,20 @@ struct Mock {
 impl Backend for Mock {
     type Session = &'static str;
 
-    fn offers_simple(&self) -> bool {
-        true
+    fn offer(&self) -> Offer<'_> {
+        Offer {
+            simple: true,
+            kerberos: None,
+            protection: &[Protection::Authentication],
+        }
+    }
+
+    async fn log_in_by_ticket(&self, _: &str) -> Result<&'static str> {
+        unreachable!("Kerberos is not offered")
+    }
+
+    async fn act_as(&self, session: &'static str, _: &str) -> Result<&'static str> {
+        Ok(session)
     }
 
     async fn log_in_by_name(&self, name: &str) -> Result<&'static str> {
@@ -32,7 +44,7 @@ impl Backend for Mock {
         session.ok_or_else(|| Class::AccessControl.error("unknown"))
     }
 
-    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(&'static str, String)> {
+    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(&'static str, Verified)> {
         assert_eq!(response.identifier().unwrap(), b"id");
         let proof = response.verify(b"secret");
         Ok(("owner", proof.ok_or(Class::InvalidToken.error("wrong"))?))
@@ -80,7 +92,13 @@ impl Harness {
         let (mut stream, theirs) = tokio::io::duplex(64 << 10);
         let (shared, mock) = (Arc::clone(&self.shared), Arc::clone(&self.mock));
         tokio::spawn(async move {
-            Box::pin(serve(&shared, &*mock, tokio::io::split(theirs), || ())).await
+            Box::pin(serve(
+                &shared,
+                &*mock,
+                Streams::new(tokio::io::split(theirs)),
+                || (),
+            ))
+            .await
         });
         stream.write_all(first_bytes).await.unwrap();
         Peer(stream)
@@ -268,7 +286,7 @@ async fn a_client_without_a_token_switches_from_sasl_to_simple() {
 async fn no_call_runs_after_a_failed_or_skipped_handshake() {
     let harness = Harness::new(Limits::default());
     let with_sasl = |frame: Vec<u8>| [&b"hrpc\x09\0\xdf"[..], &frame].concat();
-    let too_long = [&b"hrpc\x09\0\0"[..], &(SMALL_LEN + 1).to_be_bytes()].concat();
+    let too_long = [&b"hrpc\x09\0\0"[..], &(HANDSHAKE_LEN_MAX + 1).to_be_bytes()].concat();
     let kerberos = with_sasl(sasl(SaslState::Initiate, "KERBEROS", None));
     let unasked = with_sasl(sasl(SaslState::Response, "TOKEN", None));
     for (start, call_id, class) in [
@@ -395,7 +413,7 @@ proptest! {
             let harness = Harness::new(limits.clone());
             let (mut ours, theirs) = tokio::io::duplex(64 << 10);
             ours.write_all(&bytes).await.unwrap();
-            let serving = serve(&harness.shared, &*harness.mock, tokio::io::split(theirs), || ());
+            let serving = serve(&harness.shared, &*harness.mock, Streams::new(tokio::io::split(theirs)), || ());
             assert!(timeout(2 * limits.idle_timeout, Box::pin(serving)).await.is_ok());
             assert_eq!(harness.shared.calls.available_permits(), limits.calls);
             assert_eq!(harness.shared.request_memory.available_permits(), limits.request_memory as usize);

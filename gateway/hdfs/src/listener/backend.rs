@@ -1,20 +1,23 @@
 //! Connects the IPC server to authentication and to the table of calls.
 
-use crate::auth::{DigestResponse, Proof, Session, policy};
+use crate::auth::{Proof, Session, policy};
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::gateway::Gateway;
-use crate::ipc::{Backend, Execution, Request};
+use crate::ipc::{Backend, Execution, Offer, Request};
 use crate::namenode;
+use crate::sasl::digest::{DigestResponse, Verified};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 const DATANODE_PROTOCOL: &str = "org.apache.hadoop.hdfs.protocol.ClientDatanodeProtocol";
 
-const PROTOCOLS: [&str; 3] = [
+const PROTOCOLS: [&str; 5] = [
     "org.apache.hadoop.hdfs.protocol.ClientProtocol",
     DATANODE_PROTOCOL,
     "org.apache.hadoop.ha.HAServiceProtocol",
+    "org.apache.hadoop.security.RefreshUserMappingsProtocol",
+    "org.apache.hadoop.tools.GetUserMappingsProtocol",
 ];
 
 /// A gateway as one peer sees it.
@@ -26,15 +29,27 @@ pub(super) struct GatewayBackend {
 impl Backend for GatewayBackend {
     type Session = Session;
 
-    fn offers_simple(&self) -> bool {
-        policy::simple_for(&self.gateway.config, self.peer.ip()).is_ok()
+    fn offer(&self) -> Offer<'_> {
+        Offer {
+            simple: policy::simple_for(&self.gateway.config, self.peer.ip()).is_ok(),
+            kerberos: self.gateway.kerberos.as_ref(),
+            protection: &self.gateway.config.protection,
+        }
     }
 
     async fn log_in_by_name(&self, name: &str) -> Result<Session> {
-        Session::by_name(&self.gateway, self.peer.ip(), name).await
+        Session::new(&self.gateway, Proof::Name(self.peer.ip()), name).await
     }
 
-    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(Session, String)> {
+    async fn log_in_by_ticket(&self, name: &str) -> Result<Session> {
+        Session::new(&self.gateway, Proof::Ticket, name).await
+    }
+
+    async fn act_as(&self, session: Session, name: &str) -> Result<Session> {
+        session.act_as(&self.gateway, name, self.peer.ip()).await
+    }
+
+    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(Session, Verified)> {
         Session::by_token(&self.gateway, response).await
     }
 
@@ -44,14 +59,8 @@ impl Backend for GatewayBackend {
 
     fn call(&self, session: &Session, request: Request) -> Execution {
         let call = Call {
-            gateway: Arc::clone(&self.gateway),
-            client: self.gateway.client.act_as(session.caller.clone()),
-            user: Arc::clone(&session.user),
-            caller: session.caller.clone(),
-            key: request.key,
             is_retry: request.is_retry,
-            peer: self.peer,
-            proof: session.proof.clone(),
+            ..Call::new(&self.gateway, session, self.peer, request.key)
         };
         Box::pin(async move {
             let (protocol, method) = (request.protocol.as_str(), request.method.as_str());

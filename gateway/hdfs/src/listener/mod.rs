@@ -2,7 +2,9 @@
 
 mod backend;
 
+use crate::auth::refusals;
 use crate::gateway::Gateway;
+use crate::sasl::stream::Streams;
 use crate::{datanode, ipc};
 use backend::GatewayBackend;
 use quarry_monitor::tcp::Acceptor;
@@ -50,23 +52,27 @@ async fn serve(
             peeked = timeout(limit, stream.peek(&mut first)) => peeked??,
             () = stop.stopped() => return Ok(()),
         };
+        let (gateway, streams) = (Arc::clone(&gateway), Streams::new(stream.into_split()));
         match first[0] {
             b'h' => {
-                let (backend, halves) = (GatewayBackend { gateway, peer }, stream.into_split());
-                Box::pin(ipc::serve(&ipc, &backend, halves, || slot.establish())).await
+                let backend = GatewayBackend { gateway, peer };
+                Box::pin(ipc::serve(&ipc, &backend, streams, || slot.establish())).await
             }
-            // The high byte of the data transfer version.
-            0 => {
+            // 0 is the high byte of the data transfer version.
+            byte if byte == 0 || byte == datanode::MAGIC[0] => {
+                let serving = datanode::serve(gateway, streams, peer, Arc::clone(&slot));
                 tokio::select! {
-                    () = Box::pin(datanode::serve(gateway, stream, Arc::clone(&slot))) => {}
-                    () = stop.stopped() => {}
+                    served = Box::pin(serving) => served,
+                    () = stop.stopped() => Ok(()),
                 }
-                Ok(())
             }
             _ => Err(io::Error::other("neither Hadoop IPC nor data transfer")),
         }
     };
     if let Some(Err(error)) = slot.evicted.run_until_cancelled(serving).await {
-        tracing::debug!(%peer, %error, "closed a connection");
+        match error.kind() {
+            io::ErrorKind::PermissionDenied => refusals::login(&gateway, peer, error.to_string()),
+            _ => tracing::debug!(%peer, %error, "closed a connection"),
+        }
     }
 }

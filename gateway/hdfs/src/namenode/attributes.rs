@@ -98,7 +98,12 @@ pub(super) async fn set_replication(
 }
 
 /// Refuses a caller who lacks any of the `rwx` bits in `want`.
-async fn require(client: &Client, path: &str, attr: &Attr, want: FsAction) -> Result<()> {
+pub(super) async fn require(
+    client: &Client,
+    path: &str,
+    attr: &Attr,
+    want: FsAction,
+) -> Result<()> {
     let read = Read::Open {
         view: client.view(),
         inode: attr.inode,

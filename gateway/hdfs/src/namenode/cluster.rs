@@ -18,9 +18,10 @@ pub(super) fn replicas(call: &Call) -> u64 {
 }
 
 pub(super) async fn get_server_defaults(
-    _: &Call,
+    call: &Call,
     _: GetServerDefaultsRequest,
 ) -> Result<GetServerDefaultsResponse> {
+    let config = &call.gateway.config;
     let server_defaults = FsServerDefaults {
         block_size: DEFAULT_LAYOUT.block_size,
         replication: DEFAULT_LAYOUT.replication.into(),
@@ -29,9 +30,13 @@ pub(super) async fn get_server_defaults(
         bytes_per_checksum: 512,
         write_packet_size: 64 << 10,
         file_buffer_size: 4 << 10,
-        encrypt_data_transfer: Some(false),
-        // The client's own setting applies. Nothing here would empty a trash.
-        trash_interval: Some(0),
+        encrypt_data_transfer: Some(config.requires_privacy()),
+        // In minutes. With 0, the client's own setting applies.
+        trash_interval: Some(
+            config
+                .trash_interval
+                .map_or(0, |interval| interval.as_secs().div_ceil(60)),
+        ),
         key_provider_uri: Some(String::new()),
         policy_id: Some(HOT_POLICY_ID),
         snapshot_trash_root_enabled: Some(false),
@@ -40,7 +45,7 @@ pub(super) async fn get_server_defaults(
 }
 
 /// Quarry tracks redundancy by placement group, so groups are counted where HDFS counts blocks.
-fn redundancy(status: &Status) -> GetFsReplicatedBlockStatsResponse {
+pub(super) fn redundancy(status: &Status) -> GetFsReplicatedBlockStatsResponse {
     let mut stats = GetFsReplicatedBlockStatsResponse {
         pending_deletion_blocks: status.doomed_chunks,
         ..GetFsReplicatedBlockStatsResponse::default()

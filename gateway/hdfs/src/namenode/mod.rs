@@ -8,6 +8,7 @@ mod cluster;
 mod concat;
 mod delete;
 mod diff;
+mod erasure;
 mod listing;
 mod mkdirs;
 mod names;
@@ -18,6 +19,8 @@ mod rename;
 mod safe_mode;
 mod snapshots;
 pub(crate) mod status;
+mod tools;
+pub(crate) mod trash;
 mod usage;
 mod xattrs;
 
@@ -26,7 +29,8 @@ pub(crate) use safe_mode::SafeMode;
 
 use crate::call::Call;
 use crate::error::{Class, Result};
-use crate::{auth, writes};
+use crate::proto::GetFileInfoRequest;
+use crate::{auth, datanode, writes};
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
@@ -98,12 +102,20 @@ table! {
 
         "getStoragePolicy" => policies::get_storage_policy,
         "getStoragePolicies" => policies::get_storage_policies,
-        "getErasureCodingPolicy" => policies::get_erasure_coding_policy,
-        "getErasureCodingPolicies" => policies::get_erasure_coding_policies,
+        "getErasureCodingPolicy" => erasure::get_policy,
+        "getErasureCodingPolicies" => erasure::get_policies,
         "getEZForPath" => policies::get_ez_for_path,
         "listEncryptionZones" => policies::list_encryption_zones,
         "getEnclosingRoot" => policies::get_enclosing_root,
-        "getDataEncryptionKey" => policies::get_data_encryption_key,
+        "getDataEncryptionKey" => datanode::get_data_encryption_key,
+
+        "getGroupsForUser" => tools::get_groups_for_user,
+        "refreshUserToGroupsMappings" => tools::refresh_users,
+        "refreshSuperUserGroupsConfiguration" => tools::refresh_users,
+        "refreshNodes" => tools::refresh_nodes,
+        "saveNamespace" => tools::save_namespace,
+        "listOpenFiles" => tools::list_open_files,
+        "listCorruptFileBlocks" => tools::list_corrupt_file_blocks,
 
         "abandonBlock" => writes::abandon_block,
         "getAdditionalDatanode" => writes::get_additional_datanode,
@@ -152,6 +164,8 @@ table! {
         "removeXAttr" => xattrs::remove_xattr,
         "setStoragePolicy" => policies::set_storage_policy,
         "unsetStoragePolicy" => policies::unset_storage_policy,
+        "setErasureCodingPolicy" => erasure::set_policy,
+        "unsetErasureCodingPolicy" => erasure::unset_policy,
 
         "allowSnapshot" => snapshots::allow_snapshot,
         "disallowSnapshot" => snapshots::disallow_snapshot,
@@ -161,10 +175,20 @@ table! {
     }
 }
 
-/// Serves one call of ClientProtocol, ClientDatanodeProtocol or HAServiceProtocol, whose method names are distinct.
+/// Serves one call of any protocol. Their method names are distinct.
 pub(crate) async fn dispatch(call: &Call, method: &str, request: Bytes) -> Result<Vec<u8>> {
     let began_at = Instant::now();
-    let (op, outcome) = execute(call, method, request).await;
+    let (op, mut outcome) = execute(call, method, request.clone()).await;
+    if let Err(error) = &mut outcome
+        && error.class == Class::AccessControl
+    {
+        // A call that has a path has it in its first field.
+        let path = GetFileInfoRequest::decode(request)
+            .ok()
+            .map(|request| request.src)
+            .filter(|path| path.starts_with('/'));
+        Box::pin(auth::refusals::denied(call, op, path, error)).await;
+    }
     let error = outcome.as_ref().err();
     let error = error.map(|error| format!("{:?}", error.class));
     let requests = &call.gateway.metrics.requests;
@@ -178,7 +202,6 @@ async fn execute(call: &Call, method: &str, request: Bytes) -> (&'static str, Re
         return (op, answer.await);
     }
     let Some((op, answer)) = modifying(call, method, &request) else {
-        // Job submission tolerates this class, and no other, from setErasureCodingPolicy.
         let method: String = method.chars().take(100).collect();
         let text = format!("Unknown method {method}: Quarry's HDFS gateway does not support it");
         return ("unknown", Err(Class::NoSuchMethod.error(text)));

@@ -134,7 +134,7 @@ pub(super) fn is_visible(kind: FileKind) -> bool {
     matches!(kind, FileKind::File | FileKind::Directory)
 }
 
-pub(super) fn not_found(path: &str) -> RemoteError {
+pub(crate) fn not_found(path: &str) -> RemoteError {
     Class::FileNotFound.error(format!("File does not exist: {path}"))
 }
 

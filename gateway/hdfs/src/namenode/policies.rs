@@ -1,4 +1,4 @@
-//! Storage policies, erasure coding and encryption zones, answered as by an HDFS that uses none of them.
+//! Storage policies and encryption zones, answered as by an HDFS that uses neither.
 
 use super::paths;
 use crate::call::Call;
@@ -59,21 +59,6 @@ pub(super) async fn unset_storage_policy(
     Ok(UnsetStoragePolicyResponse {})
 }
 
-pub(super) async fn get_erasure_coding_policy(
-    call: &Call,
-    request: GetErasureCodingPolicyRequest,
-) -> Result<GetErasureCodingPolicyResponse> {
-    paths::find(call, &request.src).await?;
-    Ok(GetErasureCodingPolicyResponse {})
-}
-
-pub(super) async fn get_erasure_coding_policies(
-    _: &Call,
-    _: GetErasureCodingPoliciesRequest,
-) -> Result<GetErasureCodingPoliciesResponse> {
-    Ok(GetErasureCodingPoliciesResponse {})
-}
-
 /// The path need not exist.
 pub(super) async fn get_ez_for_path(
     _: &Call,
@@ -97,12 +82,4 @@ pub(super) async fn get_enclosing_root(
     Ok(GetEnclosingRootResponse {
         enclosing_root_path: Some("/".to_owned()),
     })
-}
-
-/// Data transfer is not encrypted.
-pub(super) async fn get_data_encryption_key(
-    _: &Call,
-    _: GetDataEncryptionKeyRequest,
-) -> Result<GetDataEncryptionKeyResponse> {
-    Ok(GetDataEncryptionKeyResponse {})
 }

@@ -1,6 +1,6 @@
 //! Both renames of HDFS. Each takes one round trip in the common case, and looks for the cause only after a failure.
 
-use super::{once, paths};
+use super::{once, paths, trash};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
@@ -61,10 +61,13 @@ pub(super) async fn rename(call: &Call, request: RenameRequest) -> Result<Rename
     }
 }
 
-/// Can replace a file or an empty directory, and throws on every failure. A move to the trash is an ordinary rename.
+/// Can replace a file or an empty directory, and throws on every failure.
 pub(super) async fn rename2(call: &Call, request: Rename2Request) -> Result<Rename2Response> {
     let from = paths::live_path(call, &request.src).await?;
     let to = paths::live_path(call, &request.dst).await?;
+    if request.move_to_trash == Some(true) && !once::is_repeated(call).await? {
+        Box::pin(trash::check_deletable(call, &from)).await?;
+    }
     let Err(error) = move_entry(call, &from, &to, request.overwrite_dest).await else {
         return Ok(Rename2Response {});
     };

@@ -5,10 +5,12 @@
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
+use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::XattrMode;
+use quarry_common::wire::meta::roles::Claim;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -31,9 +33,9 @@ impl SafeMode {
     }
 }
 
-async fn is_on(call: &Call) -> Result<bool> {
+pub(super) async fn is_on(client: &Client) -> Result<bool> {
     // Unlike reading a value, listing names needs no permission.
-    let names = call.client.list_xattr_inode(InodeId::ROOT).await?;
+    let names = client.list_xattr_inode(InodeId::ROOT).await?;
     Ok(names.iter().any(|name| name == SAFE_MODE_XATTR))
 }
 
@@ -43,7 +45,7 @@ pub(super) async fn ensure_off(call: &Call) -> Result<()> {
     if cache.off_until().is_some_and(|until| now < until) {
         return Ok(());
     }
-    if is_on(call).await? {
+    if is_on(&call.client).await? {
         let text = "Name node is in safe mode: the owner of / can end it with \
                     'hdfs dfsadmin -safemode leave'";
         return Err(Class::SafeMode.error(text));
@@ -54,8 +56,10 @@ pub(super) async fn ensure_off(call: &Call) -> Result<()> {
 
 async fn switch(call: &Call, on: bool) -> Result<bool> {
     let (client, root) = (&call.client, InodeId::ROOT);
-    if !call.caller.superuser && client.stat_inode(root).await?.uid != call.caller.uid {
-        let text = "Permission denied: only the owner of / can enter or leave safe mode";
+    let is_superuser = call.caller.superuser || call.caller.has_claim(Claim::SuperuserOf(root));
+    if !is_superuser && client.stat_inode(root).await?.uid != call.caller.uid {
+        let text =
+            "Permission denied: only the owner or superuser of / can enter or leave safe mode";
         return Err(Class::AccessControl.error(text));
     }
     if on {
@@ -76,7 +80,7 @@ pub(super) async fn set_safe_mode(
     request: SetSafeModeRequest,
 ) -> Result<SetSafeModeResponse> {
     let result = match SafeModeAction::from_number(request.action) {
-        Some(SafeModeAction::SafemodeGet) => is_on(call).await?,
+        Some(SafeModeAction::SafemodeGet) => is_on(&call.client).await?,
         Some(action) => switch(call, action == SafeModeAction::SafemodeEnter).await?,
         None => {
             let text = format!("unknown safe mode action {}", request.action);

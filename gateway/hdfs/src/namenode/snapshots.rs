@@ -192,7 +192,7 @@ async fn snapshottable_status(
     dir: InodeId,
 ) -> Result<Option<SnapshottableDirectoryStatus>> {
     let attr = call.client.stat_inode(dir).await?;
-    if attr.uid != call.caller.uid && !call.caller.superuser {
+    if attr.uid != call.caller.uid && !call.caller.superuser && !call.caller.has_subtrees() {
         return Ok(None);
     }
     let Some(path) = paths::path_of(&call.client, dir).await? else {

@@ -13,6 +13,9 @@ use quarry_common::wire::meta::{Attr, FileKind, Layout, NewMode};
 /// The permission bits that HDFS has: all but set-user-id and set-group-id.
 const MODE_BITS: u16 = 0o1777;
 
+/// Marks the permission of a file with an ACL for Hadoop 2, which knows no flags.
+const HAS_ACL: u32 = 1 << 12;
+
 /// Returns the permission bits of a request.
 pub(super) fn mode(permission: &FsPermission) -> u16 {
     (permission.perm & u32::from(MODE_BITS)) as u16
@@ -42,7 +45,9 @@ pub(super) fn millis(time: Nanos) -> u64 {
 /// Returns the status of a file or directory, without a name and without locations.
 pub(crate) fn file_status(call: &Call, attr: &Attr, layout: Layout) -> FileStatus {
     let common = FileStatus {
-        permission: permission(attr),
+        permission: FsPermission {
+            perm: permission(attr).perm | if attr.has_acl { HAS_ACL } else { 0 },
+        },
         owner: call.user_name(attr.uid),
         group: call.group_name(attr.gid),
         modification_time: millis(attr.mtime),

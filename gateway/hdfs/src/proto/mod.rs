@@ -12,7 +12,9 @@ mod cluster;
 mod ipc;
 mod namespace;
 mod schema;
+mod security;
 mod snapshots;
+mod tools;
 mod transfer;
 mod types;
 mod writes;
@@ -26,6 +28,8 @@ pub use snapshots::*;
 pub use transfer::*;
 pub use types::*;
 pub use writes::*;
+#[doc(hidden)]
+pub use {security::*, tools::*};
 
 /// Describes all messages and enumerations.
 pub fn declarations() -> Vec<Declaration> {
@@ -37,7 +41,10 @@ pub fn declarations() -> Vec<Declaration> {
         ipc::MESSAGES,
         ipc::ENUMERATIONS,
         namespace::MESSAGES,
+        security::MESSAGES,
+        security::ENUMERATIONS,
         snapshots::MESSAGES,
+        tools::MESSAGES,
         transfer::MESSAGES,
         transfer::ENUMERATIONS,
         types::MESSAGES,

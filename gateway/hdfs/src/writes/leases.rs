@@ -31,7 +31,7 @@ pub(super) async fn written_file(call: &Call, src: &str, id: Option<u64>) -> Res
 }
 
 /// Returns the lease of a file if the caller holds it under the name `holder`.
-pub(super) async fn own_lease(
+pub(crate) async fn own_lease(
     call: &Call,
     name: &str,
     inode: InodeId,
@@ -210,7 +210,7 @@ pub(crate) async fn is_file_closed(
         return Ok(IsFileClosedResponse { result: false });
     }
     // The caller may lack the right to write the file, so the lease is released in the name of its holder.
-    let ended = match call.gateway.client_of(lease.uid).await {
+    let ended = match call.gateway.client_of(lease.uid, None).await {
         Ok(holder) => holder.release_lease(inode, lease.generation).await,
         Err(_) => {
             call.client

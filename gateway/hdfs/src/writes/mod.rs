@@ -9,7 +9,7 @@ mod pipeline;
 mod recent;
 
 pub(crate) use leases::{
-    complete, ensure_closed, fsync, is_file_closed, recover_lease, renew_lease,
+    complete, ensure_closed, fsync, is_file_closed, own_lease, recover_lease, renew_lease,
 };
 pub(crate) use open::{append, create};
 pub(crate) use pipeline::{

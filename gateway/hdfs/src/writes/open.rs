@@ -15,13 +15,10 @@ use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved, WriteLease};
 /// The largest replication that HDFS accepts.
 const REPLICATION_MAX: u32 = 512;
 
-/// The highest replication reported to writers. From 3 on, Java's writer insists on replacing missing nodes of its
-/// pipeline, and fails if there are too few gateways. Durability does not depend on their number.
-const WRITER_REPLICATION_MAX: u16 = 2;
-
+/// Reports the length of a pipeline as the replication. With less than 3, Java's writer would not replace failed nodes.
 fn status_for_writer(call: &Call, attr: &Attr, layout: Layout) -> FileStatus {
     let layout = Layout {
-        replication: layout.replication.min(WRITER_REPLICATION_MAX),
+        replication: blocks::PIPELINE_LEN as u16,
         ..layout
     };
     file_status(call, attr, layout)

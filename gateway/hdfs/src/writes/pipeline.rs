@@ -92,11 +92,21 @@ pub(crate) async fn abandon_block(
     Ok(AbandonBlockResponse {})
 }
 
-/// Adds gateways to a pipeline, if there are others.
+/// Adds gateways to a pipeline.
 pub(crate) async fn get_additional_datanode(
     call: &Call,
     request: GetAdditionalDatanodeRequest,
 ) -> Result<GetAdditionalDatanodeResponse> {
+    // A writer also comes here when its commits fail because the file is gone.
+    if call
+        .client
+        .stat_inode(BlockId::of(&request.blk)?.inode)
+        .await?
+        .links
+        == 0
+    {
+        return Err(Class::FileNotFound.error(format!("File does not exist: {}", request.src)));
+    }
     let mut pipeline = bounded(&request.existings).to_vec();
     let excluded = [&pipeline[..], bounded(&request.excludes)].concat();
     let count = PIPELINE_LEN.min(request.num_additional_nodes as usize);

@@ -5,7 +5,7 @@ use anyhow::Result;
 use quarry_tests::hdfs::Site;
 
 /// These need a bulk delete of more than one path, which the HDFS client lacks. They skip themselves on HDFS too.
-const SKIPPED: &[&str] = &[
+pub const SKIPPED: &[&str] = &[
     "BulkDelete.testChildPaths",
     "BulkDelete.testDeletePathsDirectory",
     "BulkDelete.testDeleteSamePathsMoreThanOnce",

@@ -2,10 +2,12 @@
 
 mod commands;
 mod contract;
+mod daily_work;
 mod long;
 mod namespace;
 mod protocols;
 mod scenarios;
+mod secured;
 mod tools;
 mod trust;
 

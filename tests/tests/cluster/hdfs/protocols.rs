@@ -7,7 +7,7 @@ use quarry_tests::run::ok;
 use std::collections::BTreeMap;
 
 /// A field of a message, or a value of an enumeration.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 struct Field<'a> {
     label: &'a str,
     kind: &'a str,
@@ -51,13 +51,13 @@ fn messages_match_hadoops_descriptors() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let output = ok(&mut Hadoop::new(scratch.path(), &[])?.java("Protocols"))?;
     let listing = String::from_utf8(output.stdout)?;
-    let mut hadoop = parse(&listing)?;
+    let hadoop = parse(&listing)?;
 
     let ours = declarations();
     ensure!(!ours.is_empty());
     for declaration in ours {
         let message = declaration.name;
-        let theirs = hadoop.remove(message);
+        let theirs = hadoop.get(message).cloned();
         let mut theirs = theirs.with_context(|| format!("Hadoop has no {message}"))?;
         for &(number, label, kind, name) in declaration.fields {
             let (field, expected) = (Field::new(label, kind, name), theirs.remove(&number));

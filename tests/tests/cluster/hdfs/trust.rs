@@ -19,13 +19,13 @@ const CLOSED: &str = "hdfs://127.0.0.1:8031";
 const DENIED: &str = "AccessControlException";
 
 /// A JVM that runs `Trust.java`.
-struct Clients {
+pub struct Clients {
     process: Child,
     answers: Lines<BufReader<ChildStdout>>,
 }
 
 impl Clients {
-    fn start(site: &Site) -> Result<Clients> {
+    pub fn start(site: &Site) -> Result<Clients> {
         let mut java = site.hadoop.java("Trust");
         let mut process = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let answers = BufReader::new(process.stdout.take().context("no output")?).lines();
@@ -37,7 +37,7 @@ impl Clients {
         Ok(self.answers.next().context("the JVM has ended")??)
     }
 
-    fn expect(&mut self, line: &str, expected: &str) -> Result<()> {
+    pub fn expect(&mut self, line: &str, expected: &str) -> Result<()> {
         let answer = self.ask(line)?;
         ensure!(answer == expected, "{line}: {answer}, not {expected}");
         Ok(())
@@ -74,7 +74,23 @@ fn names_are_trusted_only_where_allowed(site: &Site, clients: &mut Clients) -> R
         clients.expect(&format!("{name} mkdir /all/anna/inside"), DENIED)?;
         clients.expect(&format!("anna mkdir /all/{name}"), "hadoop")?;
     }
-    clients.log_in("proxy", ["proxy", LENIENT, "anna"], DENIED)?;
+    clients.log_in(
+        "proxy",
+        ["proxy", LENIENT, "anna"],
+        "AuthorizationException",
+    )?;
+    site.dev.ok(["user", "add", "hive"])?;
+    site.dev.ok(["user", "add", "hdfs"])?;
+    site.dev.ok(["user", "superuser", "hdfs", "/"])?;
+    site.dev
+        .ok(["user", "proxy", "hive", "--user", "anna,hdfs"])?;
+    clients.log_in("allowed", ["proxy", STRICT, "anna"], "anna")?;
+    clients.log_in("superuser", ["simple", STRICT, "hdfs"], DENIED)?;
+    clients.log_in("indirect", ["proxy", STRICT, "hdfs"], DENIED)?;
+    site.dev.ok(["user", "proxy", "hive", "--remove"])?;
+    wait_until("the rule ends", || {
+        Ok(clients.ask("allowed mkdir /all")? == "AuthorizationException")
+    })?;
     clients.log_in("outside", ["simple", CLOSED, "anna"], DENIED)?;
     clients.expect("anna fetch /dev/null", "none")?;
     site.dev.ok(["user", "add", "newcomer"])?;

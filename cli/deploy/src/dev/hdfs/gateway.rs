@@ -36,6 +36,7 @@ pub async fn start(admin: ClientFile, listen: SocketAddr) -> Result<(SocketAddr,
     let client = Client::connect_with(file, Options::default()).await?;
     let mut config = Config::default();
     config.listen = listen;
+    config.simple_superusers = true;
     config.simple = Some(Simple {
         networks: Network::loopback(),
         fallback_user: Some(job_user),

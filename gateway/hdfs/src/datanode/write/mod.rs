@@ -61,7 +61,11 @@ pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -
         written_bytes: &connection.gateway.metrics.written_bytes,
     };
     stream
-        .run(&mut connection.input, &mut connection.output, file)
+        .run(
+            &mut connection.streams.reader,
+            &mut connection.streams.writer,
+            file,
+        )
         .await
 }
 

@@ -222,7 +222,8 @@ impl Stream {
             ack.seqno = *seqno;
             bytes.extend(ack.encode_length_delimited_to_vec());
         }
-        within(self.stall_timeout, output.write_all(&bytes)).await
+        within(self.stall_timeout, output.write_all(&bytes)).await?;
+        within(self.stall_timeout, output.flush()).await
     }
 }
 

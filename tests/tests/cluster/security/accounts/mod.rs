@@ -4,6 +4,7 @@ mod access_keys;
 mod gateway;
 mod groups;
 mod revocation;
+mod roles;
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile};

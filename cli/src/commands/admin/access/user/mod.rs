@@ -1,7 +1,9 @@
 //! `quarry user`: manages users and issues their client files.
 
 mod key;
+mod roles;
 pub mod show;
+mod sync;
 
 use crate::context::Context;
 use anyhow::{Context as _, Result, anyhow};
@@ -55,6 +57,11 @@ enum Action {
         #[arg(value_parser = name)]
         name: String,
     },
+    Sync(sync::Import),
+    Superuser(roles::Superuser),
+    Proxy(roles::Proxy),
+    /// List the superusers and the proxy rules
+    Roles,
     /// Manage the access keys with which users sign S3 requests
     Key {
         #[command(subcommand)]
@@ -168,6 +175,32 @@ impl User {
                     true => context.print_json(&show::json(&accounts, user)),
                     false => context.print(&show::details(&accounts, user, &[])),
                 }
+            }
+            Action::Sync(command) => {
+                context
+                    .with_client(async |client: &Client| {
+                        Box::pin(command.run(context, client)).await
+                    })
+                    .await
+            }
+            Action::Superuser(command) => {
+                context
+                    .with_client(async |client: &Client| {
+                        Box::pin(command.run(context, client)).await
+                    })
+                    .await
+            }
+            Action::Proxy(command) => {
+                context
+                    .with_client(async |client: &Client| {
+                        Box::pin(command.run(context, client)).await
+                    })
+                    .await
+            }
+            Action::Roles => {
+                context
+                    .with_client(async |client: &Client| roles::list(context, client).await)
+                    .await
             }
             Action::Key { action } => Box::pin(action.run(context)).await,
             Action::Revoke { name, force } => {

@@ -1,11 +1,13 @@
 //! `quarry gateway hdfs config`: Hadoop's client configuration, with failover between gateways.
 
+use super::security::Security;
 use super::{distinct, live_addresses, values};
 use crate::context::Context;
 use crate::output::format::counted;
 use anyhow::{Context as _, Result, bail};
 use quarry_client::Client;
-use quarry_common::durable;
+use quarry_common::wire::meta::{GatewayOp, GatewayReply};
+use quarry_common::{Code, durable};
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 
@@ -32,6 +34,8 @@ pub struct Config {
     /// Replace files in DIR that have other contents
     #[arg(long, requires = "out")]
     force: bool,
+    #[command(flatten)]
+    security: Security,
 }
 
 /// One of Hadoop's configuration files.
@@ -43,10 +47,17 @@ struct SiteFile {
 impl Config {
     /// Runs the command. It contacts the cluster only if no gateway is given.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let live = async |client: &Client| live_addresses(client).await;
-        let gateways = match self.gateways.is_empty() {
+        let live = async |client: &Client| {
+            let published = match client.gateway_request(GatewayOp::Published).await {
+                Ok(GatewayReply::Published(published)) => published,
+                Err(error) if error.code != Code::NotSupported => return Err(error.into()),
+                _ => Vec::new(),
+            };
+            Ok((live_addresses(client).await?, published))
+        };
+        let (gateways, mut published) = match self.gateways.is_empty() {
             true => context.with_client(live).await?,
-            false => distinct(self.gateways),
+            false => (distinct(self.gateways), Vec::new()),
         };
         if gateways.is_empty() {
             bail!(
@@ -55,7 +66,30 @@ impl Config {
             );
         }
         let name = &self.name_service;
-        let files = site_files(name, &gateways);
+        published.retain(|(gateway, _)| gateways.contains(&gateway.address));
+        let [mut core, mut hdfs] = site_files(name, &gateways);
+        for (key, value) in self.security.properties(&published)? {
+            let file = if key.starts_with("dfs.") {
+                &mut hdfs
+            } else {
+                &mut core
+            };
+            file.properties.push((key.to_owned(), value));
+        }
+        for (number, address) in (1..).zip(&gateways) {
+            let own = published
+                .iter()
+                .find(|(gateway, _)| gateway.address == *address);
+            if let Some((scheme, address)) =
+                own.and_then(|(_, settings)| settings.url.split_once("://"))
+            {
+                hdfs.properties.push((
+                    format!("dfs.namenode.{scheme}-address.{name}.gateway{number}"),
+                    address.to_owned(),
+                ));
+            }
+        }
+        let files = [core, hdfs];
         if let Some(dir) = &self.out {
             write(dir, &files, self.force)?;
         }

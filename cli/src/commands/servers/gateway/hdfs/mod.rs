@@ -1,6 +1,7 @@
 //! `quarry gateway hdfs`: runs an HDFS gateway, and writes the files that its clients need.
 
 mod config;
+mod security;
 mod serve;
 mod token;
 mod values;
@@ -17,8 +18,8 @@ use quarry_client::Client;
 /// beside each dataserver, with the client file of a gateway user. All gateways
 /// are active.
 ///
-/// Clients need a token file unless --simple admits them. The connections of HDFS
-/// clients are not encrypted, and Kerberos is not supported.
+/// Clients log in with Kerberos (--keytab), a token file, or a name (--simple).
+/// Their connections are encrypted only with --protection privacy.
 ///
 /// Example:
 ///   quarry user add hdfs-gateway --gateway --out gateway.toml
@@ -31,7 +32,7 @@ pub struct Hdfs {
     #[command(subcommand)]
     action: Option<Action>,
     #[command(flatten)]
-    serve: serve::Serve,
+    serve: Box<serve::Serve>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -4,12 +4,15 @@ use super::values;
 use crate::commands::admin::access::user;
 use crate::commands::servers::gateway::service::{self, Running};
 use crate::context::Context;
+use crate::parse::{local, value};
 use anyhow::Result;
 use quarry_client::{Client, Options};
-use quarry_hdfs::{Config, Network, Server, Simple};
+use quarry_hdfs::{Config, Kerberos, Network, Principal, Protection, Server, Simple, Web};
 use quarry_monitor::http::parse_listen;
 use serde_json::json;
 use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub struct Serve {
@@ -34,6 +37,38 @@ pub struct Serve {
     /// With --simple, the ordinary user that root, admins and unknown names act as [default: refuse them]
     #[arg(long, value_name = "USER", requires = "simple", value_parser = user::name)]
     simple_user: Option<String>,
+    /// With --simple, also admit the names of superusers ('quarry user superuser')
+    #[arg(long, requires = "simple")]
+    simple_superusers: bool,
+    /// Accept Kerberos tickets, with the keys in this file
+    #[arg(long, value_name = "FILE", requires = "principal", value_parser = local::parser())]
+    keytab: Option<PathBuf>,
+    /// This gateway's principal in --keytab; _HOST stands for the name in --advertise, or else --host
+    #[arg(long, value_name = "SERVICE/HOST@REALM", requires = "keytab")]
+    principal: Option<Principal>,
+    /// Levels that clients may choose for calls and data: authentication, integrity, privacy
+    #[arg(
+        long,
+        value_name = "LEVEL",
+        value_delimiter = ',',
+        default_value = "authentication"
+    )]
+    protection: Vec<Protection>,
+    /// How long the token of a Kerberos client lasts without a renewal
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = value::duration)]
+    token_renew_interval: Duration,
+    /// Make clients use the trash, and delete its entries after this time (0: off)
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = value::duration)]
+    trash_interval: Duration,
+    /// Serve WebHDFS and 'hdfs fsck', such as on 0.0.0.0:9870 [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
+    http_listen: Option<SocketAddr>,
+    /// Serve WebHDFS over HTTPS with the certificate chain in this PEM file, which is read again every minute
+    #[arg(long, value_name = "FILE", requires_all = ["tls_key", "http_listen"], value_parser = local::parser())]
+    tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of --tls-cert
+    #[arg(long, value_name = "FILE", requires = "tls_cert", value_parser = local::parser())]
+    tls_key: Option<PathBuf>,
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9430 [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
     metrics_listen: Option<SocketAddr>,
@@ -51,7 +86,11 @@ impl Serve {
         let start = async move |client: Client| -> quarry_common::Result<Running> {
             let server = Server::start(client, config).await?;
             let (address, listen) = (server.advertised_address(), server.local_address());
-            let json = json!({ "ready": true, "address": address, "listen": listen.to_string() });
+            let mut json =
+                json!({ "ready": true, "address": address, "listen": listen.to_string() });
+            if let Some(url) = server.web_url() {
+                json["webhdfs"] = url.into();
+            }
             Ok(Running {
                 url: format!("hdfs://{address}"),
                 json,
@@ -68,6 +107,16 @@ impl Serve {
         let mut config = Config::default();
         config.listen = self.listen;
         config.advertise = self.advertise;
+        config.simple_superusers = self.simple_superusers;
+        config.kerberos = self
+            .keytab
+            .zip(self.principal)
+            .map(|(keytab, principal)| Kerberos { keytab, principal });
+        config.protection = self.protection;
+        config.token_renew_interval = self.token_renew_interval;
+        config.trash_interval = Some(self.trash_interval).filter(|interval| !interval.is_zero());
+        let tls = self.tls_cert.zip(self.tls_key);
+        config.web = self.http_listen.map(|listen| Web { listen, tls });
         if !self.simple.is_empty() {
             config.simple = Some(Simple {
                 networks: self.simple,

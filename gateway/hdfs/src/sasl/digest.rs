@@ -1,15 +1,15 @@
-//! The server side of DIGEST-MD5 (RFC 2831), for authentication only.
+//! The server side of DIGEST-MD5 (RFC 2831).
 //!
 //! Hadoop sends a token's identifier as the user name and uses its password as the password, both in base64.
 
+use super::digest_layer::{Algorithm, layer};
+use super::{Layer, Protection};
 use crate::error::{Class, Result};
 use aws_lc_rs::constant_time;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use std::collections::HashMap;
-
-pub(crate) const REALM: &str = "default";
 
 /// The limit of the RFC.
 const RESPONSE_LEN_MAX: usize = 4_096;
@@ -18,19 +18,28 @@ const RESPONSE_LEN_MAX: usize = 4_096;
 #[derive(Debug)]
 pub(crate) struct DigestChallenge {
     nonce: String,
+    levels: Vec<Protection>,
 }
 
 impl DigestChallenge {
-    pub fn new(random: u128) -> DigestChallenge {
+    pub fn new(random: u128, allowed: &[Protection]) -> DigestChallenge {
         DigestChallenge {
             nonce: format!("{random:032x}"),
+            levels: Protection::ALL
+                .into_iter()
+                .filter(|level| allowed.contains(level))
+                .collect(),
         }
     }
 
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let nonce = &self.nonce;
-        format!(r#"realm="{REALM}",nonce="{nonce}",qop="auth",charset=utf-8,algorithm=md5-sess"#)
-            .into_bytes()
+    pub fn to_bytes(&self, realm: &str) -> Vec<u8> {
+        let qop: Vec<_> = self.levels.iter().map(|level| level.qop()).collect();
+        let (nonce, qop) = (&self.nonce, qop.join(","));
+        let ciphers = match self.levels.contains(&Protection::Privacy) {
+            true => r#"cipher="3des,rc4","#,
+            false => "",
+        };
+        format!(r#"realm="{realm}",nonce="{nonce}",qop="{qop}",charset=utf-8,{ciphers}algorithm=md5-sess"#).into_bytes()
     }
 
     /// Parses a response, and checks that it answers this challenge.
@@ -40,9 +49,21 @@ impl DigestChallenge {
             let mut fields = directives(text.filter(|text| text.len() <= RESPONSE_LEN_MAX)?)?;
             let is_acceptable = *fields.get("nonce")? == self.nonce
                 && fields.get("nc")? == "00000001"
-                && fields.get("qop").is_none_or(|qop| qop == "auth")
-                && !fields.contains_key("authzid");
+                && fields
+                    .get("authzid")
+                    .is_none_or(|id| Some(id) == fields.get("username"));
+            let qop = fields.get("qop").map_or("auth", String::as_str);
+            let protection = *self.levels.iter().find(|level| level.qop() == qop)?;
+            let algorithm = match (protection, fields.get("cipher").map(String::as_str)) {
+                (Protection::Privacy, Some("3des")) => Some(Algorithm::TripleDes),
+                (Protection::Privacy, Some("rc4")) => Some(Algorithm::Rc4),
+                (Protection::Privacy, _) => return None,
+                _ => None,
+            };
             is_acceptable.then_some(DigestResponse {
+                protection,
+                algorithm,
+                authzid: fields.remove("authzid"),
                 username: fields.remove("username")?,
                 realm: fields.remove("realm").unwrap_or_default(),
                 nonce: fields.remove("nonce")?,
@@ -52,9 +73,10 @@ impl DigestChallenge {
             })
         };
         parse().ok_or_else(|| {
-            Class::Sasl.error(
-                "invalid DIGEST-MD5 response: a Quarry gateway supports only hadoop.rpc.protection=authentication",
-            )
+            Class::Sasl.error(format!(
+                "invalid DIGEST-MD5 response: the gateway requires the protection {}",
+                Protection::list(&self.levels)
+            ))
         })
     }
 }
@@ -103,10 +125,21 @@ fn hex_md5_of(parts: &[&[u8]]) -> String {
     format!("{:032x}", u128::from_be_bytes(md5_of(parts)))
 }
 
+/// The result of a successful login.
+pub(crate) struct Verified {
+    /// Shows the client that the server knows the password too.
+    pub proof: String,
+    pub layer: Option<Layer>,
+}
+
 /// A client's answer to a [`DigestChallenge`].
 #[derive(Debug)]
 pub(crate) struct DigestResponse {
-    username: String,
+    pub protection: Protection,
+    algorithm: Option<Algorithm>,
+    pub username: String,
+    /// Java repeats the user name here on data connections.
+    authzid: Option<String>,
     realm: String,
     nonce: String,
     client_nonce: String,
@@ -120,9 +153,14 @@ impl DigestResponse {
         STANDARD.decode(&self.username).ok()
     }
 
-    /// If the client knows this token password, returns the proof that the server knows it too.
-    pub fn verify(&self, password: &[u8]) -> Option<String> {
-        self.verify_text(&STANDARD.encode(password))
+    /// Checks that the client knows this token password.
+    pub fn verify(&self, password: &[u8]) -> Option<Verified> {
+        let password = STANDARD.encode(password);
+        let is_protected = self.protection != Protection::Authentication;
+        Some(Verified {
+            proof: self.verify_text(&password)?,
+            layer: is_protected.then(|| layer(&self.session_secret(&password), self.algorithm)),
+        })
     }
 
     fn verify_text(&self, password: &str) -> Option<String> {
@@ -131,17 +169,30 @@ impl DigestResponse {
         Some(format!("rspauth={}", self.compute(password, "")))
     }
 
+    /// H(A1) of the RFC.
+    fn session_secret(&self, password: &str) -> [u8; 16] {
+        let secret = md5_of(&[self.username.as_str(), &self.realm, password].map(str::as_bytes));
+        let mut parts = vec![&secret, self.nonce.as_bytes(), self.client_nonce.as_bytes()];
+        parts.extend(self.authzid.as_deref().map(str::as_bytes));
+        md5_of(&parts)
+    }
+
     fn compute(&self, password: &str, method: &str) -> String {
         let (nonce, client_nonce) = (self.nonce.as_bytes(), self.client_nonce.as_bytes());
-        let secret = md5_of(&[self.username.as_str(), &self.realm, password].map(str::as_bytes));
-        let session = hex_md5_of(&[&secret, nonce, client_nonce]);
-        let request = hex_md5_of(&[method.as_bytes(), self.uri.as_bytes()]);
+        let session = format!(
+            "{:032x}",
+            u128::from_be_bytes(self.session_secret(password))
+        );
+        let request = match self.protection {
+            Protection::Authentication => hex_md5_of(&[method.as_bytes(), self.uri.as_bytes()]),
+            _ => hex_md5_of(&[method.as_bytes(), self.uri.as_bytes(), &[b'0'; 32]]),
+        };
         hex_md5_of(&[
             session.as_bytes(),
             nonce,
             b"00000001",
             client_nonce,
-            b"auth",
+            self.protection.qop().as_bytes(),
             request.as_bytes(),
         ])
     }
@@ -156,6 +207,9 @@ pub(crate) mod tests {
     pub fn respond(challenge: &[u8], identifier: &[u8], password: &[u8]) -> Vec<u8> {
         let fields = directives(std::str::from_utf8(challenge).unwrap()).unwrap();
         let response = DigestResponse {
+            protection: Protection::Authentication,
+            algorithm: None,
+            authzid: None,
             username: STANDARD.encode(identifier),
             realm: fields["realm"].clone(),
             nonce: fields["nonce"].clone(),
@@ -177,6 +231,7 @@ pub(crate) mod tests {
     fn example_challenge() -> DigestChallenge {
         DigestChallenge {
             nonce: "OA6MG9tEQGm2hh".to_owned(),
+            levels: vec![Protection::Authentication],
         }
     }
 
@@ -193,7 +248,12 @@ pub(crate) mod tests {
 
     #[test]
     fn replays_and_unsupported_options_are_refused() {
-        let replayed = DigestChallenge::new(1).parse_response(EXAMPLE.as_bytes());
+        let replayed = DigestChallenge::new(1, &Protection::ALL).parse_response(EXAMPLE.as_bytes());
+        let private = DigestChallenge {
+            levels: vec![Protection::Privacy],
+            ..example_challenge()
+        };
+        assert!(private.parse_response(EXAMPLE.as_bytes()).is_err());
         assert!(replayed.is_err());
         for tail in ["-conf", ",authzid=root", ",username=root", ",x=\"open"] {
             let text = format!("{EXAMPLE}{tail}");

@@ -1,0 +1,123 @@
+//! Authenticates an HTTP request: by a delegation token, SPNEGO, the cookie of an earlier SPNEGO login, or a name.
+
+use super::Connection;
+use super::params::Params;
+use crate::auth::{Proof, Session, Signer, policy};
+use crate::error::{Class, Result};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use http::HeaderMap;
+use http::header::{self, AUTHORIZATION, SET_COOKIE, WWW_AUTHENTICATE};
+use quarry_common::time::Nanos;
+
+/// The name of the cookie, and of the parameter that carries it through a redirect.
+pub(super) const COOKIE: &str = "hadoop.auth";
+
+/// As in Hadoop.
+const COOKIE_LIFETIME_SECONDS: u64 = 10 * 3_600;
+
+/// An authenticated user.
+pub(super) struct Login {
+    pub session: Session,
+    /// The proof of a Kerberos login.
+    pub cookie: Option<String>,
+    /// For the response.
+    pub headers: HeaderMap,
+}
+
+/// Hadoop's clients parse these fields. Nothing else that the gateway signs starts with `u=`.
+fn new_cookie(signer: &Signer, user: &str) -> String {
+    let expiry = (Nanos::now().seconds() + COOKIE_LIFETIME_SECONDS) * 1_000;
+    let fields = format!("u={user}&p={user}&t=kerberos&e={expiry}");
+    format!(
+        "{fields}&s={}",
+        URL_SAFE_NO_PAD.encode(signer.sign(fields.as_bytes()))
+    )
+}
+
+async fn cookie_user<'a>(signer: &Signer, cookie: &'a str) -> Option<&'a str> {
+    let (fields, mac) = cookie.rsplit_once("&s=")?;
+    let (user, _) = fields.strip_prefix("u=")?.split_once('&')?;
+    let expiry: u64 = fields.rsplit_once("&e=")?.1.parse().ok()?;
+    let is_valid = Nanos::now().seconds() < expiry / 1_000
+        && signer
+            .verify(fields.as_bytes(), &URL_SAFE_NO_PAD.decode(mac).ok()?)
+            .await;
+    is_valid.then_some(user)
+}
+
+fn sent_cookie(headers: &HeaderMap) -> Option<&str> {
+    let mut cookies = headers.get(header::COOKIE)?.to_str().ok()?.split(';');
+    let value = cookies.find_map(|cookie| cookie.trim().strip_prefix(COOKIE)?.strip_prefix('='))?;
+    Some(value.trim_matches('"'))
+}
+
+fn sent_ticket(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    scheme
+        .eq_ignore_ascii_case("Negotiate")
+        .then(|| STANDARD.decode(token.trim()).unwrap_or_default())
+}
+
+pub(super) async fn log_in(
+    connection: &Connection,
+    sent: &HeaderMap,
+    params: &Params,
+) -> Result<Login> {
+    let (gateway, peer) = (&connection.gateway, connection.peer.ip());
+    let (mut cookie, mut headers) = (None, HeaderMap::new());
+    let session = if params.get("delegation").is_some() {
+        Session::by_bearer(gateway, &params.token("delegation")?).await?
+    } else if gateway.kerberos.is_some()
+        && let Some(sent) = params.get(COOKIE).or_else(|| sent_cookie(sent))
+        && let Some(user) = cookie_user(&gateway.signer, sent).await
+    {
+        cookie = Some(sent.to_owned());
+        Session::new(gateway, Proof::Ticket, user).await?
+    } else if let (Some(acceptor), Some(token)) = (&gateway.kerberos, sent_ticket(sent)) {
+        let ticket = acceptor.accept(token).await?;
+        let session = Session::new(gateway, Proof::Ticket, &ticket.user).await?;
+        let value = cookie.insert(new_cookie(&gateway.signer, &session.user));
+        let secure = if connection.tls.is_some() {
+            "; Secure"
+        } else {
+            ""
+        };
+        let values = [
+            (
+                SET_COOKIE,
+                format!("{COOKIE}=\"{value}\"; Path=/; HttpOnly{secure}"),
+            ),
+            (
+                WWW_AUTHENTICATE,
+                format!("Negotiate {}", STANDARD.encode(&ticket.reply)),
+            ),
+        ];
+        headers.extend(
+            values
+                .into_iter()
+                .filter_map(|(name, text)| Some((name, text.try_into().ok()?))),
+        );
+        session
+    } else if let Some(name) = params.get("user.name").or(params.get("ugi"))
+        && policy::simple_for(&gateway.config, peer).is_ok()
+    {
+        Session::new(gateway, Proof::Name(peer), policy::check_name(name)?).await?
+    } else {
+        let text = "Authentication required: send a Kerberos ticket, a delegation token, or user.name where --simple allows that";
+        return Err(Class::Security.error(text));
+    };
+    let name = policy::check_name(params.get("doas").unwrap_or(""))?;
+    let session = session.act_as(gateway, name, peer).await?;
+    if matches!(session.proof, Proof::DelegationToken(_))
+        && !name.is_empty()
+        && name != &*session.user
+    {
+        return Err(Class::Authorization.error("a delegation token does not allow doas"));
+    }
+    Ok(Login {
+        session,
+        cookie,
+        headers,
+    })
+}
