@@ -5,6 +5,7 @@ import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.io.OutputStream;
 import java.net.URI;
+import java.security.PrivilegedExceptionAction;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
@@ -18,6 +19,7 @@ import org.apache.hadoop.fs.FSDataInputStream;
 import org.apache.hadoop.fs.FSDataOutputStream;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.security.UserGroupInformation;
 
 /**
  * The work of scripts/bench/harness/files.py through the HDFS client: Workload URI [KEY=VALUE...].
@@ -69,7 +71,9 @@ public final class Workload {
   /** Each client is another user, because the threads of one user share a connection to the NameNode. */
   private FileSystem client(int number) throws Exception {
     while (clients.size() <= number) {
-      clients.add(FileSystem.get(uri, conf, "user" + clients.size()));
+      UserGroupInformation user = UserGroupInformation.createRemoteUser("user" + clients.size());
+      user.addCredentials(UserGroupInformation.getLoginUser().getCredentials());
+      clients.add(user.doAs((PrivilegedExceptionAction<FileSystem>) () -> FileSystem.get(uri, conf)));
     }
     return clients.get(number);
   }

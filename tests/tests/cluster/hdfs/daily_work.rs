@@ -2,7 +2,8 @@
 
 use super::trust::Clients;
 use anyhow::{Result, ensure};
-use quarry_tests::hdfs::{Gateway, Site};
+use quarry_tests::cluster::Dev;
+use quarry_tests::hdfs::{Gateway, Hadoop, Site};
 use quarry_tests::run::{feed, ok, wait_until};
 
 #[test]
@@ -73,16 +74,17 @@ fn a_writer_survives_restarts_of_all_gateways() -> Result<()> {
 
 #[test]
 fn an_erasure_coding_policy_becomes_a_redundancy_policy() -> Result<()> {
-    let site = Site::start(1)?;
-    site.dev
-        .ok(["pool", "create", "cold", "--erasure", "2+1"])?;
+    let scratch = tempfile::tempdir()?;
+    let dev = Dev::start_with(&scratch.path().join("cluster"), 4, &["--hdfs", "8020"])?;
+    let hadoop = Hadoop::new(&scratch.path().join("hadoop"), &["127.0.0.1:8020"])?;
+    dev.ok(["pool", "create", "cold", "--erasure", "2+2"])?;
     let ec = |line: &str| -> Result<String> {
-        let mut java = site.hadoop.java("org.apache.hadoop.hdfs.tools.ECAdmin");
+        let mut java = hadoop.java("org.apache.hadoop.hdfs.tools.ECAdmin");
         Ok(String::from_utf8(ok(java.args(line.split(' ')))?.stdout)?)
     };
     ensure!(ec("-setPolicy -path / -policy RS-6-3-1024k").is_err());
-    ec("-setPolicy -path / -policy RS-2-1-1024k")?;
-    ensure!(ec("-getPolicy -path /")? == "RS-2-1-1024k\n");
+    ec("-setPolicy -path / -policy RS-2-2-1024k")?;
+    ensure!(ec("-getPolicy -path /")? == "RS-2-2-1024k\n");
     ec("-setPolicy -path / -replicate")?;
     ensure!(ec("-getPolicy -path /")?.contains("unspecified"));
     Ok(())

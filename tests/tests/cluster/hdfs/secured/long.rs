@@ -55,19 +55,18 @@ fn the_contract_tests_pass_over_webhdfs_as_on_hdfs() -> Result<()> {
     Ok(())
 }
 
+/// It has no reducers, because a secured shuffle needs Hadoop's native library.
 #[test]
 fn a_job_runs_as_a_proxied_user() -> Result<()> {
     let site = SecuredSite::start("privacy")?;
-    fs::write(site.realm.file("words"), "to be or not to be")?;
+    fs::write(site.realm.file("words"), "to be")?;
     ok(&mut site.realm.join(site.dev.quarry(["put", "words", "/words"])))?;
     site.realm.log_in("hive/localhost")?;
     ok(site
         .java("org.apache.hadoop.examples.WordCount")
-        .args([RENEWER, "/words", "/counts"])
+        .args([RENEWER, "-Dmapreduce.job.reduces=0", "/words", "/counts"])
         .env("HADOOP_PROXY_USER", "anna"))?;
-    ensure!(
-        site.dev.ok(["cat", "/counts/part-r-00000"])?.stdout == b"be\t2\nnot\t1\nor\t1\nto\t2\n"
-    );
+    ensure!(site.dev.ok(["cat", "/counts/part-m-00000"])?.stdout == b"to\t1\nbe\t1\n");
     site.wait_for_line(
         "audit.log",
         &[

@@ -143,8 +143,10 @@ fn unencrypted_reads_fall_back_survive_a_restart_and_end_without_a_leader() -> R
     site.cluster.kill_all(&site.cluster.running())?;
     site.cluster.keep_logs();
     site.cluster.start_all(1)?;
+    // The packets alone prove nothing: the kernel still retransmits for the sockets of the killed dataserver.
     wait_until("reads are unencrypted", || {
-        Ok(site.traffic("tcp")?.clear > 0)
+        let log = site.cluster.end_of_log("dataserver-1");
+        Ok(log.contains("encryption of reads over TCP is off") && site.traffic("tcp")?.clear > 0)
     })?;
 
     site.cluster.kill("metaserver-1")?;
