@@ -18,6 +18,9 @@ pub const REPLY_GRACE: Duration = Duration::from_millis(500);
 /// The time within which a write into the kernel's pages reaches the mount.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
 
+/// The dentries that are remembered for a file that has many hard links or is often renamed.
+const NAMES_MAX: usize = 16;
+
 /// The inodes that the kernel has cached.
 ///
 /// The kernel's inode number is the cluster's inode id. Ids are never reused, so FUSE generations
@@ -33,7 +36,7 @@ pub struct InodeTable {
 }
 
 /// What the kernel was sent about a cached inode.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct CachedInode {
     /// The permission bits last reported to the kernel. `xattrs` is from the same reply.
     mode: u16,
@@ -48,6 +51,8 @@ struct CachedInode {
     /// The last dentry through which the kernel received this inode with a long TTL for both the
     /// dentry and the attributes.
     cached_dentry: Option<DentryKey>,
+    /// The dentries through which the kernel reaches the inode without a lookup, if it checks permissions.
+    names: Vec<(InodeId, Box<[u8]>)>,
     /// The state of the file's page cache.
     pages: PageState,
     /// Whether the kernel has ever read pages of the file.
@@ -160,6 +165,7 @@ impl InodeTable {
             owners: Some(((attr.uid, attr.gid), Version(0))),
             reported_at: None,
             cached_dentry: None,
+            names: Vec::new(),
             pages: PageState::None,
             was_read: false,
             invalidated_at: None,
@@ -200,6 +206,28 @@ impl InodeTable {
             .is_some_and(|cached| cached.cached_dentry == Some(by))
     }
 
+    /// Records that the kernel caches a dentry of an inode.
+    pub fn add_name(&self, inode: InodeId, parent: InodeId, name: &[u8]) {
+        if let Some(CachedInode { names, .. }) = self.cached().get_mut(&inode) {
+            names.retain(|known| (known.0, &*known.1) != (parent, name));
+            names.truncate(NAMES_MAX - 1);
+            names.reserve_exact(1);
+            names.insert(0, (parent, name.into()));
+        }
+    }
+
+    /// Returns and forgets the dentries that [`InodeTable::add_name`] has recorded.
+    pub fn take_names(&self, inode: InodeId) -> Vec<(INodeNo, Vec<u8>)> {
+        let names = self
+            .cached()
+            .get_mut(&inode)
+            .map(|cached| std::mem::take(&mut cached.names));
+        let names = names.into_iter().flatten();
+        names
+            .map(|(parent, name)| (self.number(parent), name.into()))
+            .collect()
+    }
+
     /// Records attributes that are reported to the kernel for a cached inode.
     pub fn note(&self, attr: &Attr) {
         if let Some(cached) = self.cached().get_mut(&attr.inode) {
@@ -236,20 +264,18 @@ impl InodeTable {
 
     /// The permission bits last reported to the kernel, if that was at most `at_most` ago.
     pub fn mode(&self, inode: InodeId, at_most: Duration) -> Option<u16> {
-        self.noted(inode, at_most).map(|cached| cached.mode)
+        self.noted(inode, at_most).map(|(mode, _)| mode)
     }
 
     /// The extended-attribute flags as of the last reply, if that was at most `at_most` ago.
     pub fn xattrs(&self, inode: InodeId, at_most: Duration) -> Option<HasXattrs> {
-        self.noted(inode, at_most).map(|cached| cached.xattrs)
+        self.noted(inode, at_most).map(|(_, xattrs)| xattrs)
     }
 
-    fn noted(&self, inode: InodeId, at_most: Duration) -> Option<CachedInode> {
-        let cached = self.cached().get(&inode).copied();
-        cached.filter(|cached| {
-            let since = cached.reported_at.map(|at| at.elapsed());
-            since.is_some_and(|since| since <= at_most)
-        })
+    fn noted(&self, inode: InodeId, at_most: Duration) -> Option<(u16, HasXattrs)> {
+        let all = self.cached();
+        let cached = all.get(&inode)?;
+        (cached.reported_at?.elapsed() <= at_most).then_some((cached.mode, cached.xattrs))
     }
 
     /// Whether the inode was reported so recently that the kernel may not have instantiated it yet,

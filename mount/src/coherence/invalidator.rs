@@ -46,6 +46,9 @@ pub const PAGES_TIMEOUT: Duration = Duration::from_millis(300);
 /// which the invalidation needs.
 const LOCKED_DIR_TIMEOUT: Duration = Duration::from_millis(5);
 
+/// The longest wait for the dentries of a changed inode to expire. It is short because few changes concern the owner.
+const OWNER_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// Dentries, each as the kernel's number of the directory and a name.
 type Names = Vec<(INodeNo, Vec<u8>)>;
 
@@ -174,6 +177,19 @@ impl Invalidator {
                 Ok(_) => return,
                 Err(error) => return tracing::debug!("inode {inode}: {error}"),
             }
+        }
+    }
+
+    /// Makes the kernel look changed inodes up again. chmod(2) and similar calls check the cached owner even after the
+    /// attributes were invalidated, and would refuse a new owner.
+    async fn expire_names_of(&self, state: &MountState, inodes: &[InodeId]) {
+        let names: Names = inodes
+            .iter()
+            .flat_map(|inode| state.inodes.take_names(*inode))
+            .collect();
+        if !names.is_empty() {
+            let expiring = self.invalidate_dentries(names, DentryAction::Expire);
+            timeout(OWNER_TIMEOUT, expiring).await.ok();
         }
     }
 
@@ -316,6 +332,7 @@ impl InvalidationHandler for Invalidator {
                 self.invalidate_changed_pages(&state, *inode).await;
                 self.invalidate_attrs(&state, *inode).await;
             }
+            self.expire_names_of(&state, &changes.inodes).await;
             let mut dirs: HashMap<InodeId, Names> = HashMap::new();
             for (dir, name) in changes.names {
                 if name == SEARCH_RIGHT {

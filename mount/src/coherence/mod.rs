@@ -33,7 +33,8 @@
 //!
 //! # How each cache is invalidated
 //!
-//! - **Attributes:** by a notification that takes no lock.
+//! - **Attributes:** by a notification that takes no lock. If the kernel checks permissions, the
+//!   inode's dentries expire too, because only a lookup refreshes the owner that chmod(2) checks.
 //! - **Dentries:** one at a time, under the kernel's lock on the directory. A dentry that is known
 //!   to be wrong is removed, and one that may still be right is only expired. In a non-admin's
 //!   mount, dentries also expire when search permission may have changed ([`search_permission`]).

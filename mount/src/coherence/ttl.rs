@@ -2,6 +2,7 @@
 
 use crate::state::{Dentry, MountState};
 use quarry_client::MetadataCache;
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -96,6 +97,7 @@ impl MountState {
             && cached.name(parent, name, now) == Some(Some(attr.inode))
         {
             ttl.names = LEASED;
+            self.note_dentry(attr.inode, Dentry { parent, name });
         }
         if let Some(cache) = &self.writeback {
             ttl.attributes = cache.ttl(attr.inode).unwrap_or(ttl.attributes);
@@ -106,6 +108,13 @@ impl MountState {
             };
         }
         ttl
+    }
+
+    /// Remembers a cached dentry, so that it can be expired when its inode changes.
+    pub fn note_dentry(&self, inode: InodeId, Dentry { parent, name }: Dentry<'_>) {
+        if self.permissions.kernel_checks() {
+            self.inodes.add_name(inode, parent, name);
+        }
     }
 
     /// Whether the kernel may cache a negative dentry for this name.

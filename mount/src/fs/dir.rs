@@ -150,6 +150,9 @@ impl DirReply for ReplyDirectoryPlus {
         if !full && !matches!(entry.name, b"." | b"..") {
             state.inodes.add_lookup(attr);
             state.inodes.set_cached_dentry(attr.inode, by);
+            if ttl == LEASED {
+                state.note_dentry(attr.inode, named);
+            }
         }
         full
     }

@@ -311,8 +311,9 @@ fn ttl_for_created(
     named: Option<Dentry<'_>>,
     attr: &Attr,
 ) -> Ttl {
+    let is_new = state.inodes.add_lookup(attr);
     let mut ttl = state.ttl_for(cached, named, attr);
-    if !state.inodes.add_lookup(attr) && state.uses_invalidations {
+    if !is_new && state.uses_invalidations {
         ttl.attributes = Duration::ZERO;
     }
     ttl
@@ -373,6 +374,9 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
         let cached = state.client.metadata_cache_of(dir);
+        if let Some(Some(inode)) = cached.name(dir, name, now) {
+            state.note_dentry(inode, Dentry { parent: dir, name });
+        }
         let is_covered =
             state.caches_dentries_in(&cached, dir) && cached.name(dir, name, now).is_some();
         drop(cached);

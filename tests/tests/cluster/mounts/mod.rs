@@ -302,6 +302,8 @@ scenarios! {
     it = TwoMounts::start(1, &[], &[]);
     cached_metadata_is_requested_once: caching::invalidation::what_is_cached_is_asked_for_once(it.one.path());
     remote_changes_are_visible_at_once: caching::invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
+    a_new_owner_has_the_rights_at_once:
+        it.with_third("allow_other", |shared| caching::invalidation::a_new_owner_may_change_the_mode(it.one.path(), shared.path()));
     open_files_see_remote_writes: caching::invalidation::open_files_see_what_others_write(&it.one, &it.other);
     a_growing_log_reads_as_written: caching::pages::a_log_that_grows_is_read_as_it_was_written(&it.one, &it.other);
     unflushed_data_is_not_a_hole: unflushed::buffered_writes_count_as_data(&it.one)

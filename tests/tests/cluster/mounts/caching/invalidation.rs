@@ -422,3 +422,23 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
     other.end()?;
     dev.stop()
 }
+
+/// chmod(2) does not refresh invalidated attributes before it checks the owner.
+pub fn a_new_owner_may_change_the_mode(one: &Path, other: &Path) -> Result<()> {
+    fs::create_dir(other.join("dir"))?;
+    fs::write(other.join("created"), "")?;
+    fs::write(other.join("old"), "")?;
+    fs::rename(other.join("old"), other.join("renamed"))?;
+    fs::write(one.join("listed"), "")?;
+    listed(other)?;
+    for name in ["dir", "created", "renamed", "listed"] {
+        mode(&other.join(name))?;
+        std::os::unix::fs::chown(one.join(name), Some(4321), None)?;
+        // chmod(1) would call stat(2) first.
+        let script = "import os, sys; os.setuid(4321); os.chmod(sys.argv[1], 0o700)";
+        let mut command = std::process::Command::new("python3");
+        quarry_tests::run::ok(command.args(["-I", "-c", script, name]).current_dir(other))?;
+        ensure!(mode(&one.join(name))? == 0o700);
+    }
+    Ok(())
+}
