@@ -106,6 +106,7 @@ features! {
     Roles: V3, "subtree superusers, proxy users and imported accounts";
     RenewableTokens: V3, "delegation tokens that can be renewed and cancelled";
     AuditEvents: V3, "refusals and administrative changes in the audit log";
+    S3Access: V3, "private buckets, limited access keys and bucket settings";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -22,7 +22,7 @@ quarry_install shellcheck
 shellcheck --external-sources "${shell[@]}"
 
 web=$(scripts/setup/web-tools.sh)
-"$web/.bin/biome" check --error-on-warnings dashboard/assets tests/browser
+"$web/.bin/biome" check --error-on-warnings dashboard/assets tests/browser tests/s3
 "$web/.bin/tsc" --project tests/browser --baseUrl "$web" --typeRoots "$web/@types"
 for pair in uplot.js:dist/uPlot.esm.js uplot.css:dist/uPlot.min.css uplot.d.ts:dist/uPlot.d.ts uplot-license.txt:LICENSE; do
   cmp "dashboard/assets/vendor/${pair%:*}" "$web/uplot/${pair#*:}"

@@ -2,7 +2,7 @@
 # Installs the clients that test the S3 gateway, once per machine, and prints the directory of their programs.
 #
 #   scripts/setup/s3-clients.sh         boto3 and pytest
-#   scripts/setup/s3-clients.sh --all   also Polars and delta-rs, and from conda-forge the AWS CLI, rclone and DuckDB
+#   scripts/setup/s3-clients.sh --all   also the other programs and libraries that are listed below
 #
 # It needs no network afterwards.
 set -euo pipefail
@@ -11,9 +11,10 @@ cd "$(dirname "$0")/../.."
 . scripts/env.sh
 
 python_basics=('boto3[crt]==1.44.5' 'pytest==9.2.0')
-python_tools=('polars==2.1.0' 'deltalake==1.6.6')
+python_tools=('polars==2.1.0' 'deltalake==1.6.6' 's3cmd==2.4.0' 'django==5.2.20' 'django-storages==1.14.6')
 # DuckDB would download its S3 support at run time. conda-forge has it as a package.
-programs=(awscli=2.36.47 rclone=1.73.3 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1)
+programs=(awscli=2.36.47 rclone=1.73.3 duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1 minio-client=2025.08.13.08.35.41)
+javascript=(@aws-sdk/{client-s3,lib-storage,s3-presigned-post,s3-request-presigner}@3.1184.0)
 
 if [ $# -gt 1 ] || [ "${1---all}" != --all ]; then
   echo "usage: $0 [--all]" >&2
@@ -47,11 +48,24 @@ install_programs() {
   fi
   rm -rf "$root/conda"
   micromamba create -q -y -p "$root/conda" -c conda-forge "$@"
-  rm -f "$root"/bin/{aws,rclone,duckdb}
-  ln -s "$root"/conda/bin/{aws,rclone} "$root/bin"
+  rm -f "$root"/bin/{aws,rclone,mc,duckdb}
+  ln -s "$root"/conda/bin/{aws,rclone,mc} "$root/bin"
   # conda-forge builds the extension itself, so it lacks the signature of DuckDB's makers.
   printf '#!/bin/bash\nexec %q -unsigned "$@"\n' "$root/conda/bin/duckdb" >"$root/bin/duckdb"
   chmod +x "$root/bin/duckdb"
+}
+
+install_javascript() {
+  command -v npm >/dev/null || quarry_install nodejs npm
+  npm install --prefix "$root" --ignore-scripts --no-audit --no-fund --loglevel=error "$@"
+}
+
+# Hadoop's S3A connector, with the AWS SDK that it depends on. The argument only identifies the version.
+install_s3a() {
+  command -v mvn >/dev/null || quarry_install maven
+  rm -rf "$root/s3a"
+  mvn --batch-mode --quiet --file tests/s3/pom.xml -DoutputDirectory="$root/s3a" \
+    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies
 }
 
 once install_basics "${python_basics[@]}"
@@ -59,5 +73,7 @@ if [ $# = 1 ]; then
   quarry_install jq openssl >&2
   once pip_install "${python_tools[@]}"
   once install_programs "${programs[@]}"
+  once install_javascript "${javascript[@]}"
+  once install_s3a "$(cksum tests/s3/pom.xml)"
 fi
 echo "$root/bin"

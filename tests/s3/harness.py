@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import boto3
 import pytest
+from botocore import UNSIGNED
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.config import Config
@@ -71,8 +72,8 @@ class Key:
     secret_key: str
 
     @staticmethod
-    def add(user: str) -> "Key":
-        added = json.loads(quarry("user", "key", "add", user, "--json"))
+    def add(user: str, *limits: str) -> "Key":
+        added = json.loads(quarry("user", "key", "add", user, *limits, "--json"))
         return Key(added["access_key"], added["secret_key"])
 
     @staticmethod
@@ -112,6 +113,9 @@ class Gateway:
             config=Config(**{**defaults, **config}),
         )
 
+    def anonymous(self) -> Client:
+        return self.client(Key("unused", "unused"), signature_version=UNSIGNED)
+
     def environment(self, key: Key) -> dict[str, str]:
         """The variables that point other programs at this gateway."""
         return {
@@ -128,10 +132,16 @@ class Gateway:
         return int(status.partition("VmHWM:")[2].split()[0]) << 10
 
 
+class Signer(SigV4Auth):
+    def _normalize_url_path(self, path: str) -> str:
+        """Unlike other services, S3 signs the path as it is sent."""
+        return path
+
+
 def sign(key: Key, method: str, url: str, headers: Mapping[str, str] | None = None) -> dict[str, str]:
     """Adds a signature to the headers. The body is unsigned unless they have its SHA-256."""
     request = AWSRequest(method, url, {"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD", **(headers or {})})
-    SigV4Auth(Credentials(key.access_key, key.secret_key), "s3", REGION).add_auth(request)
+    Signer(Credentials(key.access_key, key.secret_key), "s3", REGION).add_auth(request)
     return dict(request.headers)
 
 
@@ -212,6 +222,12 @@ class Bucket:
     def keys(self, **arguments: Any) -> list[str]:
         pages = self.pages("list_objects_v2", **arguments)
         return [entry["Key"] for page in pages for entry in page.get("Contents", [])]
+
+    def publish(self, *actions: str, keys: str = "*", **fields: Any) -> None:
+        """Sets a policy that allows the actions to everybody."""
+        resources = [f"arn:aws:s3:::{self.name}", f"arn:aws:s3:::{self.name}/{keys}"]
+        statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": resources, **fields}
+        self.put_bucket_policy(Policy=json.dumps({"Version": "2012-10-17", "Statement": [statement]}))
 
     def path(self, key: str = "") -> str:
         """The key's path in the cluster."""

@@ -56,12 +56,25 @@ def test_a_presigned_url_has_a_limited_life(bucket: Bucket, key: Key, start_gate
     wait_until("the URL to expire", lambda: send("GET", brief)[0] == 403)
 
 
-def test_signature_v2_is_refused(bucket: Bucket, gateway: Gateway, key: Key) -> None:
-    bucket.put("object")
+@pytest.mark.gate
+def test_signature_v2_permits_one_request(bucket: Bucket, gateway: Gateway, key: Key) -> None:
     old = gateway.client(key, signature_version="s3")
-    with refused("InvalidRequest"):
-        Bucket(old, bucket.name).get("object")
-    assert send("GET", presign(old, "get_object", bucket, "object"))[0] == 400
+    Bucket(old, bucket.name).put("secret", Metadata={"a": "b"}, ContentType="text/plain")
+    assert Bucket(old, bucket.name).keys() == ["secret"]
+    upload, download = (presign(old, operation, bucket, "a b/ü+") for operation in ("put_object", "get_object"))
+    assert send("PUT", upload, body=b"uploaded")[0] == 200
+    for method, url, headers in (
+        ("DELETE", download, {}),
+        ("PUT", upload, {"x-amz-copy-source": f"{bucket.name}/secret"}),
+        ("PUT", f"{upload}&x-amz-acl=public-read", {}),
+        ("PUT", f"{upload}&tagging", {}),
+        ("GET", f"{download}&response-content-type=text/html", {}),
+        ("GET", download.replace("Expires=", "Expires=0"), {}),
+        ("GET", presign(old, "get_object", bucket, "secret", -5), {}),
+        ("GET", presign(old, "get_object", bucket, "secret", 8 * 86400), {}),
+    ):
+        assert send(method, url, headers)[0] == 403, url
+    assert send("GET", download) == (200, b"uploaded")
 
 
 @pytest.mark.gate

@@ -165,6 +165,7 @@ def test_more_parts_than_one_command_clones_are_joined(bucket: Bucket) -> None:
 
 def test_a_user_who_may_write_one_directory_uploads_there(bucket: Bucket, gateway: Gateway) -> None:
     other = Bucket(gateway.client(Key.of_new_user("dora")), bucket.name)
+    quarry("chmod", "755", bucket.path())
     quarry("mkdir", "-m", "777", bucket.path("shared"))
     upload = Upload.create(other, "shared/new/object")
     upload.add(1, LAST)

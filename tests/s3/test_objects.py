@@ -241,11 +241,10 @@ def test_a_checksum_in_a_trailer_is_verified(bucket: Bucket, gateway: Gateway, k
 def test_unsupported_features_are_refused(bucket: Bucket) -> None:
     calls = [
         lambda: bucket.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"}),
-        lambda: bucket.put_bucket_policy(Policy="{}"),
-        lambda: bucket.get_bucket_lifecycle_configuration(),
+        lambda: bucket.put_bucket_website(WebsiteConfiguration={}),
         lambda: bucket.put("object", ServerSideEncryption="AES256"),
         lambda: bucket.put("object", ObjectLockLegalHoldStatus="ON"),
-        lambda: bucket.put("object", ACL="public-read"),
+        lambda: bucket.put("object", GrantRead="id=1"),
     ]
     for call in calls:
         with refused("NotImplemented"):

@@ -3,7 +3,8 @@
 import json
 from collections.abc import Callable
 
-from harness import MIB, Bucket, Gateway, Key, contents, quarry, refused
+from harness import MIB, Bucket, Gateway, Key, contents, quarry, refused, wait_until
+from test_lifecycle import PAST, set_rules
 from test_multipart import FIRST, LAST, Upload
 
 
@@ -88,3 +89,20 @@ def test_a_policy_keeps_a_directory_in_every_shard(bucket: Bucket) -> None:
         quarry("rm", bucket.path(f"{top}/plain/object"))
         bucket.put(f"{top}/plain", LAST)
     assert bucket.keys() == ["one/plain", "two/", "zero/plain"]
+
+
+def test_acls_and_lifecycle_rules_reach_every_shard(
+    bucket: Bucket, key: Key, start_gateway: Callable[..., Gateway]
+) -> None:
+    add_directories(bucket)
+    gateway = start_gateway()
+    fresh, anonymous = Bucket(gateway.client(key), bucket.name), Bucket(gateway.anonymous(), bucket.name)
+    fresh.put("one/public", contents(70_000), ACL="public-read")
+    fresh.copy_object(Key="two/public", CopySource=f"{bucket.name}/one/public", ACL="public-read")
+    fresh.copy_object(Key="two/private", CopySource=f"{bucket.name}/one/public", ACL="private")
+    assert anonymous.get("one/public") == anonymous.get("two/public") == contents(70_000)
+    assert quarry("stat", "-c", "%a", bucket.path("two/private")).strip() == b"600"
+    set_rules(bucket, {"Prefix": "two/", "Expiration": PAST})
+    start_gateway()
+    wait_until("the rule to be applied", lambda: not bucket.keys(Prefix="two/"))
+    assert "one/public" in bucket.keys()

@@ -44,6 +44,7 @@ def bucket(gateway: Gateway, owner: User) -> Bucket:
     """A bucket of `owner`, whose directories go to all shards."""
     created = Bucket(gateway.client(owner.key), f"tree-{next(NUMBERS)}")
     created.create_bucket()
+    quarry("chmod", "755", created.path())
     quarry("policy", "set", created.path(), "placement=spread")
     return created
 

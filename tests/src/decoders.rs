@@ -148,6 +148,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<accounts::AppliedRecord>("AppliedRecord"),
         record::<accounts::AccessKeyRecord>("AccessKeyRecord"),
         record::<quarry_common::wire::meta::roles::Roles>("Roles"),
+        record::<quarry_common::wire::meta::account::KeyLimits>("KeyLimits"),
         record::<quarry_common::wire::meta::roles::Imported>("Imported"),
         record::<accounts::GroupRecord>("GroupRecord"),
         record::<accounts::RemovedUserRecord>("RemovedUserRecord"),

@@ -280,6 +280,9 @@ class S3(Interface):
         parts = TransferConfig(multipart_threshold=5 << 20, multipart_chunksize=5 << 20, use_threads=False)
         self.client.upload_fileobj(io.BytesIO(data), **self.name(path), Config=parts)
 
+    def put_with_acl(self, path, data, acl):
+        self.client.put_object(**self.name(path), Body=data, ACL=acl)
+
     def copy(self, source, target):
         self.client.copy_object(**self.name(target), CopySource=self.name(source))
 

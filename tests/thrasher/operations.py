@@ -133,6 +133,14 @@ class Operations(Driver):
         interface = self.pick(self.actor(path), "put")
         self.change(self.written(interface, path, data), interface, "put", path, data)
 
+    @operation(2)
+    def put_with_acl(self):
+        path, data = self.a_target(), self.contents()
+        require(self.actor(path) == self.owner)
+        interface = self.pick(self.owner, "put_with_acl")
+        acl, mode = self.one_of([("private", 0o600), ("public-read", 0o644)])
+        self.change(self.written(interface, path, data, mode), interface, "put_with_acl", path, data, acl)
+
     @operation(3)
     def put_tree(self):
         path, files = self.a_name(), {name: self.contents() for name in "abc"}

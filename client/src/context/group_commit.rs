@@ -91,7 +91,7 @@ pub(super) fn is_groupable(op: &Op) -> bool {
             let xattrs_len: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
             has_few_extents(&file.contents) && xattrs_len <= XATTRS_LEN_MAX
         }
-        Op::Object(ObjectOp::Put(put)) => {
+        Op::Object(ObjectOp::Put(put) | ObjectOp::PutWithAccess(put, _)) => {
             let xattrs_len = put.digest.len() + put.metadata.len() + put.tags.len();
             has_few_extents(&put.contents) && xattrs_len <= XATTRS_LEN_MAX
         }

@@ -5,6 +5,7 @@
 
 use super::mismatch::Mismatch;
 use quarry_common::acl::{ACCESS, DEFAULT};
+use quarry_common::wire::meta::object::OWNER_XATTRS;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -38,7 +39,9 @@ pub fn is_privileged(name: &[u8]) -> bool {
 /// lists and for `trusted.` and `security.` attributes such as file capabilities. SELinux labels are never preserved.
 pub fn is_kept(name: &[u8], owners: bool) -> bool {
     let is_portable = is_privileged(name) && !MACHINE_SPECIFIC.contains(&name);
-    is_user(name) || owners && (is_acl(name) || is_portable)
+    // The settings of buckets and objects grant access, as ACLs do.
+    let is_plain = is_user(name) && !name.starts_with(OWNER_XATTRS);
+    is_plain || owners && (is_user(name) || is_acl(name) || is_portable)
 }
 
 /// Splits attributes into ACLs and all others. A directory gets its ACLs last, because its entries would inherit them.

@@ -1,18 +1,20 @@
 //! Buckets: the directories in the gateway's root whose names S3 allows.
 
+use crate::access::{Action, CannedAcl};
 use crate::context::Context;
 use crate::listing::owner;
 use crate::{error, key, multipart};
-use quarry_common::Code;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::account::Switch;
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyPage, KeyQuery, LISTED_KEYS_MAX};
 use quarry_common::wire::meta::object::{MARKER, OBJECT_XATTR};
-use quarry_common::wire::meta::{Attr, FileKind, NewMode, Read, View};
+use quarry_common::wire::meta::{Attr, FileKind, NewMode, Read, User, View};
+use quarry_common::{Code, Error};
 use s3s::dto::{
-    Bucket, BucketCannedACL, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput,
-    DeleteBucketInput, DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput,
-    GetBucketVersioningInput, GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput,
-    ListBucketsInput, ListBucketsOutput,
+    Bucket, BucketLocationConstraint, CreateBucketInput, CreateBucketOutput, DeleteBucketInput,
+    DeleteBucketOutput, GetBucketLocationInput, GetBucketLocationOutput, GetBucketVersioningInput,
+    GetBucketVersioningOutput, HeadBucketInput, HeadBucketOutput, ListBucketsInput,
+    ListBucketsOutput,
 };
 use s3s::{S3Error, S3Request, S3Response, S3Result, s3_error};
 use std::time::SystemTime;
@@ -50,6 +52,15 @@ pub(crate) async fn find(context: &Context, bucket: &str) -> S3Result<Attr> {
     }
 }
 
+/// Returns the attributes of a bucket that the user may list.
+pub(crate) async fn open(context: &Context, bucket: &str) -> S3Result<Attr> {
+    let listed = context.client.list_keys(query(context, bucket, "")).await;
+    Ok(listed
+        .map_err(|error| error::in_bucket(error, bucket))?
+        .top
+        .attr)
+}
+
 pub(crate) async fn list_buckets(
     context: &Context,
     request: S3Request<ListBucketsInput>,
@@ -82,6 +93,16 @@ pub(crate) async fn list_buckets(
     }))
 }
 
+/// Whether a bucket is another user's, and its mode rules out any access.
+fn is_closed_to(user: &User, bucket: &Attr) -> bool {
+    let applicable = if bucket.has_acl || user.gids.contains(&bucket.gid) {
+        0o077
+    } else {
+        0o007
+    };
+    !user.admin && user.uid != bucket.uid && bucket.mode & applicable == 0
+}
+
 /// Returns the first buckets after a name: at least `count`, if there are that many.
 async fn scan(
     context: &Context,
@@ -107,7 +128,12 @@ async fn scan(
                 continue;
             };
             let is_bucket = attr.kind == FileKind::Directory && s3s::path::check_bucket_name(&name);
-            if is_bucket && name.starts_with(prefix) {
+            let is_allowed = || context.scope.check(Action::HeadBucket, &name, "").is_ok();
+            if is_bucket
+                && name.starts_with(prefix)
+                && !is_closed_to(&context.user, &attr)
+                && is_allowed()
+            {
                 buckets.push(Bucket {
                     name: Some(name),
                     creation_date: Some(SystemTime::from(attr.btime).into()),
@@ -127,13 +153,36 @@ pub(crate) async fn create_bucket(
     request: S3Request<CreateBucketInput>,
 ) -> S3Result<S3Response<CreateBucketOutput>> {
     let input = request.input;
+    if input.object_lock_enabled_for_bucket == Some(true) {
+        return Err(error::not_implemented("object lock"));
+    }
+    let acl = CannedAcl::requested(context, &request.headers)?;
+    let is_private = acl.is_some()
+        || context
+            .gateway
+            .client
+            .is_on(Switch::PrivateBuckets)
+            .await
+            .map_err(error::from_cluster)?;
     let mode = NewMode {
-        bits: mode_of(&input)?,
+        bits: if is_private { 0o700 } else { 0o777 },
         umask: context.umask(),
     };
     let path = key::bucket_path(context.root(), &input.bucket)?;
-    match context.client.mkdir(&path, mode).await {
-        Ok(_) => {}
+    let made = match context.scope.check(Action::ChangeBucket, &input.bucket, "") {
+        Ok(()) => context.client.mkdir(&path, mode).await,
+        Err(limited) => Err(Error::new(
+            Code::AccessDenied,
+            limited.message().unwrap_or_default(),
+        )),
+    };
+    match made {
+        Ok(attr) => {
+            if let Some(acl) = acl.filter(|acl| *acl != CannedAcl::Private) {
+                acl.apply(context, &attr).await?;
+            }
+            context.gateway.settings.invalidate();
+        }
         // Many clients create a bucket before they use it, whether or not they could.
         Err(error) if matches!(error.code, Code::Exists | Code::AccessDenied) => {
             match context.client.lstat(&path).await {
@@ -146,28 +195,6 @@ pub(crate) async fn create_bucket(
     Ok(S3Response::new(CreateBucketOutput {
         location: Some(format!("/{}", input.bucket)),
     }))
-}
-
-/// Returns the permission bits of a new bucket, and refuses the options that a directory cannot provide.
-fn mode_of(input: &CreateBucketInput) -> S3Result<u16> {
-    let grants = [
-        &input.grant_full_control,
-        &input.grant_read,
-        &input.grant_read_acp,
-        &input.grant_write,
-        &input.grant_write_acp,
-    ];
-    if grants.iter().any(|grant| grant.is_some()) {
-        return Err(error::not_implemented("granting access to a bucket"));
-    }
-    if input.object_lock_enabled_for_bucket == Some(true) {
-        return Err(error::not_implemented("object lock"));
-    }
-    match input.acl.as_ref().map(BucketCannedACL::as_str) {
-        None | Some("") => Ok(0o777),
-        Some(BucketCannedACL::PRIVATE) => Ok(0o700),
-        Some(acl) => Err(error::not_implemented(&format!("the ACL {acl:?}"))),
-    }
 }
 
 /// Answers a request to create a bucket whose name is taken. Every user who may write the bucket counts as its owner.
@@ -201,9 +228,7 @@ pub(crate) async fn head_bucket(
     context: &Context,
     request: S3Request<HeadBucketInput>,
 ) -> S3Result<S3Response<HeadBucketOutput>> {
-    let bucket = request.input.bucket;
-    let listed = context.client.list_keys(query(context, &bucket, "")).await;
-    listed.map_err(|error| error::in_bucket(error, &bucket))?;
+    open(context, &request.input.bucket).await?;
     Ok(S3Response::new(HeadBucketOutput {
         bucket_region: Some(context.region().to_owned()),
         ..HeadBucketOutput::default()
@@ -246,6 +271,7 @@ pub(crate) async fn delete_bucket(
         while remove_leftovers(context, &bucket).await? > 0 {}
         removed = context.client.rmdir_in(parent, bucket.as_bytes()).await;
     }
+    context.gateway.settings.invalidate();
     match removed {
         Ok(()) => Ok(S3Response::new(DeleteBucketOutput::default())),
         Err(error) if error.code == Code::NotEmpty => Err(not_empty(&bucket, "new entries")),

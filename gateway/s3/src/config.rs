@@ -29,6 +29,8 @@ pub struct Config {
     pub presigned_life_max: Duration,
     /// How long an unfinished multipart upload is kept. Zero is for ever. Default: 7 days.
     pub upload_expiry: Duration,
+    /// The web origins that may use a bucket without CORS rules. `*` matches any text. Default: all, as in MinIO.
+    pub cors_origins: Vec<String>,
     /// Limits and timeouts.
     pub limits: Limits,
 }
@@ -45,6 +47,7 @@ impl Default for Config {
             allow_http: false,
             presigned_life_max: WEEK,
             upload_expiry: WEEK,
+            cors_origins: vec!["*".to_owned()],
             limits: Limits::default(),
         }
     }
@@ -63,11 +66,11 @@ pub struct CertificateFiles {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Open connections. Default: 4,096.
+    /// Open connections. Default: 8,192.
     pub connections: usize,
-    /// Open connections from one IP address. Default: 1,024.
+    /// Open connections from one IP address. Default: 4,096.
     pub connections_per_address: usize,
-    /// Authenticated requests that execute, or whose response is being sent. Further ones wait. Default: 256.
+    /// Requests that execute, other than while they transfer an object. Further ones wait. Default: 256.
     pub requests: usize,
     /// How long a request waits for its turn before it gets `SlowDown`. Default: 30 s.
     pub queue_timeout: Duration,
@@ -81,13 +84,15 @@ pub struct Limits {
     pub idle_timeout: Duration,
     /// How long a client may neither send nor receive in the middle of a body. Default: 60 s.
     pub stall_timeout: Duration,
+    /// The bytes that all uploads and downloads share, besides a small buffer for each. Default: 256 MiB.
+    pub transfer_memory: u64,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            connections: 4_096,
-            connections_per_address: 1_024,
+            connections: 8_192,
+            connections_per_address: 4_096,
             requests: 256,
             queue_timeout: Duration::from_secs(30),
             head_len: 64 << 10,
@@ -95,6 +100,7 @@ impl Default for Limits {
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
+            transfer_memory: 256 << 20,
         }
     }
 }
@@ -130,6 +136,18 @@ impl Config {
                 "invalid region '{region}': expected lower-case letters, digits and hyphens, such as us-east-1"
             ));
         }
+        let is_origin = |text: &str| {
+            text == "*"
+                || text
+                    .split_once("://")
+                    .is_some_and(|(_, host)| !host.contains('/'))
+        };
+        if let Some(origin) = self.cors_origins.iter().find(|text| !is_origin(text)) {
+            let origin = origin.escape_debug();
+            return Some(format!(
+                "invalid origin '{origin}': expected a scheme and a host, such as https://app.example.com"
+            ));
+        }
         let mut domains = self.domains.iter();
         let domain = domains.find(|domain| !domain.split('.').all(is_label))?;
         Some(format!(
@@ -146,6 +164,12 @@ fn is_label(text: &str) -> bool {
 
 impl Limits {
     fn problem(&self) -> Option<String> {
+        if !(8 << 20..=1 << 40).contains(&self.transfer_memory) {
+            let len = self.transfer_memory;
+            return Some(format!(
+                "invalid transfer memory of {len} bytes: expected 8M to 1T"
+            ));
+        }
         let counts = [
             ("connections", self.connections),
             ("connections_per_address", self.connections_per_address),

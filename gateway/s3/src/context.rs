@@ -1,18 +1,23 @@
 //! The user and the settings with which an operation runs.
 
+use crate::access::Scope;
+use crate::exchange::Exchange;
 use crate::gateway::Gateway;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::wire::meta::User;
 use std::sync::Arc;
 
-/// The user of an authenticated request, and the gateway that serves it.
+/// The user as whom a request acts, and the gateway that serves it.
 #[derive(Clone)]
 pub(crate) struct Context {
     /// Acts as `user`.
     pub client: Client,
     pub user: User,
+    pub scope: Scope,
     pub gateway: Arc<Gateway>,
+    /// `None` for the gateway's background work.
+    pub exchange: Option<Arc<Exchange>>,
 }
 
 impl Context {
@@ -20,7 +25,9 @@ impl Context {
         Context {
             client: gateway.act_as(&user),
             user,
+            scope: Scope::default(),
             gateway,
+            exchange: None,
         }
     }
 

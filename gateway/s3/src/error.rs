@@ -63,6 +63,14 @@ pub(crate) fn no_such_key() -> S3Error {
     s3_error!(NoSuchKey, "the key does not exist")
 }
 
+/// Refuses a feature that the cluster does not offer yet.
+pub(crate) fn not_finalized(what: &str) -> S3Error {
+    s3_error!(
+        NotImplemented,
+        "{what} needs feature level 3: an admin can run 'quarry upgrade finalize'"
+    )
+}
+
 /// Refuses a feature. Ignoring it would break a promise that the client relies on.
 pub(crate) fn not_implemented(what: &str) -> S3Error {
     s3_error!(NotImplemented, "{what} is not supported by this gateway")

@@ -1,10 +1,14 @@
 //! The state of a connection and of one request on it, which the listener shares with the access check.
 
+use crate::gateway::Gateway;
+use quarry_common::sync::lock;
 use quarry_monitor::tcp::Slot;
+use s3s::{S3Result, s3_error};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// The other end of a connection.
@@ -23,7 +27,7 @@ pub(crate) struct Exchange {
     /// Set once the request is authenticated, if the operation is implemented.
     pub operation: OnceLock<&'static str>,
     /// The request's place among those that may run at once.
-    pub permit: OnceLock<OwnedSemaphorePermit>,
+    turn: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl Exchange {
@@ -31,7 +35,31 @@ impl Exchange {
         Exchange {
             peer,
             operation: OnceLock::new(),
-            permit: OnceLock::new(),
+            turn: Mutex::default(),
         }
+    }
+
+    /// Waits until the request may execute. One whose client has left does not: it could undo what the client has done
+    /// since.
+    pub async fn take_turn(&self, gateway: &Gateway) -> S3Result<()> {
+        self.release_turn();
+        let turn = Arc::clone(&gateway.turns).acquire_owned();
+        let turn = timeout(gateway.config.limits.queue_timeout, turn);
+        let disconnected = &self.peer.disconnected;
+        match disconnected.run_until_cancelled(turn).await {
+            Some(Ok(Ok(permit))) if !disconnected.is_cancelled() => {
+                *lock(&self.turn) = Some(permit);
+                Ok(())
+            }
+            _ => Err(s3_error!(
+                SlowDown,
+                "the gateway is busy with other requests: try again"
+            )),
+        }
+    }
+
+    /// Lets another request execute while this one waits for its client.
+    pub fn release_turn(&self) {
+        lock(&self.turn).take();
     }
 }

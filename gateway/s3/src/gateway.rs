@@ -2,12 +2,16 @@
 
 use crate::auth::Keys;
 use crate::config::Config;
+use crate::host::Domains;
+use crate::memory::Memory;
+use crate::settings::SettingsCache;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::{Caller, User};
 use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {
@@ -15,6 +19,11 @@ pub(crate) struct Gateway {
     pub client: Client,
     pub config: Config,
     pub keys: Keys,
+    pub domains: Domains,
+    pub settings: SettingsCache,
+    pub memory: Memory,
+    /// One permit for each request that may execute.
+    pub turns: Arc<Semaphore>,
     pub metrics: Arc<Metrics>,
     pub stop: Stop,
 }

@@ -1,7 +1,8 @@
 //! The S3 gateway. A bucket is a directory and a key is a path.
 //!
-//! A [`Server`] serves S3 over HTTP or HTTPS through a [`Client`](quarry_client::Client). Each request is signed with a
-//! user's access key, and acts with that user's permissions. A gateway holds only caches, so a cluster can have any number
+//! A [`Server`] serves S3 over HTTP or HTTPS through a [`Client`](quarry_client::Client). A request that is signed with a
+//! user's access key has that user's permissions. Others can use only what an owner has made public. A
+//! gateway holds only caches, so a cluster can have any number
 //! of them, all active.
 //!
 //! A request passes through these modules:
@@ -9,10 +10,13 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `listener` | Connections, TLS, and the bounds on bodies and time |
-//! | `auth` | Access keys, and the rules around the signature check of the s3s crate |
+//! | `request` | The steps from HTTP to an operation: CORS, forms, and headers that s3s would refuse |
+//! | `auth` | Access keys and signatures |
+//! | `access` | The limits of keys, canned ACLs and bucket policies |
 //! | `dispatch` | The table of operations |
-//! | `buckets`, `listing`, `multipart`, `object` | The operations |
+//! | `buckets`, `settings`, `listing`, `multipart`, `object` | The operations |
 
+mod access;
 mod auth;
 mod buckets;
 mod config;
@@ -23,11 +27,16 @@ mod exchange;
 mod gateway;
 mod host;
 mod key;
+mod lifecycle;
 mod listener;
 mod listing;
+mod memory;
 mod multipart;
 mod object;
+mod request;
 mod server;
+mod settings;
+mod xml;
 
 pub use config::{CertificateFiles, Config, Limits};
 pub use server::Server;

@@ -1,24 +1,25 @@
 //! Starts and stops a gateway.
 
-use crate::auth::{Admission, Keys, Secrets};
+use crate::auth::Keys;
 use crate::config::Config;
-use crate::dispatch::Dispatcher;
 use crate::gateway::Gateway;
 use crate::host::Domains;
 use crate::listener::{self, tls};
-use crate::multipart;
+use crate::memory::Memory;
+use crate::request::Pipeline;
+use crate::settings::SettingsCache;
+use crate::{lifecycle, multipart};
 use quarry_client::Client;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error, Result};
 use quarry_monitor::gateway::Metrics;
 use quarry_monitor::tls::Certificate;
-use s3s::config::{S3Config, StaticConfigProvider};
-use s3s::service::{S3Service, S3ServiceBuilder};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// How long a shutdown waits for running requests. Clients retry those that are cut off.
@@ -57,6 +58,10 @@ impl Server {
         Box::pin(check_root(&client, &config.root)).await?;
         let (socket, local_address) = listener::bind(config.listen)?;
         let gateway = Arc::new(Gateway {
+            domains: Domains::new(&config.domains),
+            settings: SettingsCache::default(),
+            memory: Memory::new(config.limits.transfer_memory),
+            turns: Arc::new(Semaphore::new(config.limits.requests)),
             client,
             config,
             keys,
@@ -77,7 +82,12 @@ impl Server {
         }
         let expiring = multipart::expire_uploads(Arc::clone(&gateway));
         stop.spawn_cancellable("s3 upload expiry", Box::pin(expiring));
-        let accepting = listener::accept(Arc::clone(&gateway), service(&gateway), socket, tls);
+        stop.spawn_cancellable(
+            "s3 lifecycle",
+            Box::pin(lifecycle::run(Arc::clone(&gateway))),
+        );
+        let pipeline = Arc::new(Pipeline::new(&gateway));
+        let accepting = listener::accept(Arc::clone(&gateway), pipeline, socket, tls);
         stop.spawn_cancellable("s3 listener", accepting);
         Ok(Server {
             gateway,
@@ -130,15 +140,4 @@ async fn check_root(client: &Client, root: &[u8]) -> Result<()> {
         String::from_utf8_lossy(root)
     );
     Err(Error::new(Code::Configuration, text))
-}
-
-fn service(gateway: &Arc<Gateway>) -> S3Service {
-    let mut config = S3Config::default();
-    config.xml_max_body_size = gateway.config.limits.xml_len;
-    let mut builder = S3ServiceBuilder::new(Dispatcher);
-    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-    builder.set_host(Domains::new(&gateway.config.domains));
-    builder.set_auth(Secrets(Arc::clone(gateway)));
-    builder.set_access(Admission::new(Arc::clone(gateway)));
-    builder.build()
 }

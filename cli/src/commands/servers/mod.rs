@@ -15,4 +15,4 @@ pub mod join_token;
 #[cfg(feature = "servers")]
 pub mod metaserver;
 #[cfg(feature = "servers")]
-pub mod read_encryption;
+pub mod switches;

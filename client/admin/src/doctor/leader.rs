@@ -34,6 +34,7 @@ pub struct View {
     /// Advice, if the client file lists too few of the current metaservers.
     outdated: Option<String>,
     checkpoints: Vec<Finding>,
+    buckets: Option<Finding>,
 }
 
 impl View {
@@ -54,6 +55,7 @@ impl View {
                 certificates: Box::pin(client.certificates()).await.ok(),
                 schedules: Box::pin(client.schedules(None)).await,
                 checkpoints: Box::pin(super::checkpoints::check(&client)).await,
+                buckets: Box::pin(super::buckets::check(&client)).await,
                 file: client.renewed_file(),
                 renewal: client.renewal_status(),
                 outdated: client.outdated(),
@@ -116,6 +118,7 @@ impl View {
         std::iter::once(health)
             .chain(outdated)
             .chain(self.checkpoints.clone())
+            .chain(self.buckets.clone())
             .collect()
     }
 }

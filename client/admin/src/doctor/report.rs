@@ -29,6 +29,7 @@ pub enum Check {
     Certificates,
     Checkpoints,
     Backups,
+    Buckets,
 }
 
 impl Check {
@@ -46,6 +47,7 @@ impl Check {
             Check::Certificates => "certificates",
             Check::Checkpoints => "checkpoints",
             Check::Backups => "backups",
+            Check::Buckets => "buckets",
         }
     }
 }

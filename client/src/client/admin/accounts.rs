@@ -6,12 +6,21 @@ use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, ServerId};
 use quarry_common::wire::meta::account::{
-    ACCESS_KEY_ID_LEN, AccessKey, AccountChange, AccountOp, AccountReply, Accounts, Group, Keyring,
-    SecretKey,
+    ACCESS_KEY_ID_LEN, AccessKey, AccountChange, AccountOp, AccountReply, Accounts, Group,
+    KeyLimits, Keyring, LimitsByKey, SecretKey, Switch,
 };
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::roles::Registry;
 use quarry_common::wire::meta::{AdminOp, User};
+
+/// The result of [`Client::limited_keyring`].
+#[doc(hidden)]
+pub struct KeyringUpdate {
+    /// `None` if the known keyring is current.
+    pub changed: Option<(Keyring, LimitsByKey)>,
+    /// Whether the cluster's feature level includes limited keys and the settings of buckets.
+    pub has_s3_access: bool,
+}
 
 /// Returns `QK` and 90 random bits in base 32.
 fn random_access_key_id() -> String {
@@ -211,19 +220,35 @@ impl Client {
     /// `NotFound` for an unknown user; `TooBig` if the cluster has too many keys; and those of
     /// [`Client::change_accounts`].
     pub async fn add_access_key(&self, user: &str) -> Result<(AccessKey, SecretKey)> {
+        self.add_limited_key(user, KeyLimits::default()).await
+    }
+
+    /// Like [`Client::add_access_key`], for a key with limits.
+    #[doc(hidden)]
+    pub async fn add_limited_key(
+        &self,
+        user: &str,
+        limits: KeyLimits,
+    ) -> Result<(AccessKey, SecretKey)> {
         let id = random_access_key_id();
-        let change = AccountChange::AddAccessKey {
-            user: user.to_owned(),
-            id: id.clone(),
+        let change = {
+            let (user, id) = (user.to_owned(), id.clone());
+            match limits == KeyLimits::default() {
+                true => AccountChange::AddAccessKey { user, id },
+                false => AccountChange::AddLimitedKey { user, id, limits },
+            }
         };
         self.change_accounts(change).await?;
-        let keyring = self.keyring(None).await.map_err(|error| {
+        let keyring = self.limited_keyring(None).await.map_err(|error| {
             error.context(format_args!(
                 "access key {id} was added, but its secret could not be read (remove it with 'quarry user key \
                  remove {user} {id}')"
             ))
         })?;
-        let mut keys = keyring.into_iter().flat_map(|keyring| keyring.keys);
+        let mut keys = keyring
+            .changed
+            .into_iter()
+            .flat_map(|(keyring, _)| keyring.keys);
         match keys.find(|(key, _)| key.id == id) {
             Some((key, Some(secret))) => Ok((key, secret)),
             _ => Err(Error::new(
@@ -245,6 +270,21 @@ impl Client {
         expect_reply!(reply, AccountReply::AccessKeys(keys) => keys, "access keys")
     }
 
+    /// Like [`Client::access_keys`], with their limits.
+    #[doc(hidden)]
+    pub async fn limited_keys(&self, user: Option<&str>) -> Result<Vec<(AccessKey, KeyLimits)>> {
+        match self
+            .account(AccountOp::LimitedKeys(user.map(str::to_owned)))
+            .await
+        {
+            Err(error) if error.code == Code::NotSupported => {
+                let keys = self.access_keys(user).await?.into_iter();
+                Ok(keys.map(|key| (key, KeyLimits::default())).collect())
+            }
+            reply => expect_reply!(reply?, AccountReply::LimitedKeys(keys) => keys, "access keys"),
+        }
+    }
+
     /// Removes an access key of a user. Gateways refuse it within seconds.
     ///
     /// # Errors
@@ -264,6 +304,35 @@ impl Client {
     pub async fn keyring(&self, known: Option<u64>) -> Result<Option<Keyring>> {
         let reply = self.account(AccountOp::Keyring { known }).await?;
         expect_reply!(reply, AccountReply::Keyring(keyring) => keyring, "a keyring")
+    }
+
+    /// Like [`Client::keyring`], with the keys that have limits. The caller must enforce them.
+    #[doc(hidden)]
+    pub async fn limited_keyring(&self, known: Option<u64>) -> Result<KeyringUpdate> {
+        match self.account(AccountOp::LimitedKeyring { known }).await {
+            Ok(AccountReply::LimitedKeyring(changed)) => Ok(KeyringUpdate {
+                changed,
+                has_s3_access: true,
+            }),
+            Ok(_) => Err(unexpected("a keyring")),
+            Err(error) if error.code == Code::NotSupported => Ok(KeyringUpdate {
+                changed: self
+                    .keyring(known)
+                    .await?
+                    .map(|keyring| (keyring, LimitsByKey::new())),
+                has_s3_access: false,
+            }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Whether a setting of the cluster is on. None is before feature level 3.
+    #[doc(hidden)]
+    pub async fn is_on(&self, switch: Switch) -> Result<bool> {
+        match self.account(AccountOp::Switch(switch)).await {
+            Err(error) if error.code == Code::NotSupported => Ok(false),
+            reply => expect_reply!(reply?, AccountReply::Switch(on) => on, "a setting"),
+        }
     }
 
     /// Applies a change to users, groups or revocations once, across retries and failovers.

@@ -14,10 +14,11 @@ use crate::meta::expect_reply;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId, Version};
+use quarry_common::limits::EXTENTS_PER_COMMAND_MAX;
 use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::files::{FileRead, FileReply};
 use quarry_common::wire::meta::object::{
-    ObjectLookup, ObjectOp, ObjectPath, ObjectPut, USUAL_UMASK,
+    ObjectAccess, ObjectLookup, ObjectOp, ObjectPath, ObjectPut, USUAL_UMASK,
 };
 use quarry_common::wire::meta::{Attr, Contents, Expected, ExtentPage, Op, Read, ReadReply, View};
 use std::ops::Range;
@@ -52,10 +53,10 @@ impl Place {
 }
 
 /// Writes the contents of a new object to the dataservers. Dropping it discards them.
-///
-/// All contents are committed by one mutation, which has space for about 60 GiB.
 pub struct ObjectWriter {
     assembler: Assembler,
+    /// The ranges that [`ObjectWriter::drain`] has made durable.
+    written: Vec<Written>,
     size: u64,
     place: Place,
     kept: Option<Buffered>,
@@ -81,6 +82,11 @@ pub struct ObjectReader {
     left: u64,
     /// How many of them belong to the current hole.
     zeros: u64,
+    /// The end of the range, and of the part that `pieces` reads.
+    end: u64,
+    pieces_end: u64,
+    /// `pieces` does not read across a multiple of this.
+    step: u64,
 }
 
 impl ObjectWriter {
@@ -98,13 +104,24 @@ impl ObjectWriter {
         self.assembler.write(offset, bytes).await
     }
 
+    /// Makes the data so far durable, which frees its memory and its streams. More can follow, in a new chunk.
+    #[doc(hidden)]
+    pub async fn drain(&mut self) -> Result<()> {
+        if self.size > 0 {
+            self.kept = None;
+            self.written.extend(self.assembler.take().await?);
+        }
+        Ok(())
+    }
+
     /// Waits until all data is durable.
     ///
     /// # Errors
     /// Same as [`ObjectWriter::write`].
     pub async fn finish(mut self) -> Result<StagedObject> {
+        self.written.extend(self.assembler.take().await?);
         Ok(StagedObject {
-            written: self.assembler.take().await?,
+            written: self.written,
             size: self.size,
             place: self.place,
             kept: self.kept,
@@ -125,6 +142,15 @@ impl StagedObject {
 }
 
 impl ObjectReader {
+    /// Discards the read-ahead, and goes back by `unused` bytes. From then on, it reads at most `step` bytes ahead.
+    #[doc(hidden)]
+    pub fn restart(&mut self, unused: u64, step: u64) {
+        (self.left, self.zeros, self.step) = (self.left + unused, 0, step);
+        let offset = self.end - self.left;
+        self.pieces_end = (offset - offset % step).saturating_add(step).min(self.end);
+        self.pieces = SequentialReader::new(self.reader.clone(), offset..self.pieces_end);
+    }
+
     /// Returns the next bytes, or `None` at the end of the range.
     ///
     /// # Errors
@@ -137,6 +163,9 @@ impl ObjectReader {
                 self.zeros -= len;
                 Bytes::from_static(&ZEROS[..len as usize])
             } else {
+                if self.end - self.left == self.pieces_end {
+                    self.restart(0, self.step);
+                }
                 let piece = self.pieces.next().await?;
                 match piece.filter(|_| self.reader.is_all_of(self.version)) {
                     Some(Piece::Data(bytes)) => bytes,
@@ -184,6 +213,9 @@ impl Client {
         self.note_read_of(attr);
         Ok(ObjectReader {
             left: range.end.saturating_sub(range.start),
+            end: range.end,
+            pieces_end: range.end,
+            step: u64::MAX,
             pieces: SequentialReader::new(reader.clone(), range),
             reader,
             version: attr.data_version,
@@ -197,6 +229,7 @@ impl Client {
         let place = self.place_object(path).await;
         ObjectWriter {
             assembler: Assembler::new(self.context.shared.data.clone(), place.shard()),
+            written: Vec::new(),
             size: 0,
             place,
             kept: Some(Buffered::default()),
@@ -246,6 +279,17 @@ impl Client {
     /// so, nothing was changed and the contents must be written again. `CrossDevice` if the object cannot share the
     /// chunks of [`Contents::Shared`].
     pub async fn put_object(&self, put: ObjectPut, staged: Option<StagedObject>) -> Result<Attr> {
+        self.put_object_with(put, None, staged).await
+    }
+
+    /// Like [`Client::put_object`], for a file that may have permissions of its own.
+    #[doc(hidden)]
+    pub async fn put_object_with(
+        &self,
+        put: ObjectPut,
+        access: Option<ObjectAccess>,
+        staged: Option<StagedObject>,
+    ) -> Result<Attr> {
         let found;
         let place = match &staged {
             Some(staged) if staged.place.found_at.elapsed() < PLACE_TTL => &staged.place,
@@ -254,7 +298,10 @@ impl Client {
                 &found
             }
         };
-        if (staged.as_ref()).is_none_or(|staged| staged.place.shard() == place.shard()) {
+        let fits_one_command = |staged: &StagedObject| {
+            staged.place.shard() == place.shard() && staged.written.len() <= EXTENTS_PER_COMMAND_MAX
+        };
+        if staged.as_ref().is_none_or(fits_one_command) {
             let mut direct = put.clone();
             if let Some(path) = &place.path {
                 direct.path = path.clone();
@@ -264,29 +311,31 @@ impl Client {
                 Code::Stale | Code::NotFound | Code::NotDirectory => place.path.is_some(),
                 _ => false,
             };
-            match self.context.commit(direct.into()).await {
+            match self.context.commit(direct.into_op(access.clone())).await {
                 Err(error) if is_misplaced(error.code) => {}
                 // The chunks had to stay open until here.
                 reply => return attr_of(reply?),
             }
         }
-        Box::pin(self.put_across_shards(put, staged)).await
+        Box::pin(self.put_in_steps(put, access, staged)).await
     }
 
-    /// Puts an object with a transaction. That carries no receipts, so new chunks first go to an unnamed file.
-    async fn put_across_shards(
+    /// Puts an object by way of an unnamed file: a transaction across shards carries no receipts, and one command only
+    /// so many.
+    async fn put_in_steps(
         &self,
         mut put: ObjectPut,
+        access: Option<ObjectAccess>,
         staged: Option<StagedObject>,
     ) -> Result<Attr> {
         let Some(staged) = staged.filter(|staged| staged.size > 0) else {
-            return attr_of(self.mutate(put.into()).await?);
+            return attr_of(self.mutate(put.into_op(access)).await?);
         };
         let dir = self.find_object(&put.path).await?.dir;
         let inode = self.create_unnamed(dir, 0o600).await?.inode;
         put.contents = Contents::Unnamed(inode);
         let stored = match self.fill_object(dir, inode, staged).await {
-            Ok(()) => self.mutate(put.into()).await.and_then(attr_of),
+            Ok(()) => self.mutate(put.into_op(access)).await.and_then(attr_of),
             Err(error) => Err(error),
         };
         if stored.is_err() {

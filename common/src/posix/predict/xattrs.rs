@@ -5,6 +5,7 @@ use crate::acl::{ACCESS, Acl, DEFAULT};
 use crate::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
 use crate::permissions::ACL_LEN_MAX;
 use crate::time::Nanos;
+use crate::wire::meta::object::OWNER_XATTRS;
 use crate::wire::meta::{Caller, FileKind, XattrMode};
 use crate::{Code, Error, Result};
 
@@ -151,6 +152,12 @@ impl Inode {
             }
             Namespace::Acl if !ownership.is_owned_by(caller) => {
                 (Code::NotPermitted, "only its owner may set an ACL")
+            }
+            Namespace::User if name.starts_with(OWNER_XATTRS) && !ownership.is_owned_by(caller) => {
+                (
+                    Code::NotPermitted,
+                    "only its owner may change that attribute",
+                )
             }
             Namespace::User if !self.has_user_namespace() => {
                 (Code::NotPermitted, "its type has no user attributes")

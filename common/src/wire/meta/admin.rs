@@ -119,7 +119,12 @@ impl AdminOp {
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(WorkersOp::SyncTimes(_) | WorkersOp::SlowDisks) => Revision::V3,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
-            AdminOp::Account(AccountOp::Page { .. }) => Revision::V3,
+            AdminOp::Account(
+                AccountOp::Page { .. }
+                | AccountOp::LimitedKeys(_)
+                | AccountOp::LimitedKeyring { .. }
+                | AccountOp::Switch(_),
+            ) => Revision::V3,
             AdminOp::Account(AccountOp::Change { change, .. })
                 if change.level() >= crate::version::FeatureLevel::V3 =>
             {

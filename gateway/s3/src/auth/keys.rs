@@ -4,8 +4,11 @@ use quarry_client::Client;
 use quarry_common::Result;
 use quarry_common::ids::Uid;
 use quarry_common::sync::{read_lock, write_lock};
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::User;
-use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, Keyring, SecretKey};
+use quarry_common::wire::meta::account::{
+    ACCESS_KEY_ID_LEN, KeyLimits, Keyring, LimitsByKey, SecretKey,
+};
 use s3s::{S3Result, s3_error};
 use std::collections::HashMap;
 use std::sync::{RwLock, RwLockReadGuard};
@@ -19,6 +22,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a request waits for a refresh.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An access key that is valid now.
+#[derive(Debug)]
+pub(crate) struct Key {
+    pub user: User,
+    pub secret: SecretKey,
+    pub limits: KeyLimits,
+}
+
 /// A [`Keyring`] with indexes.
 #[derive(Default)]
 struct Table {
@@ -28,10 +39,11 @@ struct Table {
     /// Indexes into `users`.
     by_uid: HashMap<Uid, usize>,
     by_key: HashMap<String, (usize, Option<SecretKey>)>,
+    limits: LimitsByKey,
 }
 
 impl Table {
-    fn new(keyring: Keyring) -> Table {
+    fn new((keyring, limits): (Keyring, LimitsByKey)) -> Table {
         let (mut by_name, mut by_uid) = (HashMap::new(), HashMap::new());
         for (index, user) in keyring.users.iter().enumerate() {
             by_name.insert(user.name.clone(), index);
@@ -45,12 +57,22 @@ impl Table {
             users: keyring.users,
             by_uid,
             by_key: by_key.collect(),
+            limits,
         }
     }
 
-    fn find(&self, id: &str) -> S3Result<(User, SecretKey)> {
+    fn find(&self, id: &str) -> S3Result<Key> {
+        let limits = self.limits.get(id).cloned().unwrap_or_default();
         match self.by_key.get(id) {
-            Some((index, Some(secret))) => Ok((self.users[*index].clone(), secret.clone())),
+            _ if limits.expires.is_some_and(|at| at <= Nanos::now()) => Err(s3_error!(
+                InvalidAccessKeyId,
+                "the access key has expired: an admin can create another with 'quarry user key add USER'"
+            )),
+            Some((index, Some(secret))) => Ok(Key {
+                user: self.users[*index].clone(),
+                secret: secret.clone(),
+                limits,
+            }),
             Some((_, None)) => Err(s3_error!(
                 AccessDenied,
                 "this gateway may not act as the user of this access key, who has the rights of root or of an admin: \
@@ -68,6 +90,7 @@ struct Cache {
     table: Table,
     /// The table has every change that was made before this time.
     as_of: Instant,
+    has_s3_access: bool,
 }
 
 /// The users and access keys, at most [`Keys::AGE_MAX`] old.
@@ -84,11 +107,15 @@ impl Keys {
 
     pub async fn load(client: Client) -> Result<Keys> {
         let as_of = Instant::now();
-        let keyring = client.keyring(None).await?;
-        let table = keyring.map(Table::new).unwrap_or_default();
+        let keyring = client.limited_keyring(None).await?;
+        let table = keyring.changed.map(Table::new).unwrap_or_default();
         Ok(Keys {
             client,
-            cache: RwLock::new(Cache { table, as_of }),
+            cache: RwLock::new(Cache {
+                table,
+                as_of,
+                has_s3_access: keyring.has_s3_access,
+            }),
             refreshing: Mutex::new(()),
         })
     }
@@ -102,14 +129,19 @@ impl Keys {
         self.cache().as_of.elapsed()
     }
 
+    /// Whether the cluster keeps others than the owner from changing ACLs and the settings of buckets.
+    pub fn has_s3_access(&self) -> bool {
+        self.cache().has_s3_access
+    }
+
     pub fn user(&self, uid: Uid) -> Option<User> {
         let cache = self.cache();
         let index = *cache.table.by_uid.get(&uid)?;
         Some(cache.table.users[index].clone())
     }
 
-    /// Returns the user and the secret of an access key.
-    pub async fn find(&self, id: &str) -> S3Result<(User, SecretKey)> {
+    /// Looks up an access key.
+    pub async fn find(&self, id: &str) -> S3Result<Key> {
         let (asked_at, is_fresh) = (Instant::now(), self.age() < Keys::AGE_MAX);
         let cached = self.cache().table.find(id);
         // A key that is missing may just have been added.
@@ -137,12 +169,13 @@ impl Keys {
             return Ok(());
         }
         let started = Instant::now();
-        let table = self.client.keyring(known).await?.map(Table::new);
+        let update = self.client.limited_keyring(known).await?;
+        let table = update.changed.map(Table::new);
         let mut cache = write_lock(&self.cache);
         if let Some(table) = table {
             cache.table = table;
         }
-        cache.as_of = started;
+        (cache.as_of, cache.has_s3_access) = (started, update.has_s3_access);
         Ok(())
     }
 
@@ -165,7 +198,6 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::time::Nanos;
     use quarry_common::wire::meta::account::AccessKey;
     use s3s::S3ErrorCode;
 
@@ -183,16 +215,20 @@ mod tests {
             created: Nanos(0),
         };
         let secret = SecretKey("secret".to_owned());
-        let table = Table::new(Keyring {
-            changes: 1,
-            users: vec![user("root", 0), user("anna", 1000)],
-            keys: vec![
-                (key("A", "anna"), Some(secret.clone())),
-                (key("B", "root"), None),
-                (key("C", "gone"), Some(secret.clone())),
-            ],
-        });
-        assert_eq!(table.find("A").unwrap(), (user("anna", 1000), secret));
+        let table = Table::new((
+            Keyring {
+                changes: 1,
+                users: vec![user("root", 0), user("anna", 1000)],
+                keys: vec![
+                    (key("A", "anna"), Some(secret.clone())),
+                    (key("B", "root"), None),
+                    (key("C", "gone"), Some(secret.clone())),
+                ],
+            },
+            LimitsByKey::new(),
+        ));
+        let found = table.find("A").unwrap();
+        assert_eq!((found.user, found.secret), (user("anna", 1000), secret));
         let refusal = |id: &str| table.find(id).unwrap_err().code().clone();
         assert_eq!(refusal("B"), S3ErrorCode::AccessDenied);
         assert_eq!(refusal("C"), S3ErrorCode::InvalidAccessKeyId);

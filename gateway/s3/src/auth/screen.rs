@@ -1,13 +1,12 @@
-//! Checks the head of a request before s3s verifies its signature.
+//! Checks the head of a request before its signature is verified.
 //!
-//! s3s 0.14.1 accepts Signature V2, presigned URLs of any life, and `x-amz-*` headers that the signature does not cover.
-//! With the last, the holder of a presigned upload URL could add `x-amz-copy-source` and so read other objects. It also
-//! holds form uploads in memory, and panics on some malformed dates and metadata.
+//! s3s 0.14.1 accepts presigned URLs of any life, and `x-amz-*` headers that the signature does not cover. With the
+//! latter, the holder of a presigned upload URL could add `x-amz-copy-source` and so read other objects. It also panics
+//! on some malformed dates and metadata.
 
-use super::query::Query;
-use crate::error::not_implemented;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
-use http::{Method, Request};
+use crate::request::Query;
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use s3s::region::Region;
 use s3s::{S3Error, S3Result, s3_error};
 use std::time::Duration;
 
@@ -39,52 +38,58 @@ struct Signature<'a> {
     signed_headers: &'a str,
 }
 
-/// Refuses a request unless it has a Signature V4 that claims to cover everything that the gateway acts on. Turns the
-/// `x-amz-*` parameters of a presigned URL back into headers.
-pub(crate) fn screen<B>(request: &mut Request<B>, presigned_life_max: Duration) -> S3Result<()> {
-    let (query, headers) = (Query::of(request.uri()), request.headers());
-    if request.method() == Method::POST && is_form(headers) {
-        return Err(not_implemented("uploading with an HTML form"));
-    }
-    if query.get("Signature").is_some() {
-        return Err(not_version_4());
-    }
+/// How a request claims to be signed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Signing {
+    Anonymous,
+    Version2,
+    Version4,
+    /// With Signature V4, for a region whose name s3s refuses, such as the `US` of s3cmd.
+    InvalidRegion,
+}
+
+/// Refuses a signature that does not claim to cover everything that the gateway acts on. Turns the `x-amz-*` parameters
+/// of a presigned URL back into headers.
+pub(crate) fn screen(
+    headers: &mut HeaderMap,
+    query: &Query,
+    presigned_life_max: Duration,
+) -> S3Result<Signing> {
     let is_presigned = query.get("X-Amz-Signature").is_some();
-    let signature = match (headers.get(AUTHORIZATION), is_presigned) {
-        (Some(authorization), false) => from_header(authorization, headers)?,
-        (None, true) => from_query(&query, presigned_life_max)?,
-        (Some(_), true) => {
+    let signature = match (
+        headers.get(AUTHORIZATION),
+        is_presigned,
+        query.get("Signature"),
+    ) {
+        (None, false, None) => return Ok(Signing::Anonymous),
+        // This signature covers the parameters as headers.
+        (None, false, Some(_)) => {
+            return restore_headers(query, &["x-amz-"], headers).map(|()| Signing::Version2);
+        }
+        (Some(value), false, None) if value.as_bytes().starts_with(b"AWS ") => {
+            return Ok(Signing::Version2);
+        }
+        (Some(value), false, None) => from_header(value, headers)?,
+        (None, true, None) => from_query(query, presigned_life_max)?,
+        _ => {
             return Err(s3_error!(
                 InvalidArgument,
-                "a request may be signed in its Authorization header or in its URL, but not in both"
-            ));
-        }
-        (None, false) => {
-            return Err(s3_error!(
-                AccessDenied,
-                "the request is not signed: an admin can create an access key with 'quarry user key add USER'"
+                "a request may have only one signature, in its Authorization header or in its URL"
             ));
         }
     };
-    signature.check_scope()?;
+    let signing = signature.check_scope()?;
     signature.check_coverage(headers)?;
     if is_presigned {
-        restore_headers(&query, request.headers_mut())?;
+        restore_headers(query, &HOISTED, headers)?;
     }
-    check_metadata(request.headers())
-}
-
-fn is_form(headers: &HeaderMap) -> bool {
-    headers.get_all(CONTENT_TYPE).iter().any(|value| {
-        let value = value.as_bytes().to_ascii_lowercase();
-        value.trim_ascii().starts_with(b"multipart/form-data")
-    })
+    Ok(signing)
 }
 
 fn not_version_4() -> S3Error {
     s3_error!(
         InvalidRequest,
-        "this gateway accepts only Signature V4 ({ALGORITHM}): in boto3, set signature_version='s3v4'"
+        "unknown signature algorithm: expected Signature V4 ({ALGORITHM}) or V2"
     )
 }
 
@@ -153,7 +158,7 @@ fn from_query(query: &Query, life_max: Duration) -> S3Result<Signature<'_>> {
 }
 
 impl Signature<'_> {
-    fn check_scope(&self) -> S3Result<()> {
+    fn check_scope(&self) -> S3Result<Signing> {
         if !has_form(self.date, "00000000T000000Z") {
             return Err(s3_error!(
                 AccessDenied,
@@ -162,7 +167,12 @@ impl Signature<'_> {
         }
         let parts: Vec<&str> = self.credential.split('/').collect();
         match parts[..] {
-            [_, day, _, "s3", "aws4_request"] if has_form(day, "00000000") => Ok(()),
+            [_, day, region, "s3", "aws4_request"] if has_form(day, "00000000") => Ok(
+                match region.is_empty() || Region::new(region.into()).is_ok() {
+                    true => Signing::Version4,
+                    false => Signing::InvalidRegion,
+                },
+            ),
             _ => Err(s3_error!(
                 AuthorizationHeaderMalformed,
                 "expected a credential of the form ACCESS_KEY/YYYYMMDD/REGION/s3/aws4_request"
@@ -201,10 +211,10 @@ fn has_form(text: &str, form: &str) -> bool {
 }
 
 /// The signature covers the query. Without this, a presigned copy would store an empty object.
-fn restore_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
+fn restore_headers(query: &Query, prefixes: &[&str], headers: &mut HeaderMap) -> S3Result<()> {
     for (name, value) in &query.0 {
         let name = name.to_ascii_lowercase();
-        if !HOISTED.iter().any(|prefix| name.starts_with(prefix)) {
+        if !prefixes.iter().any(|prefix| name.starts_with(prefix)) {
             continue;
         }
         let invalid = || {
@@ -224,7 +234,7 @@ fn restore_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
 }
 
 /// s3s takes `=?=` for both the start and the end of an encoded word (RFC 2047), and panics.
-fn check_metadata(headers: &HeaderMap) -> S3Result<()> {
+pub(crate) fn check_metadata(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
         if !name.as_str().starts_with("x-amz-meta-") {
             continue;
@@ -243,6 +253,7 @@ fn check_metadata(headers: &HeaderMap) -> S3Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use http::Request;
     use s3s::S3ErrorCode::{self, *};
 
     const HOUR: Duration = Duration::from_secs(3_600);
@@ -276,24 +287,39 @@ mod tests {
         )
     }
 
+    fn screen(request: &mut Request<()>, life: Duration) -> S3Result<Signing> {
+        let query = Query::of(request.uri());
+        let signing = super::screen(request.headers_mut(), &query, life)?;
+        check_metadata(request.headers()).map(|()| signing)
+    }
+
     fn refusal(mut request: Request<()>) -> Option<S3ErrorCode> {
         let error = screen(&mut request, HOUR).err()?;
         Some(error.code().clone())
     }
 
     #[test]
-    fn only_signature_v4_is_accepted() {
-        assert_eq!(refusal(signed(CREDENTIAL, "host;x-amz-date", &[])), None);
-        assert_eq!(refusal(request(&presigned("60"), &[])), None);
-        assert_eq!(refusal(request("", &[])), Some(AccessDenied));
+    fn a_request_has_at_most_one_signature() {
         let version_2 = [("authorization", "AWS KEY:c2lnbmF0dXJl")];
-        assert_eq!(refusal(request("", &version_2)), Some(InvalidRequest));
+        for (mut request, expected) in [
+            (
+                signed(CREDENTIAL, "host;x-amz-date", &[]),
+                Signing::Version4,
+            ),
+            (request(&presigned("60"), &[]), Signing::Version4),
+            (
+                request(&presigned("60").replace("us-east-1", "US"), &[]),
+                Signing::InvalidRegion,
+            ),
+            (request("", &[]), Signing::Anonymous),
+            (request("", &version_2), Signing::Version2),
+        ] {
+            assert_eq!(screen(&mut request, HOUR).unwrap(), expected);
+        }
         let escaped = presigned("60") + "&%53ignature=0";
-        assert_eq!(refusal(request(&escaped, &[])), Some(InvalidRequest));
+        assert_eq!(refusal(request(&escaped, &[])), Some(InvalidArgument));
         let both = request(&presigned("60"), &version_2);
         assert_eq!(refusal(both), Some(InvalidArgument));
-        let form = [("content-type", "Multipart/Form-Data; boundary=x")];
-        assert_eq!(refusal(request("", &form)), Some(NotImplemented));
     }
 
     #[test]

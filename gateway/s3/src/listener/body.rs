@@ -104,7 +104,7 @@ impl Body for RequestBody {
     }
 }
 
-/// The body of a response. The request keeps its turn until this is dropped.
+/// The body of a response.
 pub(super) struct ResponseBody {
     inner: s3s::Body,
     gateway: Arc<Gateway>,

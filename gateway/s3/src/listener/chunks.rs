@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 /// Longer unsigned chunks are split into pieces of this length.
-const PIECE_LEN: u64 = 256 << 10;
+const PIECE_LEN: u64 = 64 << 10;
 
 /// SDKs sign chunks of 64 KiB to 1 MiB.
 const SIGNED_LEN_MAX: u64 = 16 << 20;

@@ -1,16 +1,15 @@
-//! Takes one request from hyper to s3s, and its response back.
+//! Takes one request from hyper to the pipeline, and its response back.
 
 use super::body::{RequestBody, ResponseBody};
-use crate::auth;
 use crate::exchange::{Exchange, Peer};
 use crate::gateway::Gateway;
+use crate::request::Pipeline;
 use http::header::{CONNECTION, EXPECT, HeaderValue};
-use http::{Request, Response, StatusCode};
+use http::{Request, Response};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use quarry_monitor::BoxFuture;
-use s3s::service::S3Service;
-use s3s::{Body, HttpResponse};
+use s3s::Body;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -23,7 +22,7 @@ const OTHER_OPERATION: &str = "Other";
 #[derive(Clone)]
 pub(super) struct Handler {
     pub gateway: Arc<Gateway>,
-    pub service: S3Service,
+    pub pipeline: Arc<Pipeline>,
     pub peer: Arc<Peer>,
 }
 
@@ -51,12 +50,12 @@ impl Handler {
         // hyper sends no "100 Continue" for an empty body. botocore then misreads the next response on the connection.
         let skips_continue =
             request.headers().contains_key(EXPECT) && request.body().is_end_stream();
-        let mut request = self.wrap(request, &exchange);
-        let answered = match auth::screen(&mut request, self.gateway.config.presigned_life_max) {
-            Ok(()) => Box::pin(self.service.call(request)).await.ok(),
-            Err(error) => error.to_http_response().ok(),
-        };
-        let mut response = answered.unwrap_or_else(internal_error);
+        let mut response = Box::pin(self.pipeline.answer(self.wrap(request, &exchange))).await;
+        exchange.release_turn();
+        // A public download must not be closed in favour of a new connection.
+        if response.status().is_success() && exchange.operation.get().is_some() {
+            self.peer.slot.establish();
+        }
 
         let id = format!("{:016X}", rand::random::<u64>());
         let headers = response.headers_mut();
@@ -85,11 +84,4 @@ impl Handler {
         let body = RequestBody::new(body, &head.headers, Arc::clone(&self.gateway), &self.peer);
         Request::from_parts(head, Body::http_body(body))
     }
-}
-
-/// The response if s3s cannot even encode an error.
-fn internal_error() -> HttpResponse {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-    response
 }

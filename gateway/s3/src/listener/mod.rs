@@ -7,12 +7,12 @@ pub(crate) mod tls;
 
 use crate::exchange::Peer;
 use crate::gateway::Gateway;
+use crate::request::Pipeline;
 use handler::Handler;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use quarry_monitor::tcp::socket::Socket;
 use quarry_monitor::tcp::{self, Acceptor};
-use s3s::service::S3Service;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,11 +25,20 @@ use tokio_util::sync::CancellationToken;
 /// Each item of user metadata is a header.
 const HEADERS_MAX: usize = 512;
 
+/// The size of hyper's buffers, which a paused connection keeps.
+const BUFFER_LEN: usize = 64 << 10;
+
+/// The data that the kernel holds for a client that does not read. Without a limit, it is several megabytes.
+const UNSENT_LEN_MAX: u32 = 128 << 10;
+
 pub(crate) fn bind(address: SocketAddr) -> quarry_common::Result<(TcpListener, SocketAddr)> {
     let (listener, address) = tcp::bind(address)?;
     // Connections inherit this. BBR, the default of some systems, is several times slower on fast local links.
     if let Err(error) = rustix::net::sockopt::set_tcp_congestion(&listener, "cubic") {
         tracing::debug!(%error, "using the system's default TCP congestion control");
+    }
+    if let Err(error) = socket2::SockRef::from(&listener).set_tcp_notsent_lowat(UNSENT_LEN_MAX) {
+        tracing::debug!(%error, "cannot limit the unsent data of connections");
     }
     Ok((listener, address))
 }
@@ -37,7 +46,7 @@ pub(crate) fn bind(address: SocketAddr) -> quarry_common::Result<(TcpListener, S
 /// Serves connections until it is dropped.
 pub(crate) async fn accept(
     gateway: Arc<Gateway>,
-    service: S3Service,
+    pipeline: Arc<Pipeline>,
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
 ) {
@@ -53,7 +62,7 @@ pub(crate) async fn accept(
         };
         let handler = Handler {
             gateway: Arc::clone(&gateway),
-            service: service.clone(),
+            pipeline: Arc::clone(&pipeline),
             peer: Arc::new(peer),
         };
         gateway
@@ -103,6 +112,7 @@ where
         .timer(TokioTimer::new())
         .header_read_timeout(limits.idle_timeout)
         .max_header_size(limits.head_len)
+        .max_buf_size(limits.head_len.max(BUFFER_LEN))
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     let mut connection = std::pin::pin!(connection);

@@ -16,6 +16,11 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'*');
 
+/// Encodes a text for the path or the query of a URL.
+pub(crate) fn url_encode(text: &str) -> String {
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
 /// Returns the size of a page, given the value of the parameter `name`.
 pub(crate) fn page_size(name: &str, asked: Option<i32>) -> S3Result<usize> {
     match asked.map(usize::try_from) {
@@ -53,7 +58,7 @@ impl Encoding {
 
     pub(crate) fn encode(self, text: &str) -> String {
         match self.is_url {
-            true => utf8_percent_encode(text, ESCAPED).to_string(),
+            true => url_encode(text),
             false => text.to_owned(),
         }
     }

@@ -5,7 +5,7 @@ mod fields;
 mod scan;
 
 pub(crate) use collector::Selection;
-pub(crate) use fields::{Encoding, owner, page_size};
+pub(crate) use fields::{Encoding, owner, page_size, url_encode};
 
 use crate::context::Context;
 use crate::object::{self, Digest};

@@ -7,7 +7,7 @@ use super::staging;
 use super::upload::{self, Part, Upload};
 use crate::context::Context;
 use crate::object::{self, Checksum, Digest, set_checksum, take_checksum};
-use crate::{error, key};
+use crate::{error, host, key};
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::ids::{FileOffset, InodeId};
@@ -49,7 +49,11 @@ pub(crate) async fn complete_multipart_upload(
         Err(_) => completed_earlier(context, &input, &manifest).await?,
     };
     let mut output = CompleteMultipartUploadOutput {
-        location: Some(request.uri.path().to_owned()),
+        location: Some(host::url(
+            &context.gateway.config,
+            &request.headers,
+            request.uri.path(),
+        )),
         bucket: Some(input.bucket),
         key: Some(input.key),
         e_tag: Some(ETag::Strong(digest.etag)),
@@ -90,13 +94,13 @@ async fn complete(
     let file = file.map_err(upload::in_upload)?.inode;
     let published = async {
         join(client, &parts, file).await?;
-        let put = target.put(
+        let (put, access) = target.put(
             context,
             Contents::Unnamed(file),
             Some(&digest),
             &upload.record.metadata,
         );
-        let mut ops = vec![upload.dir.end(), put.into()];
+        let mut ops = vec![upload.dir.end(), put.into_op(access)];
         let mut applied = staging::apply(client, ops.clone()).await;
         // The parts count against a quota too. If they go in the same step, it need not hold the object twice.
         let is_over_quota = applied.as_ref().is_err_and(|error| error.code.is_quota());

@@ -6,6 +6,7 @@ use super::names::{self, UploadId};
 use super::staging::{self, UploadDir};
 use crate::gateway::Gateway;
 use quarry_client::Client;
+use quarry_common::ids::InodeId;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, Expectation, Op, Read, ReadReply, SetAttr, SetTime};
@@ -92,6 +93,15 @@ async fn sweep(client: &Client, dir: &Attr, expiry: Duration) -> Result<()> {
     staging::remove_if_empty(client, dir.inode).await
 }
 
+/// Reads the cluster's clock, by setting the access time of a directory that the user owns.
+pub(crate) async fn cluster_time(client: &Client, dir: InodeId) -> Result<Nanos> {
+    let touch = SetAttr {
+        atime: Some(SetTime::Now),
+        ..SetAttr::default()
+    };
+    Ok(client.set_attr_inode(dir, touch).await?.ctime)
+}
+
 /// Ends an upload that has received no part for `expiry`, by both this machine's clock and the cluster's.
 async fn end_if_abandoned(
     client: &Client,
@@ -103,11 +113,7 @@ async fn end_if_abandoned(
     if !is_expired_at(Nanos::now()) {
         return Ok(false);
     }
-    let touch = SetAttr {
-        atime: Some(SetTime::Now),
-        ..SetAttr::default()
-    };
-    if !is_expired_at(client.set_attr_inode(upload.staging, touch).await?.ctime) {
+    if !is_expired_at(cluster_time(client, upload.staging).await?) {
         return Ok(false);
     }
     let unchanged = Expectation::Inode {

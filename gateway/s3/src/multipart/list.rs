@@ -14,7 +14,7 @@ use quarry_common::wire::meta::key_listing::{KEY_LEN_MAX, KeyQuery, LISTED_KEYS_
 use s3s::dto::{
     ListMultipartUploadsInput, ListMultipartUploadsOutput, MultipartUpload, StorageClass,
 };
-use s3s::{S3Request, S3Response, S3Result};
+use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -58,6 +58,29 @@ impl FirstUploads<'_> {
         }
     }
 
+    /// Offers all uploads of a bucket that the user can see.
+    async fn scan_bucket(&mut self, context: &Context, bucket: &str) -> S3Result<()> {
+        let top = buckets::find(context, bucket).await?.inode;
+        let mut dirs = match sharing::directories_with_uploads(&context.client, top).await {
+            // The uploads that lie on the way to the prefix are still found.
+            Err(error) if error.code == Code::TooBig => BTreeSet::new(),
+            found => found.map_err(|error| error::in_bucket(error, bucket))?,
+        };
+        dirs.retain(|dir| dir.starts_with(self.selection.prefix));
+        let is_key = |dir: &&str| dir.len() <= KEY_LEN_MAX;
+        dirs.extend(
+            names::directories(self.selection.prefix)
+                .take_while(is_key)
+                .map(str::to_owned),
+        );
+        for dir in &dirs {
+            for uid in sharing::uploaders(context, bucket, dir).await? {
+                self.scan(context, bucket, dir, uid).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Offers the uploads that a user has staged in one directory of a bucket.
     async fn scan(
         &mut self,
@@ -96,6 +119,47 @@ impl FirstUploads<'_> {
     }
 }
 
+/// Aborts the uploads below `prefix` whose time of creation `is_due`.
+pub(crate) async fn abort_uploads(
+    context: &Context,
+    bucket: &str,
+    prefix: &str,
+    is_due: impl Fn(Nanos) -> bool,
+) -> S3Result<()> {
+    let mut after = (String::new(), String::new());
+    loop {
+        let selection = Selection {
+            prefix,
+            delimiter: "",
+            after: &after.0,
+            limit: LISTED_KEYS_MAX,
+        };
+        let mut first = FirstUploads {
+            selection,
+            after_id: Some(&after.1),
+            items: BTreeMap::new(),
+        };
+        first.scan_bucket(context, bucket).await?;
+        let has_more = first.items.len() > selection.limit;
+        for ((key, id), details) in first.items {
+            after = (key, id.map(|id| id.to_string()).unwrap_or_default());
+            if details.is_some_and(|(_, created, _)| is_due(created)) {
+                match super::abort(context, bucket, &after.0, &after.1).await {
+                    Err(error)
+                        if matches!(
+                            error.code(),
+                            S3ErrorCode::NoSuchUpload | S3ErrorCode::AccessDenied
+                        ) => {}
+                    aborted => aborted?,
+                }
+            }
+        }
+        if !has_more {
+            return Ok(());
+        }
+    }
+}
+
 pub(crate) async fn list_multipart_uploads(
     context: &Context,
     request: S3Request<ListMultipartUploadsInput>,
@@ -108,7 +172,6 @@ pub(crate) async fn list_multipart_uploads(
         after: input.key_marker.as_deref().unwrap_or_default(),
         limit: page_size("max-uploads", input.max_uploads)?,
     };
-    let bucket = buckets::find(context, &input.bucket).await?.inode;
     let mut first = FirstUploads {
         selection,
         after_id: input
@@ -117,23 +180,7 @@ pub(crate) async fn list_multipart_uploads(
             .filter(|id| !id.is_empty()),
         items: BTreeMap::new(),
     };
-    let mut dirs = match sharing::directories_with_uploads(&context.client, bucket).await {
-        // The uploads that lie on the way to the prefix are still found.
-        Err(error) if error.code == Code::TooBig => BTreeSet::new(),
-        found => found.map_err(|error| error::in_bucket(error, &input.bucket))?,
-    };
-    dirs.retain(|dir| dir.starts_with(selection.prefix));
-    let is_key = |dir: &&str| dir.len() <= KEY_LEN_MAX;
-    dirs.extend(
-        names::directories(selection.prefix)
-            .take_while(is_key)
-            .map(str::to_owned),
-    );
-    for dir in &dirs {
-        for uid in sharing::uploaders(context, &input.bucket, dir).await? {
-            first.scan(context, &input.bucket, dir, uid).await?;
-        }
-    }
+    first.scan_bucket(context, &input.bucket).await?;
     let mut items = first.items;
     let has_more = items.len() > selection.limit && items.pop_last().is_some();
     let last = items.last_key_value().map(|(item, _)| item.clone());

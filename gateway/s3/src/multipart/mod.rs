@@ -12,8 +12,8 @@ mod staging;
 mod upload;
 
 pub(crate) use complete::complete_multipart_upload;
-pub(crate) use expiry::expire_uploads;
-pub(crate) use list::list_multipart_uploads;
+pub(crate) use expiry::{cluster_time, expire_uploads};
+pub(crate) use list::{abort_uploads, list_multipart_uploads};
 pub(crate) use names::is_part;
 pub(crate) use parts::{list_parts, upload_part, upload_part_copy};
 
@@ -32,10 +32,10 @@ use upload::{Record, Upload};
 
 pub(crate) async fn create_multipart_upload(
     context: &Context,
-    request: S3Request<CreateMultipartUploadInput>,
+    mut request: S3Request<CreateMultipartUploadInput>,
 ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
     let mut input = request.input;
-    let metadata = take_metadata!(input)?;
+    let metadata = take_metadata!(context, request, input)?;
     let checksum = match (&input.checksum_algorithm, input.checksum_type.as_ref()) {
         (Some(name), kind) => Some(Scheme::new(Algorithm::parse(name.as_str())?, kind)?),
         (None, None) => None,
@@ -79,11 +79,16 @@ pub(crate) async fn abort_multipart_upload(
     if input.if_match_initiated_time.is_some() {
         return Err(error::not_implemented("x-amz-if-match-initiated-time"));
     }
-    let upload = Upload::open_any(context, &input.bucket, &input.key, &input.upload_id).await?;
+    abort(context, &input.bucket, &input.key, &input.upload_id).await?;
+    Ok(S3Response::new(AbortMultipartUploadOutput::default()))
+}
+
+async fn abort(context: &Context, bucket: &str, key: &str, id: &str) -> S3Result<()> {
+    let upload = Upload::open_any(context, bucket, key, id).await?;
     let ended = context.client.mutate(upload.dir.end()).await;
     ended.map_err(upload::in_upload)?;
     upload.dir.clean_up(&context.client).await;
-    Ok(S3Response::new(AbortMultipartUploadOutput::default()))
+    Ok(())
 }
 
 fn initiator(context: &Context, uid: Uid) -> Initiator {

@@ -41,7 +41,7 @@ pub(crate) async fn upload_part(
         }
     }
     let path = upload.part_path(number);
-    let (staged, digest) = Box::pin(object::receive(&context.client, &path, body)).await?;
+    let (staged, digest) = Box::pin(object::receive(context, &path, body)).await?;
     let contents = staged.contents();
     store(context, &upload, number, contents, &digest, Some(staged)).await?;
     let mut output = UploadPartOutput {
@@ -117,8 +117,8 @@ async fn store(
         path: upload.part_path(number),
         expected: None,
     };
-    let put = target.put(context, contents, Some(digest), &Metadata::default());
-    let stored = Box::pin(context.client.put_object(put, staged)).await;
+    let (put, access) = target.put(context, contents, Some(digest), &Metadata::default());
+    let stored = Box::pin(context.client.put_object_with(put, access, staged)).await;
     stored.map_err(|error| match error.code {
         Code::NotFound => upload::no_such_upload(),
         _ => target.error(error),

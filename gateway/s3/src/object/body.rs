@@ -1,16 +1,14 @@
-//! Receives the body of an object or a part: writes it to the dataservers, and verifies it before it can be committed.
+//! Reads the body of an object or a part, and verifies it before it can be committed.
 
 use super::checksum::{Algorithm, Checksum};
 use super::digest::{Digest, hex};
-use super::hashing::Hashing;
-use crate::error::{custom, from_cluster};
+use crate::error::custom;
+use crate::request::FileLength;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use http::{HeaderMap, StatusCode};
-use quarry_client::{Client, StagedObject};
-use quarry_common::wire::meta::object::ObjectPath;
 use s3s::dto::StreamingBlob;
 use s3s::stream::ByteStream;
 use s3s::{S3Error, S3Result, StdError, TrailingHeaders, s3_error};
@@ -18,16 +16,16 @@ use s3s::{S3Error, S3Result, StdError, TrailingHeaders, s3_error};
 /// The largest body, as in S3.
 const LEN_MAX: u64 = 5 << 30;
 
-/// The body is gathered into blocks of this size, so its memory does not depend on how the client divides it.
-const BLOCK_LEN: u64 = 1 << 20;
-
 /// The start of the names of headers and trailers that hold a checksum.
 const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 
 /// A request body, and what its headers declare about it.
 pub(crate) struct Upload {
-    /// The length in bytes.
+    /// The length in bytes, or the greatest allowed one for the file of a form.
     pub len: u64,
+    /// The least allowed length for the file of a form.
+    len_min: Option<u64>,
+    has_ended: bool,
     /// The checksum to compute. A caller may choose one if the request does not.
     pub algorithm: Option<Algorithm>,
     /// The ETag that `Content-MD5` implies.
@@ -50,7 +48,8 @@ macro_rules! take_upload {
         $crate::object::Upload::new(
             &$request.headers,
             $request.input.body.take(),
-            $request.trailing_headers.take(),
+            $request.extensions.remove(),
+            $request.extensions.remove(),
         )
     };
 }
@@ -110,7 +109,7 @@ fn declared_checksums(headers: &HeaderMap) -> S3Result<Vec<Checksum>> {
     Ok(checksums)
 }
 
-fn body_error(error: StdError) -> S3Error {
+pub(crate) fn body_error(error: StdError) -> S3Error {
     let error = match error.downcast::<S3Error>() {
         Ok(error) => return *error,
         Err(error) => error.to_string(),
@@ -139,8 +138,12 @@ impl Upload {
         headers: &HeaderMap,
         body: Option<StreamingBlob>,
         trailers: Option<TrailingHeaders>,
+        form: Option<FileLength>,
     ) -> S3Result<Upload> {
-        let len = declared_len(headers, body.as_ref())?;
+        let (len_min, len) = match form {
+            Some(FileLength(allowed)) => (Some(*allowed.start()), LEN_MAX.min(*allowed.end())),
+            None => (None, declared_len(headers, body.as_ref())?),
+        };
         let trailer = text(headers, "x-amz-trailer")?.map(str::to_ascii_lowercase);
         let mut checksums = declared_checksums(headers)?;
         if checksums.len() + usize::from(trailer.is_some()) > 1 {
@@ -158,6 +161,8 @@ impl Upload {
         let algorithm = name.map(Algorithm::parse).transpose()?;
         Ok(Upload {
             len,
+            len_min,
+            has_ended: false,
             algorithm,
             etag: declared_etag(headers)?,
             checksum,
@@ -180,10 +185,16 @@ impl Upload {
                 self.missing -= bytes.len() as u64;
                 Ok(Some(bytes))
             }
-            None if self.missing == 0 => {
-                self.body = None;
-                Ok(None)
-            }
+            None if self.len - self.missing >= self.len_min.unwrap_or(self.len) => Ok(None),
+            Some(_) if self.len_min.is_some() => Err(s3_error!(
+                EntityTooLarge,
+                "the file of this form is limited to {} bytes: nothing was stored",
+                self.len
+            )),
+            None if self.len_min.is_some() => Err(s3_error!(
+                EntityTooSmall,
+                "the file is shorter than the policy of the form allows: nothing was stored"
+            )),
             _ => Err(s3_error!(
                 IncompleteBody,
                 "the body does not have the declared length of {} bytes: nothing was stored",
@@ -192,25 +203,34 @@ impl Upload {
         }
     }
 
-    /// Returns the next block. `None` means that the stream has ended, and so has passed the checks of its signature.
-    async fn next_block(&mut self) -> S3Result<Option<Bytes>> {
-        let len = (self.missing + self.pending.len() as u64).min(BLOCK_LEN) as usize;
-        let mut block = BytesMut::with_capacity(len);
-        while block.len() < BLOCK_LEN as usize {
+    /// The most bytes that can still follow.
+    pub(super) fn left(&self) -> u64 {
+        self.missing + self.pending.len() as u64
+    }
+
+    /// Whether the stream has ended, and so has passed the checks of its signature.
+    pub(super) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    /// Receives until `block` has `len` bytes or the body has ended. Cancel-safe.
+    pub(super) async fn fill(&mut self, block: &mut BytesMut, len: usize) -> S3Result<()> {
+        while !self.has_ended && (block.len() < len || self.left() == 0) {
             if self.pending.is_empty() {
                 match self.receive_more().await? {
                     Some(bytes) => self.pending = bytes,
-                    None => break,
+                    None => self.has_ended = true,
                 }
             }
-            let taken = self.pending.len().min(len - block.len());
-            block.extend_from_slice(&self.pending.split_to(taken));
+            let missing = len - block.len();
+            block.reserve(missing);
+            block.extend_from_slice(&self.pending.split_to(self.pending.len().min(missing)));
         }
-        Ok((!block.is_empty()).then(|| block.freeze()))
+        Ok(())
     }
 
     /// Compares what was computed from the whole body with what the client sent.
-    fn verify(&self, digest: &Digest) -> S3Result<()> {
+    pub(super) fn verify(&self, digest: &Digest) -> S3Result<()> {
         let mismatch = |what: &str| {
             s3_error!(
                 BadDigest,
@@ -243,27 +263,11 @@ impl Upload {
     }
 }
 
-/// Makes the body for the object at `path` durable and verifies it. Receiving, hashing and writing overlap.
-pub(crate) async fn receive(
-    client: &Client,
-    path: &ObjectPath,
-    mut upload: Upload,
-) -> S3Result<(StagedObject, Digest)> {
-    let mut writer = client.object_writer(path).await;
-    let mut hashing = Hashing::new(upload.algorithm);
-    while let Some(block) = upload.next_block().await? {
-        hashing = hashing.update(block.clone()).await?;
-        writer.write(block).await.map_err(from_cluster)?;
-    }
-    let staged = writer.finish().await.map_err(from_cluster)?;
-    let digest = hashing.finish().await?;
-    upload.verify(&digest)?;
-    Ok((staged, digest))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::BLOCK_LEN;
+    use crate::object::hashing::Hashing;
     use http::HeaderValue;
     use s3s::S3ErrorCode;
     use std::io;
@@ -288,11 +292,14 @@ mod tests {
         }
         let code = |error: S3Error| error.code().clone();
         let body = StreamingBlob::wrap(futures::stream::iter(pieces));
-        let mut upload = Upload::new(&headers, Some(body), None).map_err(code)?;
+        let mut upload = Upload::new(&headers, Some(body), None, None).map_err(code)?;
         let (mut blocks, mut hashing) = (Vec::new(), Hashing::new(upload.algorithm));
-        while let Some(block) = upload.next_block().await.map_err(code)? {
+        while !upload.has_ended() {
+            let mut block = BytesMut::new();
+            upload.fill(&mut block, BLOCK_LEN).await.map_err(code)?;
+            let block = block.freeze();
             hashing = hashing.update(block.clone()).await.unwrap();
-            blocks.push(block);
+            blocks.extend((!block.is_empty()).then_some(block));
         }
         upload
             .verify(&hashing.finish().await.unwrap())
@@ -327,7 +334,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_after_the_last_byte_fails_the_body() {
-        let len = BLOCK_LEN as usize;
+        let len = BLOCK_LEN;
         let pieces = vec![Ok(vec![7; len].into()), Err(io::Error::other("late"))];
         assert_eq!(
             read(len, &[], pieces).await,

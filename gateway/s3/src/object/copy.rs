@@ -24,14 +24,14 @@ use s3s::{S3Request, S3Response, S3Result, s3_error};
 
 pub(crate) async fn copy_object(
     context: &Context,
-    request: S3Request<CopyObjectInput>,
+    mut request: S3Request<CopyObjectInput>,
 ) -> S3Result<S3Response<CopyObjectOutput>> {
     let mut input = request.input;
     let path = key::path(context.root(), &input.bucket, &input.key)?;
     if input.copy_source_sse_customer_algorithm.is_some() {
         return Err(not_implemented("server-side encryption"));
     }
-    let given = take_metadata!(input)?;
+    let given = take_metadata!(context, request, input)?;
     let replaces_headers = replaces(
         input
             .metadata_directive
@@ -74,7 +74,10 @@ pub(crate) async fn copy_object(
             // An update of the metadata must not undo a concurrent put.
             target.expected = Some(unchanged(&source.attr));
         }
-        let mut metadata = source.metadata.clone();
+        let mut metadata = Metadata {
+            acl: given.acl,
+            ..source.metadata.clone()
+        };
         if replaces_headers {
             metadata.headers.clone_from(&given.headers);
         }
@@ -200,8 +203,8 @@ impl NewCopy<'_> {
 
     async fn commit(&self, contents: Contents) -> quarry_common::Result<Attr> {
         let (context, digest) = (self.context, self.digest.as_ref());
-        let put = self.target.put(context, contents, digest, &self.metadata);
-        Box::pin(context.client.put_object(put, None)).await
+        let (put, access) = self.target.put(context, contents, digest, &self.metadata);
+        Box::pin(context.client.put_object_with(put, access, None)).await
     }
 
     fn outcome(&self, result: quarry_common::Result<Attr>) -> S3Result<Option<Attr>> {

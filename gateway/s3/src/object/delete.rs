@@ -4,6 +4,7 @@ use super::conditions::{expectation, precondition_failed, unchanged};
 use super::digest::last_modified;
 use super::source::{Object, check_version, look_up};
 use super::store::Target;
+use crate::access::Action;
 use crate::context::Context;
 use crate::error::no_such_key;
 use crate::key;
@@ -84,6 +85,7 @@ pub(crate) async fn delete_object(
 }
 
 async fn delete_listed(context: &Context, bucket: &str, object: &ObjectIdentifier) -> S3Result<()> {
+    context.scope.check(Action::Delete, bucket, &object.key)?;
     check_version(object.version_id.as_deref())?;
     let path = key::path(context.root(), bucket, &object.key)?;
     let etag = object.e_tag.clone().map(|etag| match etag.value() {

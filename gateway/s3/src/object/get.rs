@@ -3,14 +3,13 @@
 use super::conditions::{Conditions, Verdict, precondition_failed};
 use super::digest::{last_modified, part_range};
 use super::metadata::http_date;
+use super::send::send;
 use super::set_checksum;
-use super::source::{ATTEMPTS_MAX, Object, is_outdated, modified, open};
+use super::source::{ATTEMPTS_MAX, Object, is_outdated, modified, open_contents};
 use crate::context::Context;
 use crate::error::{custom, from_cluster};
-use futures::StreamExt;
 use http::header::{CACHE_CONTROL, ETAG, IF_RANGE, LAST_MODIFIED};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use quarry_client::{Client, ObjectReader};
 use s3s::dto::{
     self, ChecksumMode, ETag, GetObjectAttributesInput, GetObjectAttributesOutput,
     GetObjectAttributesParts, GetObjectInput, GetObjectOutput, HeadObjectInput, HeadObjectOutput,
@@ -18,7 +17,6 @@ use s3s::dto::{
 };
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
 /// What a get or a head asks of an object.
 #[derive(Default)]
@@ -146,8 +144,11 @@ pub(crate) async fn head_object(
     let selection = take_selection!(request);
     let input = &request.input;
     let version = input.version_id.as_deref();
-    let object = open(context, &input.bucket, &input.key, version).await?;
-    Ok(S3Response::new(selection.apply(&object)?.0))
+    let object = open_contents(context, &input.bucket, &input.key, version).await?;
+    Ok(S3Response::with_headers(
+        selection.apply(&object)?.0,
+        object.metadata.content_headers(),
+    ))
 }
 
 pub(crate) async fn get_object(
@@ -158,11 +159,19 @@ pub(crate) async fn get_object(
     let input = &request.input;
     for _ in 0..ATTEMPTS_MAX {
         let version = input.version_id.as_deref();
-        let object = open(context, &input.bucket, &input.key, version).await?;
+        let object = open_contents(context, &input.bucket, &input.key, version).await?;
         let (head, range) = selection.apply(&object)?;
-        let tags = object.metadata.tags.len();
-        match Box::pin(start_body(&context.client, object, range)).await {
-            Ok(body) => return Ok(S3Response::new(with_body(head, body, tags))),
+        let (tags, headers) = (
+            object.metadata.tags.len(),
+            object.metadata.content_headers(),
+        );
+        match Box::pin(send(context, object, range)).await {
+            Ok(body) => {
+                return Ok(S3Response::with_headers(
+                    with_body(head, body, tags),
+                    headers,
+                ));
+            }
             Err(error) if is_outdated(&error) => {}
             Err(error) => return Err(from_cluster(error)),
         }
@@ -170,46 +179,19 @@ pub(crate) async fn get_object(
     Err(modified())
 }
 
-/// Reads the first bytes before the status is sent, so that most failures get an error response. A later failure
-/// closes the connection short of the announced length.
-async fn start_body(
-    client: &Client,
-    object: Object,
-    range: Range<u64>,
-) -> quarry_common::Result<StreamingBlob> {
-    let mut reader = client.read_object(&object.attr, object.extents, range)?;
-    let first = reader.next().await?;
-    let rest = futures::stream::try_unfold(reader, |mut reader: ObjectReader| async move {
-        let next = reader.next().await;
-        next.map(|next| next.map(|bytes| (bytes, reader)))
-    });
-    // s3s needs a stream that is `Sync`. The mutex is never locked.
-    let mut all = Mutex::new(futures::stream::iter(first.map(Ok)).chain(rest).boxed());
-    Ok(StreamingBlob::wrap(futures::stream::poll_fn(move |task| {
-        let all = all.get_mut().unwrap_or_else(PoisonError::into_inner);
-        all.poll_next_unpin(task)
-    })))
-}
-
 fn with_body(head: HeadObjectOutput, body: StreamingBlob, tags: usize) -> GetObjectOutput {
     GetObjectOutput {
         body: Some(body),
         accept_ranges: head.accept_ranges,
-        cache_control: head.cache_control,
         checksum_crc32: head.checksum_crc32,
         checksum_crc32c: head.checksum_crc32c,
         checksum_crc64nvme: head.checksum_crc64nvme,
         checksum_sha1: head.checksum_sha1,
         checksum_sha256: head.checksum_sha256,
         checksum_type: head.checksum_type,
-        content_disposition: head.content_disposition,
-        content_encoding: head.content_encoding,
-        content_language: head.content_language,
         content_length: head.content_length,
         content_range: head.content_range,
-        content_type: head.content_type,
         e_tag: head.e_tag,
-        expires: head.expires,
         last_modified: head.last_modified,
         metadata: head.metadata,
         parts_count: head.parts_count,
@@ -224,7 +206,7 @@ pub(crate) async fn get_object_attributes(
 ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
     let input = &request.input;
     let version = input.version_id.as_deref();
-    let object = open(context, &input.bucket, &input.key, version).await?;
+    let object = open_contents(context, &input.bucket, &input.key, version).await?;
     let wants = |wanted: &str| {
         let lists = input.object_attributes.iter();
         let mut names = lists.flat_map(|list| list.as_str().split(','));

@@ -3,12 +3,14 @@
 //! Headers and tags are each stored as a JSON object of strings. Anybody who may write the file can also write these
 //! attributes, so whatever cannot be sent is left out when they are read.
 
+use crate::access::CannedAcl;
 use crate::error::not_implemented;
-use http::{HeaderName, HeaderValue};
+use crate::request::ContentHeaders;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::percent_decode_str;
 use quarry_common::wire::meta::object::{fingerprint, stamped_digest};
 use quarry_common::wire::meta::{Attr, FileKind};
-use s3s::dto::{HeadObjectOutput, ObjectCannedACL, StorageClass, Timestamp, TimestampFormat};
+use s3s::dto::{HeadObjectOutput, StorageClass, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -47,22 +49,19 @@ pub(crate) struct Metadata {
     /// By lower-case header name, including user metadata.
     pub headers: Pairs,
     pub tags: Pairs,
+    /// The ACL that a new object gets. It is stored apart from the rest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acl: Option<CannedAcl>,
 }
 
 /// The fields that all requests to create an object share.
 #[derive(Default)]
 pub(crate) struct Requested {
-    pub cache_control: Option<String>,
-    pub content_disposition: Option<String>,
-    pub content_encoding: Option<String>,
-    pub content_language: Option<String>,
-    pub content_type: Option<String>,
-    pub expires: Option<Timestamp>,
+    pub content: ContentHeaders,
     pub user: Option<HashMap<String, String>>,
     pub tagging: Option<String>,
-    pub acl: Option<ObjectCannedACL>,
+    pub acl: Option<CannedAcl>,
     pub storage_class: Option<StorageClass>,
-    pub has_grants: bool,
     pub has_encryption: bool,
     pub has_lock: bool,
     pub has_redirect: bool,
@@ -70,22 +69,13 @@ pub(crate) struct Requested {
 
 /// Takes the [`Metadata`] out of the input of a put, a copy or the start of a multipart upload.
 macro_rules! take_metadata {
-    ($input:expr) => {
+    ($context:expr, $request:expr, $input:expr) => {
         $crate::object::Metadata::new($crate::object::Requested {
-            cache_control: $input.cache_control.take(),
-            content_disposition: $input.content_disposition.take(),
-            content_encoding: $input.content_encoding.take(),
-            content_language: $input.content_language.take(),
-            content_type: $input.content_type.take(),
-            expires: $input.expires.take(),
+            content: $request.extensions.remove().unwrap_or_default(),
             user: $input.metadata.take(),
             tagging: $input.tagging.take(),
-            acl: $input.acl.take(),
+            acl: $crate::access::CannedAcl::requested($context, &$request.headers)?,
             storage_class: $input.storage_class.take(),
-            has_grants: $input.grant_full_control.is_some()
-                || $input.grant_read.is_some()
-                || $input.grant_read_acp.is_some()
-                || $input.grant_write_acp.is_some(),
             has_encryption: $input.server_side_encryption.is_some()
                 || $input.sse_customer_algorithm.is_some()
                 || $input.sse_customer_key.is_some()
@@ -102,17 +92,14 @@ pub(crate) use take_metadata;
 
 impl Requested {
     fn check_supported(&self) -> S3Result<()> {
-        // Clients send these by default. Access is decided by the file's permissions in any case.
-        let is_default_acl = self.acl.as_ref().is_none_or(|acl| {
+        let class = self.storage_class.as_ref();
+        let is_standard = class.is_none_or(|class| {
             matches!(
-                acl.as_str(),
-                ObjectCannedACL::PRIVATE | ObjectCannedACL::BUCKET_OWNER_FULL_CONTROL
+                class.as_str(),
+                StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY
             )
         });
-        let class = self.storage_class.as_ref();
-        let is_standard = class.is_none_or(|class| class.as_str() == StorageClass::STANDARD);
         let features = [
-            (self.has_grants || !is_default_acl, "an S3 ACL"),
             (!is_standard, "a storage class other than STANDARD"),
             (self.has_encryption, "server-side encryption"),
             (self.has_lock, "object lock"),
@@ -129,19 +116,10 @@ impl Metadata {
     /// Checks the fields of a request.
     pub(crate) fn new(requested: Requested) -> S3Result<Metadata> {
         requested.check_supported()?;
-        let encoding = requested.content_encoding.and_then(stored_encoding);
-        let standard = [
-            ("cache-control", requested.cache_control),
-            ("content-disposition", requested.content_disposition),
-            ("content-encoding", encoding),
-            ("content-language", requested.content_language),
-            ("content-type", requested.content_type),
-            ("expires", requested.expires.as_ref().and_then(http_date)),
-        ];
-        let mut headers: Pairs = standard
-            .into_iter()
-            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
-            .collect();
+        let mut headers = requested.content.0;
+        if let Some((name, encoding)) = headers.remove_entry("content-encoding") {
+            headers.extend(stored_encoding(encoding).map(|encoding| (name, encoding)));
+        }
         let user: Pairs = requested.user.into_iter().flatten().collect();
         let user_len = pairs_len(&user);
         if user_len > USER_LEN_MAX || user_len + pairs_len(&headers) > HEADERS_LEN_MAX {
@@ -155,7 +133,11 @@ impl Metadata {
             headers.insert(format!("{USER_PREFIX}{name}"), value);
         }
         let tags = parse_tagging(&requested.tagging.unwrap_or_default())?;
-        Ok(Metadata { headers, tags })
+        Ok(Metadata {
+            headers,
+            tags,
+            acl: requested.acl,
+        })
     }
 
     /// Parses the values of `METADATA_XATTR` and `TAGS_XATTR`.
@@ -164,10 +146,15 @@ impl Metadata {
         // s3s encodes the values of user metadata that a header cannot hold.
         headers.retain(|name, value| {
             HeaderName::from_bytes(name.as_bytes()).is_ok()
-                && (name.starts_with(USER_PREFIX) || HeaderValue::from_str(value).is_ok())
+                && (name.starts_with(USER_PREFIX)
+                    || HeaderValue::from_bytes(value.as_bytes()).is_ok())
         });
         let tags = decode(tags);
-        Metadata { headers, tags }
+        Metadata {
+            headers,
+            tags,
+            acl: None,
+        }
     }
 
     /// Drops the user metadata that describes other contents than the file has now. Clients trust the checksums and times
@@ -193,22 +180,31 @@ impl Metadata {
         self
     }
 
-    /// A response with the stored headers.
+    /// The standard headers. The types of s3s cannot hold all of their values.
+    pub(super) fn content_headers(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            http::header::CONTENT_TYPE,
+            HeaderValue::from_static(DEFAULT_CONTENT_TYPE),
+        );
+        for name in ContentHeaders::NAMES {
+            if let Some(Ok(value)) = self
+                .headers
+                .get(name)
+                .map(|text| HeaderValue::from_bytes(text.as_bytes()))
+            {
+                headers.insert(name, value);
+            }
+        }
+        headers
+    }
+
+    /// A response with the user metadata.
     pub(super) fn to_output(&self) -> HeadObjectOutput {
-        let header = |name: &str| self.headers.get(name).cloned();
         let user = self.headers.iter().filter_map(|(name, value)| {
             Some((name.strip_prefix(USER_PREFIX)?.to_owned(), value.clone()))
         });
-        let content_type = header("content-type");
-        let expires = header("expires");
         HeadObjectOutput {
-            cache_control: header("cache-control"),
-            content_disposition: header("content-disposition"),
-            content_encoding: header("content-encoding"),
-            content_language: header("content-language"),
-            content_type: Some(content_type.unwrap_or_else(|| DEFAULT_CONTENT_TYPE.to_owned())),
-            expires: expires
-                .and_then(|text| Timestamp::parse(TimestampFormat::HttpDate, &text).ok()),
             metadata: Some(user.collect()),
             ..HeadObjectOutput::default()
         }
@@ -310,9 +306,15 @@ mod tests {
     fn headers_and_tags_come_back_as_they_were_sent() {
         let user = HashMap::from([("color".to_owned(), "grün".to_owned())]);
         let metadata = Metadata::new(Requested {
-            content_encoding: Some("aws-chunked,gzip".to_owned()),
-            content_type: Some("text/plain".to_owned()),
-            expires: Some(Timestamp::default()),
+            content: ContentHeaders(
+                [
+                    ("content-encoding", "aws-chunked,gzip"),
+                    ("content-type", "text/plain"),
+                    ("expires", "0"),
+                ]
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into(),
+            ),
             user: Some(user.clone()),
             tagging: Some("a+b=c%26d&flag".to_owned()),
             ..Requested::default()
@@ -323,9 +325,10 @@ mod tests {
         let stored = Metadata::decode(&encode(&metadata.headers), &tags);
         assert_eq!(stored, metadata);
         let output = stored.to_output();
-        assert_eq!(output.content_encoding.as_deref(), Some("gzip"));
-        assert_eq!(output.content_type.as_deref(), Some("text/plain"));
-        assert_eq!(output.expires, Some(Timestamp::default()));
+        let headers = stored.content_headers();
+        assert_eq!(headers["content-encoding"], "gzip");
+        assert_eq!(headers["content-type"], "text/plain");
+        assert_eq!(headers["expires"], "0");
         assert_eq!(output.metadata, Some(user));
     }
 
@@ -343,7 +346,7 @@ mod tests {
         let names = ["content-type", "x-amz-meta-color", "x-amz-meta-md5chksum"];
         let stored = Metadata {
             headers: names.map(|name| (name.to_owned(), String::new())).into(),
-            tags: Pairs::new(),
+            ..Metadata::default()
         };
         for (what, attr, kept) in [
             ("unchanged", put, 3),

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `put`, `get`, `copy`, `update`, `delete`, `tagging` | The operations |
 //! | `source`, `store` | Finding an object to read, and the place and conditions of one to write |
-//! | `body`, `hashing` | Receiving and verifying a request body |
+//! | `body`, `hashing` | Reading and verifying a request body |
+//! | `receive`, `send` | Transfers within the memory budget |
 //! | `checksum`, `conditions`, `digest`, `metadata` | Values and their stored form, without IO |
 
 mod body;
@@ -17,12 +18,14 @@ mod get;
 mod hashing;
 mod metadata;
 mod put;
+mod receive;
+mod send;
 mod source;
 mod store;
 mod tagging;
 mod update;
 
-pub(crate) use body::{Upload, receive, take_upload};
+pub(crate) use body::{Upload, body_error, take_upload};
 pub(crate) use checksum::{Algorithm, Checksum, set_checksum, take_checksum};
 pub(crate) use conditions::Conditions;
 pub(crate) use copy::copy_object;
@@ -31,6 +34,8 @@ pub(crate) use digest::{Digest, etag, hex, last_modified};
 pub(crate) use get::{get_object, get_object_attributes, head_object};
 pub(crate) use metadata::{Metadata, Requested, take_metadata};
 pub(crate) use put::put_object;
-pub(crate) use source::{clone_into, digest_range, open_source};
+pub(crate) use receive::receive;
+pub(crate) use source::{Object, clone_into, digest_range, open, open_source};
 pub(crate) use store::{Target, prepare};
 pub(crate) use tagging::{delete_object_tagging, get_object_tagging, put_object_tagging};
+pub(crate) use update::replace_xattr;

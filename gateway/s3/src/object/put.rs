@@ -20,7 +20,7 @@ pub(crate) async fn put_object(
     if request.input.write_offset_bytes.is_some() {
         return Err(not_implemented("appending to an object"));
     }
-    let metadata = take_metadata!(request.input)?;
+    let metadata = take_metadata!(context, request, request.input)?;
     let upload = take_upload!(request)?;
     check_size(&path, upload.len)?;
 
@@ -34,9 +34,9 @@ pub(crate) async fn put_object(
         },
         _ => prepare(client, path, if_match, if_none_match).await?.0,
     };
-    let (staged, digest) = Box::pin(receive(client, &target.path, upload)).await?;
-    let put = target.put(context, staged.contents(), Some(&digest), &metadata);
-    let stored = Box::pin(client.put_object(put, Some(staged))).await;
+    let (staged, digest) = Box::pin(receive(context, &target.path, upload)).await?;
+    let (put, access) = target.put(context, staged.contents(), Some(&digest), &metadata);
+    let stored = Box::pin(client.put_object_with(put, access, Some(staged))).await;
     stored.map_err(|error| target.error(error))?;
 
     let mut output = PutObjectOutput {

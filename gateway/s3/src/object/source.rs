@@ -5,6 +5,7 @@ use super::conditions::{Conditions, Verdict, precondition_failed};
 use super::digest::{Digest, last_modified, version_etag};
 use super::hashing::Hashing;
 use super::metadata::Metadata;
+use crate::access::{Action, CannedAcl, not_public};
 use crate::context::Context;
 use crate::error::{from_cluster, in_bucket, no_such_key, not_implemented};
 use crate::key;
@@ -87,7 +88,7 @@ pub(super) async fn look_up(client: &Client, path: &ObjectPath) -> S3Result<Obje
 }
 
 /// Finds an object that the user may read.
-pub(super) async fn open(
+pub(crate) async fn open(
     context: &Context,
     bucket: &str,
     key: &str,
@@ -111,6 +112,40 @@ pub(super) async fn open(
     }
 }
 
+/// Finds an object whose contents the request may read. For a guest, that can depend on the object's ACL.
+pub(super) async fn open_contents(
+    context: &Context,
+    bucket: &str,
+    key: &str,
+    version: Option<&str>,
+) -> S3Result<Object> {
+    context.scope.check_limits(Action::Get, bucket, key)?;
+    let opened = open(context, bucket, key, version).await;
+    let guest = context.scope.guest.as_ref();
+    let Some(guest) = guest.filter(|guest| !guest.may(Action::Get, bucket, key)) else {
+        return opened;
+    };
+    let is_visible = match &opened {
+        Ok(object) => {
+            object.attr.kind == FileKind::File
+                && CannedAcl::of(context, &object.attr)
+                    .await?
+                    .lets_read(guest.is_signed)
+        }
+        Err(error) if *error.code() == S3ErrorCode::NoSuchKey => {
+            guest.may(Action::List, bucket, key)
+        }
+        Err(error) => error
+            .status_code()
+            .is_some_and(|status| status.is_server_error()),
+    };
+    if is_visible {
+        opened
+    } else {
+        Err(not_public())
+    }
+}
+
 /// Finds the source of a copy, and checks the conditions on it.
 pub(crate) async fn open_source(
     context: &Context,
@@ -125,7 +160,7 @@ pub(crate) async fn open_source(
     else {
         return Err(not_implemented("copying from an access point"));
     };
-    let object = open(context, bucket, key, version_id.as_deref()).await?;
+    let object = open_contents(context, bucket, key, version_id.as_deref()).await?;
     match conditions.evaluate(&object.etag(), &last_modified(&object.attr)) {
         Verdict::Proceed => Ok(object),
         Verdict::NotModified | Verdict::Failed => Err(precondition_failed()),

@@ -10,7 +10,7 @@ use crate::key;
 use quarry_client::Client;
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::object::{ObjectPath, ObjectPut};
+use quarry_common::wire::meta::object::{ObjectAccess, ObjectPath, ObjectPut};
 use quarry_common::wire::meta::{Contents, Expected};
 use s3s::dto::ETagCondition;
 use s3s::{S3Error, S3Result, s3_error};
@@ -30,16 +30,23 @@ impl Target {
         contents: Contents,
         digest: Option<&Digest>,
         metadata: &Metadata,
-    ) -> ObjectPut {
-        ObjectPut {
+    ) -> (ObjectPut, Option<ObjectAccess>) {
+        // The mode of a directory would affect other keys.
+        let (umask, access) = match metadata.acl.filter(|_| !self.path.is_directory()) {
+            // Before feature level 3 the only ACL is `private`, and the umask is the only way to it.
+            Some(_) if !context.gateway.keys.has_s3_access() => (context.umask() | 0o066, None),
+            acl => (context.umask(), acl.map(|acl| acl.access(context.umask()))),
+        };
+        let put = ObjectPut {
             path: self.path.clone(),
             expected: self.expected,
-            umask: context.umask(),
+            umask,
             digest: stored_digest(digest),
             metadata: encode(&metadata.headers),
             tags: encode(&metadata.tags),
             contents,
-        }
+        };
+        (put, access)
     }
 
     /// Translates the error of a command for this destination.

@@ -4,6 +4,7 @@ use super::digest::{Digest, stored_digest};
 use super::metadata::{Metadata, encode};
 use super::source::Object;
 use crate::context::Context;
+use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::object::{
     METADATA_XATTR, OBJECT_XATTR, TAGS_XATTR, fingerprint, stamp,
@@ -12,6 +13,22 @@ use quarry_common::wire::meta::{Attr, Expectation, Op, OpReply, SetAttr, SetTime
 use quarry_common::{Error, Result};
 
 const OWNER_WRITES: u16 = 0o200;
+
+/// The operations that set an extended attribute, or remove it if the value is empty.
+pub(crate) fn replace_xattr(inode: InodeId, name: &[u8], value: Vec<u8>) -> Vec<Op> {
+    // An empty value is set first, because removing a missing attribute is an error.
+    let removal = value.is_empty().then(|| Op::RemoveXattr {
+        inode,
+        name: name.to_vec(),
+    });
+    let set = Op::SetXattr {
+        inode,
+        name: name.to_vec(),
+        value,
+        mode: XattrMode::Set,
+    };
+    [set].into_iter().chain(removal).collect()
+}
 
 /// Replaces the digest, headers and tags of a file and its modification time, in one step.
 ///
@@ -46,18 +63,7 @@ pub(super) async fn update(
         (METADATA_XATTR, encode(&metadata.headers)),
         (TAGS_XATTR, encode(&metadata.tags)),
     ] {
-        // An empty value is set first, because removing a missing attribute is an error.
-        let removal = value.is_empty().then(|| Op::RemoveXattr {
-            inode,
-            name: name.to_vec(),
-        });
-        ops.push(Op::SetXattr {
-            inode,
-            name: name.to_vec(),
-            value,
-            mode: XattrMode::Set,
-        });
-        ops.extend(removal);
+        ops.extend(replace_xattr(inode, name, value));
     }
     // Only the owner may choose the time, and so make it match the fingerprint.
     let mtime = match is_owner {
@@ -65,6 +71,12 @@ pub(super) async fn update(
         false => SetTime::Now,
     };
     ops.push(set_attr(read_only, Some(mtime)));
+    ops.extend(
+        metadata
+            .acl
+            .into_iter()
+            .flat_map(|acl| acl.operations(&attr)),
+    );
     let expectations = vec![Expectation::Inode { inode, modified_at }];
     let reply = context
         .client

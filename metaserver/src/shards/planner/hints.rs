@@ -78,7 +78,7 @@ impl Hints<'_> {
                 }
                 Ok(())
             }
-            Op::Object(ObjectOp::Put(put)) => {
+            Op::Object(ObjectOp::Put(put) | ObjectOp::PutWithAccess(put, _)) => {
                 if let Contents::Unnamed(inode) = put.contents {
                     self.unnamed(inode);
                 }

@@ -10,11 +10,13 @@ use crate::namespace::access::{self, owns};
 use crate::namespace::acls;
 use crate::namespace::subtrees;
 use crate::namespace::xattr_store::{forget, keep, no_attribute};
-use quarry_common::Result;
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::object::OWNER_XATTRS;
 use quarry_common::wire::meta::{Caller, FileKind, OpReply, XattrMode};
+use quarry_common::{Code, Error, Result};
 
 /// Sets an attribute of an inode.
 pub fn set_xattr(
@@ -159,6 +161,17 @@ fn check_may_set(
         }
         Namespace::Trusted | Namespace::Security => Ok(()),
         Namespace::Acl => Ok(acls::check_may_set(actor, record, name)?),
+        Namespace::User
+            if name.starts_with(OWNER_XATTRS)
+                && txn.level() >= FeatureLevel::V3
+                && !owns(caller, record) =>
+        {
+            let text = format!(
+                "only the owner may change the attribute '{}'",
+                name.escape_ascii()
+            );
+            Err(Error::new(Code::NotPermitted, text).into())
+        }
         Namespace::User => match record.kind {
             FileKind::Directory if record.mode & 0o1000 != 0 && !owns(caller, record) => {
                 refuse(|file, name| Refusal::XattrOnSticky { file, name })

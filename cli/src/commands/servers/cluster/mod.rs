@@ -6,7 +6,7 @@ mod install;
 mod server_files;
 
 use super::join_token::JoinToken;
-use super::read_encryption::ReadEncryption;
+use super::switches::Setting;
 use crate::context::Context;
 use crate::context::runtime::run_client;
 use crate::error::UsageError;
@@ -17,6 +17,7 @@ use clap::Subcommand;
 use quarry_command::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
 use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
 use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::account::Switch;
 use quarry_deploy::server::bootstrap;
 use quarry_deploy::server::config_dir::{
     MetaserverFiles, make_empty, make_private, metaservers_toml, quoted, write,
@@ -92,7 +93,15 @@ enum Action {
     ///
     /// Clients are still authenticated. Metadata, writes and small reads stay encrypted.
     #[command(verbatim_doc_comment)]
-    ReadEncryption(ReadEncryption),
+    ReadEncryption(Setting),
+    /// Show or switch whether new S3 buckets are private
+    ///
+    /// With 'on', a bucket that is created through S3 gets the mode 700. With 'off', it
+    /// gets the mode of a new directory, normally 755, so every user can read it.
+    ///
+    /// It is on in new clusters, and off in those that began with release 0.2.0 or earlier.
+    #[command(verbatim_doc_comment)]
+    PrivateBuckets(Setting),
 }
 
 #[derive(Debug, clap::Args)]
@@ -154,7 +163,10 @@ impl Cluster {
             Action::Deploy(deploy) => deploy.run(context),
             Action::Install(install) => install.run(context),
             Action::JoinToken(token) => run_client(token.run(context)),
-            Action::ReadEncryption(switch) => run_client(switch.run(context)),
+            Action::ReadEncryption(setting) => run_client(setting.read_encryption(context)),
+            Action::PrivateBuckets(setting) => {
+                run_client(setting.switch(Switch::PrivateBuckets, context))
+            }
         }
     }
 }

@@ -65,6 +65,18 @@ pub struct S3 {
     /// Number of requests that run at once; further ones wait
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
     max_requests: u16,
+    /// Memory that all uploads and downloads share, besides a small buffer for each
+    #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = value::size)]
+    transfer_memory: u64,
+    /// Web origins that may use buckets without CORS rules, such as https://*.example.com, or 'none'
+    #[arg(
+        long = "cors-origin",
+        value_name = "ORIGIN",
+        default_value = "*",
+        value_delimiter = ','
+    )]
+    #[allow(rustdoc::bare_urls, reason = "this is help text")]
+    cors_origins: Vec<String>,
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9431 [default: off]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
     metrics_listen: Option<SocketAddr>,
@@ -103,6 +115,12 @@ impl S3 {
         config.presigned_life_max = self.max_presigned_life;
         config.upload_expiry = self.upload_expiry;
         config.limits.requests = self.max_requests.into();
+        config.limits.transfer_memory = self.transfer_memory;
+        let origins = self
+            .cors_origins
+            .iter()
+            .map(|text| clean(text).trim_end_matches('/').to_ascii_lowercase());
+        config.cors_origins = origins.filter(|origin| origin != "none").collect();
         Ok(config)
     }
 }

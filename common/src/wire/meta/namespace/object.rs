@@ -28,6 +28,15 @@ pub const METADATA_XATTR: &[u8] = b"user.s3.metadata";
 /// The extended attribute that holds an object's tags.
 pub const TAGS_XATTR: &[u8] = b"user.s3.tags";
 
+/// The start of the names of extended attributes that grant access or delete objects. From feature level 3 on, only
+/// the owner of a file may change them.
+#[doc(hidden)]
+pub const OWNER_XATTRS: &[u8] = b"user.s3.owner.";
+
+/// The extended attribute that holds the name of the canned ACL of an object or a bucket.
+#[doc(hidden)]
+pub const ACL_XATTR: &[u8] = b"user.s3.owner.acl";
+
 /// Marks a directory that is not an object even while it is empty.
 pub const IMPLICIT: &[u8] = b"implicit";
 
@@ -115,6 +124,19 @@ pub enum ObjectOp {
         expected: Option<Expected>,
         umask: u16,
     },
+    /// `Put` of a file that has permissions of its own. → `Attr`
+    #[doc(hidden)]
+    PutWithAccess(Box<ObjectPut>, ObjectAccess),
+}
+
+/// The permissions of a new object.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ObjectAccess {
+    /// No umask or default ACL changes it.
+    pub mode: u16,
+    /// The value of [`ACL_XATTR`].
+    pub acl: Vec<u8>,
 }
 
 /// A new object. Empty values are not stored.
@@ -132,6 +154,17 @@ pub struct ObjectPut {
     pub tags: Vec<u8>,
     /// For a directory, extents with a size of 0.
     pub contents: Contents,
+}
+
+impl ObjectPut {
+    /// The operation that stores the object, by default with the permissions of a new file.
+    #[doc(hidden)]
+    pub fn into_op(self, access: Option<ObjectAccess>) -> Op {
+        match access {
+            Some(access) => Op::Object(ObjectOp::PutWithAccess(Box::new(self), access)),
+            None => self.into(),
+        }
+    }
 }
 
 impl From<ObjectPut> for Op {

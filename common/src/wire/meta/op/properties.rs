@@ -32,7 +32,9 @@ impl Op {
             Op::SetXattr { inode, .. } => ("setxattr", Some(*inode)),
             Op::RemoveXattr { inode, .. } => ("removexattr", Some(*inode)),
             Op::Publish(publish) => ("put", Some(publish.parent)),
-            Op::PublishPath(_) | Op::Object(ObjectOp::Put(_)) => ("put", None),
+            Op::PublishPath(_) | Op::Object(ObjectOp::Put(_) | ObjectOp::PutWithAccess(..)) => {
+                ("put", None)
+            }
             Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => {
                 ("unlink", None)
             }
@@ -61,7 +63,7 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::Object(ObjectOp::DeleteWithUmask { .. })
+            Op::Object(ObjectOp::DeleteWithUmask { .. } | ObjectOp::PutWithAccess(..))
             | Op::Lease(LeaseOp::CreatePath { .. }) => FeatureLevel::V3,
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -191,10 +193,12 @@ impl Op {
                 | Step::Symlink { .. }
                 | Step::Add { .. } => None,
             }),
-            Op::Object(ObjectOp::Put(put)) => match put.contents {
-                Contents::Unnamed(inode) => Some(inode),
-                Contents::Extents { .. } | Contents::Shared(_) => Some(put.path.base),
-            },
+            Op::Object(ObjectOp::Put(put) | ObjectOp::PutWithAccess(put, _)) => {
+                match put.contents {
+                    Contents::Unnamed(inode) => Some(inode),
+                    Contents::Extents { .. } | Contents::Shared(_) => Some(put.path.base),
+                }
+            }
             Op::Object(ObjectOp::Delete { path, .. } | ObjectOp::DeleteWithUmask { path, .. }) => {
                 Some(path.base)
             }
@@ -396,7 +400,8 @@ impl Op {
             | Op::CommitExtents { receipts, .. }
             | Op::Lease(LeaseOp::Write { receipts, .. })
             | Op::Append { receipts, .. } => Box::new(receipts.iter()),
-            Op::Object(ObjectOp::Put(put)) => match &put.contents {
+            Op::Object(ObjectOp::Put(put) | ObjectOp::PutWithAccess(put, _)) => match &put.contents
+            {
                 Contents::Extents { receipts, .. } => Box::new(receipts.iter()),
                 Contents::Unnamed(_) | Contents::Shared(_) => Box::new(std::iter::empty()),
             },

@@ -49,7 +49,38 @@ pub enum AccountOp {
     /// The accounts and roles, with the users from this index on. Open to all users. → `Page`
     #[doc(hidden)]
     Page { known: Option<u64>, from: u32 },
+    /// `AccessKeys` with their limits. → `LimitedKeys`
+    #[doc(hidden)]
+    LimitedKeys(Option<String>),
+    /// `Keyring` for a gateway that enforces limits. Others do not learn of limited keys. → `LimitedKeyring`
+    #[doc(hidden)]
+    LimitedKeyring { known: Option<u64> },
+    /// Whether a setting is on. → `Switch`
+    #[doc(hidden)]
+    Switch(Switch),
 }
+
+/// A setting of the cluster that is on or off.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Switch {
+    /// New buckets are closed to other users.
+    PrivateBuckets,
+}
+
+/// The restrictions of an access key, in addition to the permissions of its user.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyLimits {
+    pub read_only: bool,
+    /// `BUCKET` or `BUCKET/PATH`, without a final slash.
+    pub prefix: Option<String>,
+    pub expires: Option<Nanos>,
+}
+
+/// The limits of those access keys that have any, by id.
+#[doc(hidden)]
+pub type LimitsByKey = std::collections::BTreeMap<String, KeyLimits>;
 
 /// A change to users, groups, access keys or revocations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +167,16 @@ pub enum AccountChange {
         groups: Vec<Group>,
         users: Vec<User>,
     },
+    /// `AddAccessKey` with limits.
+    #[doc(hidden)]
+    AddLimitedKey {
+        user: String,
+        id: String,
+        limits: KeyLimits,
+    },
+    /// Turns a setting on or off.
+    #[doc(hidden)]
+    SetSwitch { switch: Switch, on: bool },
 }
 
 impl AccountChange {
@@ -143,9 +184,11 @@ impl AccountChange {
     #[doc(hidden)]
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Self::SetSuperuser { .. } | Self::SetProxy { .. } | Self::Import { .. } => {
-                FeatureLevel::V3
-            }
+            Self::SetSuperuser { .. }
+            | Self::SetProxy { .. }
+            | Self::Import { .. }
+            | Self::AddLimitedKey { .. }
+            | Self::SetSwitch { .. } => FeatureLevel::V3,
             _ => FeatureLevel::V2,
         }
     }
@@ -179,6 +222,12 @@ pub enum AccountReply {
         page: Option<Box<Registry>>,
         more: bool,
     },
+    #[doc(hidden)]
+    LimitedKeys(Vec<(AccessKey, KeyLimits)>),
+    #[doc(hidden)]
+    LimitedKeyring(Option<(Keyring, LimitsByKey)>),
+    #[doc(hidden)]
+    Switch(bool),
 }
 
 /// The public half of the credentials with which a user signs S3 requests.

@@ -1,19 +1,25 @@
 //! Adds and removes the access keys of S3 clients.
 //!
 //! A key is the record `accounts/key/ID` in the family `system`. Its secret is not stored: the leader derives it from the
-//! record and the key of the certificate authority.
+//! record and the key of the certificate authority. Its limits, if any, are the record `accounts/limits/ID`.
 
 use super::users;
 use crate::engine::txn::Txn;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
 use quarry_common::ids::Version;
-use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey};
+use quarry_common::wire::meta::account::{
+    ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey, KeyLimits, LimitsByKey,
+};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &[u8] = b"accounts/key/";
+const LIMITS_PREFIX: &[u8] = b"accounts/limits/";
+
+/// The bytes of the prefixes of all keys, which must fit into one keyring.
+const PREFIXES_LEN_MAX: usize = 1 << 20;
 
 /// An access key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +36,23 @@ impl Record for AccessKeyRecord {
 
 fn state_key(id: &str) -> Vec<u8> {
     [PREFIX, id.as_bytes()].concat()
+}
+
+impl Record for KeyLimits {
+    const WHAT: &'static str = "the limits of an access key";
+}
+
+fn limits_key(id: &str) -> Vec<u8> {
+    [LIMITS_PREFIX, id.as_bytes()].concat()
+}
+
+/// The limits of all keys that have any.
+pub fn key_limits(state: &dyn KvRead) -> Result<LimitsByKey> {
+    let all = read_all(state, Family::System, LIMITS_PREFIX, |key, value| {
+        let id = String::from_utf8_lossy(&key[LIMITS_PREFIX.len()..]).into_owned();
+        Ok((id, KeyLimits::from_bytes(value)?))
+    })?;
+    Ok(all.into_iter().collect())
 }
 
 /// All access keys, sorted by id.
@@ -67,6 +90,40 @@ pub(super) fn add(txn: &mut Txn<'_>, user: String, id: String) -> OpResult<()> {
     Ok(())
 }
 
+pub(super) fn add_limited(
+    txn: &mut Txn<'_>,
+    user: String,
+    id: String,
+    limits: &KeyLimits,
+) -> OpResult<()> {
+    let existing = key_limits(txn.state()).map_err(OpError::Broken)?;
+    let prefixes = existing
+        .values()
+        .chain([limits])
+        .flat_map(|limits| &limits.prefix);
+    if prefixes.map(String::len).sum::<usize>() > PREFIXES_LEN_MAX {
+        let text = format!(
+            "the prefixes of all access keys are limited to {PREFIXES_LEN_MAX} bytes: remove some with 'quarry user key remove'"
+        );
+        return Err(Error::new(Code::TooBig, text).into());
+    }
+    let key = limits_key(&id);
+    add(txn, user, id)?;
+    txn.put(Family::System, key, limits);
+    Ok(())
+}
+
+fn delete(txn: &mut Txn<'_>, id: &str) -> OpResult<()> {
+    if txn
+        .get::<KeyLimits>(Family::System, &limits_key(id))?
+        .is_some()
+    {
+        txn.delete(Family::System, limits_key(id));
+    }
+    txn.delete(Family::System, state_key(id));
+    Ok(())
+}
+
 pub(super) fn remove(txn: &mut Txn<'_>, user: &str, id: &str) -> OpResult<()> {
     users::find(txn, user)?;
     let record: Option<AccessKeyRecord> = txn.get(Family::System, &state_key(id))?;
@@ -77,14 +134,13 @@ pub(super) fn remove(txn: &mut Txn<'_>, user: &str, id: &str) -> OpResult<()> {
         );
         return Err(Error::new(Code::NotFound, text).into());
     }
-    txn.delete(Family::System, state_key(id));
-    Ok(())
+    delete(txn, id)
 }
 
 pub(super) fn remove_all(txn: &mut Txn<'_>, user: &str) -> OpResult<()> {
     let records = access_keys(txn.state()).map_err(OpError::Broken)?;
     for record in records.iter().filter(|record| record.key.user == user) {
-        txn.delete(Family::System, state_key(&record.key.id));
+        delete(txn, &record.key.id)?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ mod import;
 mod read_encryption;
 mod records;
 mod roles;
+mod switches;
 #[cfg(test)]
 mod tests;
 mod users;
@@ -20,9 +21,10 @@ pub use records::{
     AppliedRecord, GroupRecord, RemovedUserRecord, RevokedRecord, all, changes, groups, is_gateway,
     last_revoked, revocations, revoked_until, was_applied,
 };
+pub(crate) use switches::set_switch;
 pub(crate) use users::claim_uid;
 #[doc(hidden)]
-pub use {import::imported, roles::roles};
+pub use {access_keys::key_limits, import::imported, roles::roles, switches::is_on};
 
 use super::{certificates, rotation};
 use crate::engine::txn::Txn;
@@ -97,6 +99,10 @@ fn change_account(
             groups::remove_members(txn, &group, &users)?
         }
         AccountChange::AddAccessKey { user, id } => access_keys::add(txn, user, id)?,
+        AccountChange::AddLimitedKey { user, id, limits } => {
+            access_keys::add_limited(txn, user, id, &limits)?
+        }
+        AccountChange::SetSwitch { switch, on } => set_switch(txn, switch, on),
         AccountChange::RemoveAccessKey { user, id } => access_keys::remove(txn, &user, &id)?,
         AccountChange::SetSuperuser { user, dirs } => roles::set_superuser(txn, &user, dirs)?,
         AccountChange::SetProxy { user, rule } => roles::set_proxy(txn, &user, rule)?,

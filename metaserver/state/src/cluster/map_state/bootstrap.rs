@@ -1,6 +1,7 @@
 //! The first command of a cluster, which creates its initial state.
 
 use super::{homes, keys, put_topology, users};
+use crate::cluster::accounts;
 use crate::engine::level;
 use crate::engine::txn::Txn;
 use crate::format::keys::SystemKey;
@@ -12,6 +13,7 @@ use quarry_common::map::{Pool, Topology};
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::User;
+use quarry_common::wire::meta::account::Switch;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +52,9 @@ pub fn bootstrap_at(txn: &mut Txn<'_>, begin: Bootstrap, at: FeatureLevel) -> Op
         return Ok(Reply::Nothing);
     }
     bootstrap(txn, begin)?;
+    if at >= FeatureLevel::V3 {
+        accounts::set_switch(txn, Switch::PrivateBuckets, true);
+    }
     level::raise(txn, at)
 }
 

@@ -51,6 +51,36 @@ fn polars_and_delta() -> Result<()> {
 }
 
 #[test]
+fn rights() -> Result<()> {
+    run_file("test_rights.py")
+}
+
+#[test]
+fn lifecycle_rules() -> Result<()> {
+    run_file("test_lifecycle.py")
+}
+
+#[test]
+fn slow_clients() -> Result<()> {
+    run_file("test_slow_clients.py")
+}
+
+#[test]
+fn browsers() -> Result<()> {
+    run_file("test_web.py")
+}
+
+#[test]
+fn applications() -> Result<()> {
+    run_file("test_applications.py")
+}
+
+#[test]
+fn after_an_upgrade() -> Result<()> {
+    run_file("test_upgrade.py")
+}
+
+#[test]
 fn failures_and_memory() -> Result<()> {
     let flags = ["--metaservers", "3", "--processes"];
     pytest(4, &flags, &["test_failures.py"])
@@ -59,9 +89,7 @@ fn failures_and_memory() -> Result<()> {
 #[test]
 fn the_manual_runs() -> Result<()> {
     let clients = clients()?;
-    run_examples_with(
-        "docs/connect/s3.md",
-        &[clients.as_path()],
-        &[NO_INSTANCE_METADATA],
-    )
+    let run = |page| run_examples_with(page, &[clients.as_path()], &[NO_INSTANCE_METADATA]);
+    run("docs/connect/s3.md")?;
+    run("docs/connect/s3-web.md")
 }

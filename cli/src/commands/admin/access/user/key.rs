@@ -4,13 +4,17 @@ use super::{name, report};
 use crate::context::Context;
 use crate::output::format::{local, rfc3339};
 use crate::output::table::Table;
+use crate::parse::value;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use quarry_client::Client;
 use quarry_common::note;
+use quarry_common::time::Nanos;
 use quarry_common::typed::clean;
-use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, AccessKey, SecretKey};
+use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, AccessKey, KeyLimits, SecretKey};
+use quarry_common::wire::meta::object::OBJECT_KEY_LEN_MAX;
 use serde_json::{Value, json};
+use std::time::{Duration, SystemTime};
 
 #[derive(Debug, Subcommand)]
 pub enum Action {
@@ -24,6 +28,15 @@ pub enum Action {
         /// User name
         #[arg(value_parser = name)]
         user: String,
+        /// Allow only reading and listing
+        #[arg(long)]
+        read_only: bool,
+        /// Allow only this bucket, or this directory in it
+        #[arg(long, value_name = "BUCKET[/PATH]", value_parser = prefix)]
+        prefix: Option<String>,
+        /// Let the key expire after this long, such as 30d [default: never]
+        #[arg(long, value_name = "DURATION", value_parser = validity)]
+        valid: Option<Duration>,
     },
     /// List access keys, without their secrets
     List {
@@ -49,10 +62,23 @@ impl Action {
     /// Runs the command.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self {
-            Action::Add { user } => {
-                let add = async |client: &Client| Ok(client.add_access_key(&user).await?);
+            Action::Add {
+                user,
+                read_only,
+                prefix,
+                valid,
+            } => {
+                let expires = valid.map(|valid| Nanos::from(SystemTime::now() + valid));
+                let limits = KeyLimits {
+                    read_only,
+                    prefix,
+                    expires,
+                };
+                let add = async |client: &Client| {
+                    Ok(client.add_limited_key(&user, limits.clone()).await?)
+                };
                 let (key, secret) = context.with_client(add).await?;
-                print_new(context, &key, &secret).with_context(|| {
+                print_new(context, &key, &limits, &secret).with_context(|| {
                     format!(
                         "the key was added, but its secret could not be printed (remove it with 'quarry user key \
                          remove {user} {}')",
@@ -61,10 +87,15 @@ impl Action {
                 })
             }
             Action::List { user } => {
-                let list = async |client: &Client| Ok(client.access_keys(user.as_deref()).await?);
+                let list = async |client: &Client| Ok(client.limited_keys(user.as_deref()).await?);
                 let keys = context.with_client(list).await?;
                 match context.json {
-                    true => context.print_json(&keys.iter().map(json_of).collect()),
+                    true => context.print_json(
+                        &keys
+                            .iter()
+                            .map(|(key, limits)| json_of(key, limits))
+                            .collect(),
+                    ),
                     false => context.print(&table(&keys)),
                 }
             }
@@ -93,14 +124,71 @@ fn id(text: &str) -> Result<String, String> {
     }
 }
 
-fn json_of(key: &AccessKey) -> Value {
-    json!({ "user": key.user, "access_key": key.id, "created": rfc3339(key.created) })
+/// Parses a bucket and a path, also as an `s3://` URL or with a final `/*`.
+fn prefix(text: &str) -> Result<String, String> {
+    let text = clean(text);
+    let path = text.strip_prefix("s3://").unwrap_or(&text);
+    let path = path.strip_suffix("/*").unwrap_or(path).trim_matches('/');
+    let bucket = path.split('/').next().unwrap_or_default();
+    let is_allowed = |letter: char| matches!(letter, 'a'..='z' | '0'..='9' | '.' | '-');
+    if !(3..=63).contains(&bucket.len()) || !bucket.chars().all(is_allowed) {
+        return Err("expected a bucket name of 3 to 63 lower-case letters, digits, dots and hyphens, as in photos/2026".into());
+    }
+    if path.contains('*') || path.split('/').any(|name| matches!(name, "" | "." | "..")) {
+        return Err(
+            "expected a directory without '*', '//', '.' or '..', such as photos/2026".into(),
+        );
+    }
+    match path.len() - bucket.len() <= OBJECT_KEY_LEN_MAX {
+        true => Ok(path.to_owned()),
+        false => Err(format!(
+            "a path in a bucket is limited to {OBJECT_KEY_LEN_MAX} bytes"
+        )),
+    }
+}
+
+fn validity(text: &str) -> Result<Duration, String> {
+    const CENTURY: Duration = Duration::from_secs(36_525 * 86_400);
+    let valid = value::duration(text).map_err(|error| error.to_string())?;
+    match !valid.is_zero() && valid <= CENTURY {
+        true => Ok(valid),
+        false => Err("expected more than 0 and at most 100 years, such as 30d".into()),
+    }
+}
+
+fn json_of(key: &AccessKey, limits: &KeyLimits) -> Value {
+    json!({
+        "user": key.user,
+        "access_key": key.id,
+        "created": rfc3339(key.created),
+        "read_only": limits.read_only,
+        "prefix": limits.prefix,
+        "expires": limits.expires.map(rfc3339),
+    })
+}
+
+fn describe(limits: &KeyLimits) -> String {
+    let prefix = limits.prefix.as_ref();
+    let parts = [
+        limits.read_only.then(|| "read-only".to_owned()),
+        prefix.map(|prefix| format!("only {}/", prefix.escape_debug())),
+        limits.expires.map(|at| match at <= Nanos::now() {
+            true => "expired".to_owned(),
+            false => format!("until {}", local(at)),
+        }),
+    ];
+    Vec::from_iter(parts.into_iter().flatten()).join(", ")
 }
 
 /// The text is an environment file, so that `export $(quarry user key add USER)` works.
-fn print_new(context: &Context, key: &AccessKey, secret: &SecretKey) -> Result<()> {
+fn print_new(
+    context: &Context,
+    key: &AccessKey,
+    limits: &KeyLimits,
+    secret: &SecretKey,
+) -> Result<()> {
     if context.json {
-        let mut object = json_of(key);
+        let mut object = json_of(key, limits);
         object["secret_key"] = json!(secret.0);
         return context.print_json(&object);
     }
@@ -114,13 +202,18 @@ fn print_new(context: &Context, key: &AccessKey, secret: &SecretKey) -> Result<(
     ))
 }
 
-fn table(keys: &[AccessKey]) -> String {
+fn table(keys: &[(AccessKey, KeyLimits)]) -> String {
     if keys.is_empty() {
         return "no access keys: an admin can add one with 'quarry user key add USER'\n".to_owned();
     }
-    let mut table = Table::new(&["user", "access key", "created"], &[]);
-    for key in keys {
-        table.row(vec![key.user.clone(), key.id.clone(), local(key.created)]);
+    let mut table = Table::new(&["user", "access key", "created", "limits"], &[]);
+    for (key, limits) in keys {
+        table.row(vec![
+            key.user.clone(),
+            key.id.clone(),
+            local(key.created),
+            describe(limits),
+        ]);
     }
     table.text()
 }

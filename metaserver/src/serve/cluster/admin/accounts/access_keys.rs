@@ -7,7 +7,7 @@ use crate::serve::requests::registry::shorten;
 use quarry_common::ids::KeyNumber;
 use quarry_common::token::Key;
 use quarry_common::version::Feature;
-use quarry_common::wire::meta::account::{AccessKey, Keyring, SecretKey};
+use quarry_common::wire::meta::account::{AccessKey, KeyLimits, Keyring, LimitsByKey, SecretKey};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Result, codec};
 use quarry_metaserver_state::cluster::accounts::{self, AccessKeyRecord};
@@ -21,7 +21,11 @@ const SECRET_LEN: usize = 20;
 
 impl ClusterService {
     /// The keys of `user`, or all keys that the peer may see.
-    pub(super) fn access_keys(&self, peer: &Peer, user: Option<&str>) -> Result<Vec<AccessKey>> {
+    pub(super) fn access_keys(
+        &self,
+        peer: &Peer,
+        user: Option<&str>,
+    ) -> Result<Vec<(AccessKey, KeyLimits)>> {
         let own = peer.user()?;
         let is_admin = self.caller(peer, None, &[])?.superuser;
         let view = self.kv.view();
@@ -34,11 +38,20 @@ impl ClusterService {
         let mut keys: Vec<AccessKey> = records.into_iter().map(|record| record.key).collect();
         keys.retain(|key| user.is_none_or(|user| key.user == user));
         keys.sort_by(|a, b| (&a.user, a.created).cmp(&(&b.user, b.created)));
-        Ok(keys)
+        let mut limits = accounts::key_limits(&*view)?;
+        let with_limits = keys.into_iter().map(|key| {
+            let limits = limits.remove(&key.id).unwrap_or_default();
+            (key, limits)
+        });
+        Ok(with_limits.collect())
     }
 
     /// The keyring for a gateway or an admin, unless it is the one that the peer knows.
-    pub(super) fn keyring(&self, peer: &Peer, known: Option<u64>) -> Result<Option<Keyring>> {
+    pub(super) fn keyring(
+        &self,
+        peer: &Peer,
+        known: Option<u64>,
+    ) -> Result<Option<(Keyring, LimitsByKey)>> {
         self.require(Feature::Gateways, "the S3 gateway")?;
         self.check_gateway(peer)?;
         let view = self.kv.view();
@@ -65,11 +78,12 @@ impl ClusterService {
         }
         let holders: HashSet<&str> = keys.iter().map(|(key, _)| key.user.as_str()).collect();
         shorten(&mut all.users, |user| holders.contains(user.name.as_str()));
-        Ok(Some(Keyring {
+        let keyring = Keyring {
             changes,
             users: all.users,
             keys,
-        }))
+        };
+        Ok(Some((keyring, accounts::key_limits(&*view)?)))
     }
 }
 

@@ -54,12 +54,37 @@ impl ClusterService {
                 peer.user()?;
                 self.consensus.read_barrier().await?;
                 let keys = self.access_keys(peer, user.as_deref())?;
-                Ok(AccountReply::AccessKeys(keys))
+                Ok(AccountReply::AccessKeys(
+                    keys.into_iter().map(|(key, _)| key).collect(),
+                ))
+            }
+            AccountOp::LimitedKeys(user) => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                self.access_keys(peer, user.as_deref())
+                    .map(AccountReply::LimitedKeys)
             }
             AccountOp::Keyring { known } => {
                 peer.user()?;
                 self.consensus.read_barrier().await?;
-                self.keyring(peer, known).map(AccountReply::Keyring)
+                let unlimited = self.keyring(peer, known)?.map(|(mut keyring, limits)| {
+                    keyring
+                        .keys
+                        .retain(|(key, _)| !limits.contains_key(&key.id));
+                    keyring
+                });
+                Ok(AccountReply::Keyring(unlimited))
+            }
+            AccountOp::LimitedKeyring { known } => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                self.require(Feature::S3Access, "a limited access key")?;
+                self.keyring(peer, known).map(AccountReply::LimitedKeyring)
+            }
+            AccountOp::Switch(switch) => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                accounts::is_on(&*self.kv, switch).map(AccountReply::Switch)
             }
         }
     }
@@ -80,6 +105,8 @@ impl ClusterService {
             AccountChange::AddAccessKey { .. } | AccountChange::RemoveAccessKey { .. } => {
                 (Feature::Gateways, "an access key")
             }
+            AccountChange::AddLimitedKey { .. } => (Feature::S3Access, "a limited access key"),
+            AccountChange::SetSwitch { .. } => (Feature::S3Access, "this setting"),
             _ if change.level() >= Feature::Roles.level() => {
                 (Feature::Roles, "a role or an import of accounts")
             }

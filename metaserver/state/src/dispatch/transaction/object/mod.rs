@@ -21,11 +21,11 @@ use quarry_common::ids::InodeId;
 use quarry_common::limits::XATTR_LEN_MAX;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::object::{
-    IMPLICIT, MARKER, METADATA_XATTR, OBJECT_XATTR, ObjectOp, ObjectPath, ObjectPut, TAGS_XATTR,
-    USUAL_UMASK, fingerprint, stamp,
+    ACL_XATTR, IMPLICIT, MARKER, METADATA_XATTR, OBJECT_XATTR, ObjectAccess, ObjectOp, ObjectPath,
+    ObjectPut, TAGS_XATTR, USUAL_UMASK, fingerprint, stamp,
 };
 use quarry_common::wire::meta::{
-    Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, XattrMode,
+    Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, SetAttr, XattrMode,
 };
 use quarry_common::{Code, Error};
 
@@ -34,6 +34,10 @@ pub fn change_object(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &ObjectOp) -> OpR
     let mut run = Run::new(txn, actor);
     match op {
         ObjectOp::Put(put) => run.put_object(put).map(OpReply::Attr),
+        ObjectOp::PutWithAccess(put, access) => {
+            let attr = run.put_object(put)?;
+            run.give_access(attr.inode, access).map(OpReply::Attr)
+        }
         ObjectOp::Delete { path, expected } => {
             run.delete_object(path, *expected, USUAL_UMASK)?;
             Ok(OpReply::Nothing)
@@ -147,6 +151,16 @@ impl Run<'_, '_> {
             (TAGS_XATTR, put.tags.as_slice()),
         ];
         self.attach(inode, digest, &values)
+    }
+
+    fn give_access(&mut self, inode: InodeId, access: &ObjectAccess) -> OpResult<Attr> {
+        let set = SetAttr {
+            mode: Some(access.mode),
+            ..SetAttr::default()
+        };
+        // Only the owner gets past this step.
+        self.op(Op::SetAttr { inode, set })?;
+        self.attach(inode, &[], &[(ACL_XATTR, &access.acl)])
     }
 
     fn make_directory(&mut self, parent: InodeId, name: &[u8], umask: u16) -> OpResult<InodeId> {

@@ -1,0 +1,209 @@
+//! Validates lifecycle rules, and decides which objects they expire.
+
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::Attr;
+use s3s::dto::{
+    BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule, LifecycleRuleAndOperator,
+    Timestamp, TimestampFormat,
+};
+use s3s::{S3Result, s3_error};
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, SystemTime};
+
+/// As in S3.
+const RULES_MAX: usize = 1_000;
+const ID_LEN_MAX: usize = 255;
+
+/// The unit of ages. Tests of a debug build can shorten it.
+pub(super) fn day() -> Duration {
+    let shortened = std::env::var("QUARRY_TEST_DAY_SECONDS")
+        .ok()
+        .filter(|_| cfg!(debug_assertions));
+    Duration::from_secs(
+        shortened
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(86_400),
+    )
+}
+
+enum Expiry {
+    Never,
+    After(Duration),
+    From(Timestamp),
+}
+
+/// A valid rule. Its actions on older versions and delete markers have nothing to act on.
+pub(crate) struct Rule {
+    filter: LifecycleRuleAndOperator,
+    expiry: Expiry,
+    /// The age at which unfinished uploads are aborted.
+    pub(super) abort_after: Option<Duration>,
+}
+
+fn age(days: Option<i32>) -> S3Result<Duration> {
+    match days {
+        Some(days @ 1..) => Ok(day() * days.unsigned_abs()),
+        _ => Err(s3_error!(
+            InvalidArgument,
+            "the number of days in a lifecycle rule must be at least 1"
+        )),
+    }
+}
+
+fn is_midnight(date: &Timestamp) -> bool {
+    let mut text = Vec::new();
+    date.format(TimestampFormat::DateTime, &mut text).is_ok() && text.ends_with(b"T00:00:00.000Z")
+}
+
+/// Joins the three places in which a rule can have conditions. Dropping one would expire too much.
+fn filter(rule: &LifecycleRule) -> S3Result<LifecycleRuleAndOperator> {
+    let outer = rule.filter.clone().unwrap_or_default();
+    let and = outer.and.unwrap_or_default();
+    let mut prefixes = [rule.prefix.clone(), outer.prefix, and.prefix]
+        .into_iter()
+        .flatten()
+        .filter(|prefix| !prefix.is_empty());
+    let (prefix, None) = (prefixes.next(), prefixes.next()) else {
+        return Err(s3_error!(
+            MalformedXML,
+            "a lifecycle rule can have only one prefix"
+        ));
+    };
+    let tags = Vec::from_iter(and.tags.into_iter().flatten().chain(outer.tag));
+    Ok(LifecycleRuleAndOperator {
+        prefix,
+        tags: (!tags.is_empty()).then_some(tags),
+        object_size_greater_than: outer
+            .object_size_greater_than
+            .max(and.object_size_greater_than),
+        object_size_less_than: outer
+            .object_size_less_than
+            .into_iter()
+            .chain(and.object_size_less_than)
+            .min(),
+    })
+}
+
+impl Rule {
+    /// Validates all rules, and returns those that are enabled.
+    pub fn enabled(configuration: &BucketLifecycleConfiguration) -> S3Result<Vec<Rule>> {
+        if !(1..=RULES_MAX).contains(&configuration.rules.len()) {
+            return Err(s3_error!(
+                MalformedXML,
+                "a lifecycle configuration has 1 to {RULES_MAX} rules"
+            ));
+        }
+        let (mut enabled, mut ids) = (Vec::new(), HashSet::new());
+        for given in &configuration.rules {
+            if given
+                .id
+                .as_ref()
+                .is_some_and(|id| id.len() > ID_LEN_MAX || !ids.insert(id))
+            {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "the ID of a lifecycle rule must be unique and at most {ID_LEN_MAX} bytes long"
+                ));
+            }
+            let rule = Rule::new(given)?;
+            match given.status.as_str() {
+                ExpirationStatus::ENABLED => enabled.push(rule),
+                ExpirationStatus::DISABLED => {}
+                other => {
+                    return Err(s3_error!(
+                        MalformedXML,
+                        "invalid Status {other:?}: expected Enabled or Disabled"
+                    ));
+                }
+            }
+        }
+        Ok(enabled)
+    }
+
+    fn new(rule: &LifecycleRule) -> S3Result<Rule> {
+        if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
+            return Err(s3_error!(
+                InvalidStorageClass,
+                "there are no storage classes to move objects to: use 'quarry policy'"
+            ));
+        }
+        let (expiration, abort) = (
+            rule.expiration.clone().unwrap_or_default(),
+            rule.abort_incomplete_multipart_upload.as_ref(),
+        );
+        let expiry = match (expiration.days, expiration.date) {
+            (None, None)
+                if abort.is_none()
+                    && expiration.expired_object_delete_marker.is_none()
+                    && rule.noncurrent_version_expiration.is_none() =>
+            {
+                return Err(s3_error!(
+                    InvalidRequest,
+                    "a lifecycle rule needs an action, such as an Expiration with Days"
+                ));
+            }
+            (None, None) => Expiry::Never,
+            (days, None) => Expiry::After(age(days)?),
+            (None, Some(date)) if is_midnight(&date) => Expiry::From(date),
+            _ => {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "an Expiration has either Days, or a Date at midnight UTC"
+                ));
+            }
+        };
+        let filter = filter(rule)?;
+        let has_size = filter
+            .object_size_greater_than
+            .or(filter.object_size_less_than)
+            .is_some();
+        if abort.is_some() && (has_size || filter.tags.is_some()) {
+            return Err(s3_error!(
+                InvalidRequest,
+                "a rule that aborts uploads can filter only by prefix"
+            ));
+        }
+        let abort_after = abort
+            .map(|abort| age(abort.days_after_initiation))
+            .transpose()?;
+        Ok(Rule {
+            filter,
+            expiry,
+            abort_after,
+        })
+    }
+
+    pub(super) fn prefix(&self) -> &str {
+        self.filter.prefix.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn expires_objects(&self) -> bool {
+        !matches!(self.expiry, Expiry::Never)
+    }
+
+    /// Whether a file has the key, size and age to expire. One that was copied in with an old time counts from its arrival.
+    pub(super) fn is_due(&self, key: &str, attr: &Attr, now: Nanos) -> bool {
+        let size = attr.size as i64;
+        key.starts_with(self.prefix())
+            && self
+                .filter
+                .object_size_greater_than
+                .is_none_or(|least| size > least)
+            && self
+                .filter
+                .object_size_less_than
+                .is_none_or(|most| size < most)
+            && match &self.expiry {
+                Expiry::Never => false,
+                Expiry::After(age) => now.since(attr.mtime.max(attr.btime)) >= *age,
+                Expiry::From(date) => Timestamp::from(SystemTime::from(now)) >= *date,
+            }
+    }
+
+    pub(super) fn matches_tags(&self, tags: &BTreeMap<String, String>) -> bool {
+        self.filter.tags.iter().flatten().all(|wanted| {
+            let value = wanted.key.as_ref().and_then(|key| tags.get(key));
+            value.is_some_and(|value| value == wanted.value.as_deref().unwrap_or_default())
+        })
+    }
+}

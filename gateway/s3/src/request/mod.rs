@@ -1,0 +1,142 @@
+//! Takes a request from HTTP to its operation.
+//!
+//! The signature is verified first and then removed, so that the request can be normalized before s3s parses it.
+
+pub(crate) mod cors;
+mod form;
+mod headers;
+mod query;
+
+pub(crate) use form::FileLength;
+pub(crate) use headers::{ContentHeaders, parse_date};
+pub(crate) use query::Query;
+
+use crate::access::{Admission, AsGuest};
+use crate::auth::{self, Secrets, Signer, Signing, Verifier, version2};
+use crate::dispatch::Dispatcher;
+use crate::gateway::Gateway;
+use crate::xml;
+use cors::CrossOrigin;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use http::{Method, Request, StatusCode};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use s3s::{Body, HttpResponse, S3Result};
+use std::sync::Arc;
+
+/// Answers the requests of all connections.
+pub(crate) struct Pipeline {
+    gateway: Arc<Gateway>,
+    verifier: Verifier,
+    operations: S3Service,
+}
+
+impl Pipeline {
+    pub fn new(gateway: &Arc<Gateway>) -> Pipeline {
+        let mut config = S3Config::default();
+        config.xml_max_body_size = gateway.config.limits.xml_len;
+        let mut builder = S3ServiceBuilder::new(Dispatcher);
+        builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+        builder.set_host(gateway.domains.clone());
+        // s3s skips the access check of a service without this.
+        builder.set_auth(Secrets(Arc::clone(gateway)));
+        builder.set_access(Admission(Arc::clone(gateway)));
+        Pipeline {
+            gateway: Arc::clone(gateway),
+            verifier: Verifier::new(gateway),
+            operations: builder.build(),
+        }
+    }
+
+    pub async fn answer(&self, request: Request<Body>) -> HttpResponse {
+        let (head, body) = request.into_parts();
+        let cross_origin = CrossOrigin::of(&self.gateway, &head).await;
+        let answered = match head.method {
+            Method::OPTIONS => cross_origin.preflight(),
+            Method::POST if form::is_form(&head.headers) => {
+                Box::pin(form::upload(self, head, body)).await
+            }
+            _ => self.authenticate(head, body).await,
+        };
+        let mut response = or_internal_error(answered.or_else(|error| error.to_http_response()));
+        xml::preserve_returns(&mut response);
+        cross_origin.annotate(response.headers_mut());
+        response
+    }
+
+    async fn authenticate(&self, mut head: Parts, mut body: Body) -> S3Result<HttpResponse> {
+        let (query, config) = (Query::of(&head.uri), &self.gateway.config);
+        match auth::screen(&mut head.headers, &query, config.presigned_life_max)? {
+            Signing::Anonymous => {}
+            Signing::Version2 => {
+                let signer = Box::pin(version2::verify(&self.gateway, &head, &query)).await?;
+                head.extensions.insert(signer);
+            }
+            Signing::Version4 => match self.verifier.verify(&mut head, body).await {
+                Ok(verified) => body = verified,
+                Err(refusal) => return Ok(refusal),
+            },
+            Signing::InvalidRegion => return Ok(wrong_region(&config.region)),
+        }
+        head.headers.remove(AUTHORIZATION);
+        query::remove_parameters(&mut head.uri, |name| {
+            matches!(name, "Signature" | "X-Amz-Signature") || name.starts_with("response-")
+        });
+        let overrides = headers::overrides(&head, &query)?;
+        let mut response = self.execute(head, body).await?;
+        if response.status().is_success() {
+            response.headers_mut().extend(overrides);
+        }
+        Ok(response)
+    }
+
+    /// Executes a request whose signature has been replaced with its [`Signer`].
+    async fn execute(&self, mut head: Parts, body: Body) -> S3Result<HttpResponse> {
+        headers::normalize(&mut head);
+        auth::check_metadata(&head.headers)?;
+        let is_signed_read = head.method.is_safe() && head.extensions.get::<Signer>().is_some();
+        let again = is_signed_read.then(|| head.clone());
+        let response = self.call(head, body).await;
+        // A user may read whatever is public.
+        if let Some(mut head) = again.filter(|_| response.status() == StatusCode::FORBIDDEN) {
+            head.extensions.insert(AsGuest);
+            let public = self.call(head, Body::empty()).await;
+            if public.status() != StatusCode::FORBIDDEN {
+                return Ok(public);
+            }
+        }
+        Ok(response)
+    }
+
+    async fn call(&self, head: Parts, body: Body) -> HttpResponse {
+        or_internal_error(Box::pin(self.operations.call(Request::from_parts(head, body))).await)
+    }
+}
+
+/// Makes a client sign again for `region`.
+fn wrong_region(region: &str) -> HttpResponse {
+    let text =
+        format!("a region consists of lower-case letters, digits and hyphens: sign for '{region}'");
+    let fields = [
+        ("Code", "AuthorizationHeaderMalformed"),
+        ("Message", &text),
+        ("Region", region),
+    ];
+    let mut response = xml::response(StatusCode::BAD_REQUEST, "Error", &fields);
+    if let Ok(value) = region.parse() {
+        response.headers_mut().insert("x-amz-bucket-region", value);
+    }
+    response
+}
+
+/// Supplies a response if s3s cannot even encode an error.
+pub(crate) fn or_internal_error<E>(encoded: Result<HttpResponse, E>) -> HttpResponse {
+    encoded.unwrap_or_else(|_| {
+        xml::response(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "Error",
+            &[("Code", "InternalError")],
+        )
+    })
+}
