@@ -233,7 +233,7 @@ mod tests {
         let not_implemented = Some(S3ErrorCode::NotImplemented);
         assert_eq!(refusal("PutObject", "encryption"), not_implemented);
         assert_eq!(refusal("DeleteBucket", "abac="), not_implemented);
-        assert_eq!(refusal("PutBucketPolicy", "policy"), not_implemented);
+        assert_eq!(refusal("PutBucketWebsite", "website"), not_implemented);
         let invalid = Some(S3ErrorCode::InvalidArgument);
         assert_eq!(refusal("PutObject", "partNumber=1"), invalid);
         assert_eq!(refusal("PutObject", "x-id=PutObject&x-amz-meta-a="), None);
