@@ -19,6 +19,8 @@ pub(crate) struct Peer {
     pub disconnected: CancellationToken,
     /// Whether the latest request has a body that was not read to its end.
     pub has_unread_body: Arc<AtomicBool>,
+    /// Held if the connection is one of the few with large buffers.
+    pub large_buffers: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
 /// A request and its response. It is in the request's extensions, and lives until the response has been sent.

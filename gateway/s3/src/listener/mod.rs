@@ -18,6 +18,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -25,10 +26,14 @@ use tokio_util::sync::CancellationToken;
 /// Each item of user metadata is a header.
 const HEADERS_MAX: usize = 512;
 
-/// The size of hyper's buffers, which a paused connection keeps.
-const BUFFER_LEN: usize = 64 << 10;
+/// This many connections get large buffers, which are faster, but which a paused connection keeps.
+const LARGE_CONNECTIONS_MAX: usize = 128;
 
-/// The data that the kernel holds for a client that does not read. Without a limit, it is several megabytes.
+/// The sizes of hyper's buffers.
+const LARGE_BUFFER_LEN: usize = 408 << 10;
+const SMALL_BUFFER_LEN: usize = 64 << 10;
+
+/// The data that the kernel holds for a connection with small buffers. Without a limit, it is several megabytes.
 const UNSENT_LEN_MAX: u32 = 128 << 10;
 
 pub(crate) fn bind(address: SocketAddr) -> quarry_common::Result<(TcpListener, SocketAddr)> {
@@ -36,9 +41,6 @@ pub(crate) fn bind(address: SocketAddr) -> quarry_common::Result<(TcpListener, S
     // Connections inherit this. BBR, the default of some systems, is several times slower on fast local links.
     if let Err(error) = rustix::net::sockopt::set_tcp_congestion(&listener, "cubic") {
         tracing::debug!(%error, "using the system's default TCP congestion control");
-    }
-    if let Err(error) = socket2::SockRef::from(&listener).set_tcp_notsent_lowat(UNSENT_LEN_MAX) {
-        tracing::debug!(%error, "cannot limit the unsent data of connections");
     }
     Ok((listener, address))
 }
@@ -52,6 +54,7 @@ pub(crate) async fn accept(
 ) {
     let limits = &gateway.config.limits;
     let mut acceptor = Acceptor::new(listener, limits.connections, limits.connections_per_address);
+    let large = Arc::new(Semaphore::new(LARGE_CONNECTIONS_MAX));
     loop {
         let (stream, address, slot) = acceptor.accept().await;
         let peer = Peer {
@@ -59,6 +62,7 @@ pub(crate) async fn accept(
             slot,
             disconnected: CancellationToken::new(),
             has_unread_body: Arc::default(),
+            large_buffers: Arc::clone(&large).try_acquire_owned().ok(),
         };
         let handler = Handler {
             gateway: Arc::clone(&gateway),
@@ -89,6 +93,11 @@ async fn serve_stream(
     let gateway = Arc::clone(&handler.gateway);
     let limits = &gateway.config.limits;
     stream.set_nodelay(true)?;
+    if handler.peer.large_buffers.is_none()
+        && let Err(error) = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_LEN_MAX)
+    {
+        tracing::debug!(%error, "cannot limit the unsent data of a connection");
+    }
     let has_unread_body = Arc::clone(&handler.peer.has_unread_body);
     let socket = Socket::new(stream, limits.stall_timeout, has_unread_body);
     let Some(tls) = tls else {
@@ -108,11 +117,15 @@ where
 {
     let gateway = Arc::clone(&handler.gateway);
     let limits = &gateway.config.limits;
+    let buffer_len = match handler.peer.large_buffers {
+        Some(_) => LARGE_BUFFER_LEN,
+        None => SMALL_BUFFER_LEN,
+    };
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.idle_timeout)
         .max_header_size(limits.head_len)
-        .max_buf_size(limits.head_len.max(BUFFER_LEN))
+        .max_buf_size(limits.head_len.max(buffer_len))
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     let mut connection = std::pin::pin!(connection);
