@@ -72,6 +72,7 @@ if $needs_binary && [ $profile = full ]; then
   # Tests in modules named `long` may run earlier releases. Listing fails on an option that only `run` accepts.
   if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *::long::* ]]; then
     for release in $(quarry_releases); do scripts/setup/release.sh "$release" >/dev/null; done
+    scripts/setup/platform.sh
   fi
 fi
 cargo nextest run "${selection[@]}"

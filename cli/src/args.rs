@@ -115,6 +115,8 @@ subcommands! {
     mount::Mount in files => std::convert::identity,
     #[cfg(feature = "mount")]
     umount::Umount in files => std::convert::identity,
+    #[cfg(feature = "mount")]
+    cache::Cache in files => run_client,
     #[cfg(feature = "servers")]
     dev::Dev in servers => std::convert::identity,
     #[cfg(feature = "servers")]
@@ -127,6 +129,8 @@ subcommands! {
     config::Config in servers => std::convert::identity,
     #[cfg(any(feature = "hdfs", feature = "nbd", feature = "s3"))]
     gateway::Gateway in servers => std::convert::identity,
+    #[cfg(feature = "csi")]
+    csi::Csi in servers => std::convert::identity,
     status::Status in admin::health => run_client,
     dashboard::Dashboard in admin::health => run_client,
     doctor::Doctor in admin::health => run_client,

@@ -113,6 +113,7 @@ pub use client::writeback::{WritebackCache, WritebackProgress};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;
+pub use data::disk_cache::DiskCacheStats;
 pub use deprecated::*;
 pub use file::progress::Progress;
 pub use file::{File, OpenOptions, Piece, Reader, SequentialReader, SharedFile, Source};

@@ -252,7 +252,7 @@ fn default_archive_log() -> bool {
 }
 
 fn default_cache_mib() -> u64 {
-    256
+    quarry_common::memory::share(256 << 20, 8) >> 20
 }
 
 fn default_out_after_seconds() -> u64 {

@@ -197,6 +197,10 @@ metrics! {
     MOUNT_REQUEST_ERRORS: Counter = "quarry_mount_request_errors_total";
     /// Data that the kernel has read. Hits in its page cache do not count.
     MOUNT_READ_BYTES: Counter = "quarry_mount_read_bytes_total";
+    /// Data that was found in the disk cache.
+    MOUNT_CACHE_HIT_BYTES: Counter = "quarry_mount_disk_cache_hit_bytes_total";
+    /// Data that was not found in the disk cache.
+    MOUNT_CACHE_MISS_BYTES: Counter = "quarry_mount_disk_cache_miss_bytes_total";
     /// Data that the kernel has written.
     MOUNT_WRITTEN_BYTES: Counter = "quarry_mount_written_bytes_total";
     /// Requests that are waiting, except those for locks.

@@ -13,6 +13,7 @@
 //! - `lifecycle` mounts and unmounts, as configured by `options`.
 
 mod coherence;
+mod export;
 mod fs;
 mod fuse;
 mod idle;
@@ -25,6 +26,8 @@ mod state;
 mod writeback;
 
 pub use lifecycle::mountpoint::check_mountpoint;
+#[doc(hidden)]
+pub use lifecycle::mountpoint::{MountEntry, mounted_at, resolved};
 pub use lifecycle::serve::{Mounted, mount, mount_with, remount};
 pub use lifecycle::umount::{Unmount, unmount};
 pub use options::settings::MountSettings;

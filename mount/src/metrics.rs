@@ -1,6 +1,7 @@
 //! A mount's Prometheus metrics and readiness. Neither contacts the cluster, so an idle mount stays disconnected.
 
 use fuser::Errno;
+use quarry_client::Client;
 use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
@@ -52,11 +53,12 @@ impl Metrics {
     }
 
     /// Starts a task that answers scrapes and readiness probes.
-    pub fn publish(self: &Arc<Self>, mountpoint: String) -> Publication {
+    pub fn publish(self: &Arc<Self>, mountpoint: String, client: Client) -> Publication {
         let (metrics, stop) = (Arc::clone(self), Stop::new());
         let source = Published {
             metrics,
             mountpoint,
+            client,
         };
         stop.spawn_cancellable("metrics", quarry_monitor::publish(source));
         Publication(stop)
@@ -109,6 +111,7 @@ fn errno_name(errno: Errno) -> String {
 struct Published {
     metrics: Arc<Metrics>,
     mountpoint: String,
+    client: Client,
 }
 
 impl Source for Published {
@@ -123,6 +126,9 @@ impl Source for Published {
         );
         out.set(&catalog::MOUNT_READ_BYTES, metrics.read_bytes.get());
         out.set(&catalog::MOUNT_WRITTEN_BYTES, metrics.written_bytes.get());
+        let cache = self.client.disk_cache_stats();
+        out.set(&catalog::MOUNT_CACHE_HIT_BYTES, cache.hit_bytes);
+        out.set(&catalog::MOUNT_CACHE_MISS_BYTES, cache.miss_bytes);
         let (count, longest) = metrics.waits(Instant::now());
         out.set(&catalog::MOUNT_WAITING_REQUESTS, count);
         out.set(&catalog::MOUNT_LONGEST_WAIT, longest);

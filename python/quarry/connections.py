@@ -17,6 +17,7 @@ class Settings(NamedTuple):
     timeout: str | None
     transfer_timeout: str | None
     same_host_reads: bool
+    cache: tuple[bytes, str] | None = None
 
 
 # The key includes the process id, so a forked child connects again. No lock guards this, because a child could inherit
@@ -54,6 +55,15 @@ def switch(name: str, value: bool | str) -> bool:
     if text not in ("true", "yes", "on", "1", "false", "no", "off", "0"):
         raise ValueError(f"{name}: expected true or false, not {value!r}")
     return text in ("true", "yes", "on", "1")
+
+
+def disk_cache(directory: Path | None, size: int | str | None) -> tuple[bytes, str] | None:
+    """Returns the absolute path of the cache and its size, which the native module parses."""
+    if directory is None and size is None:
+        return None
+    if not directory or size is None:
+        raise ValueError("a disk cache needs both cache_dir and cache_size")
+    return os.fsencode(os.path.abspath(os.path.expanduser(directory))), str(size)
 
 
 def connect(settings: Settings) -> _native.Connection:

@@ -83,6 +83,8 @@ class QuarryFileSystem(AbstractFileSystem):
         transfer_timeout: How long a transfer may make no progress. The default is 300.
         auto_mkdir: Whether writing a file creates its missing directories.
         same_host_reads: Whether to read the chunk files of a dataserver on this machine directly.
+        cache_dir: A local directory in which to cache file data.
+        cache_size: The size of that cache, in bytes or as text such as ``"200G"``.
     """
 
     protocol = "quarry"
@@ -100,13 +102,15 @@ class QuarryFileSystem(AbstractFileSystem):
         transfer_timeout: float | str | None = None,
         auto_mkdir: bool = True,
         same_host_reads: bool = True,
+        cache_dir: Path | None = None,
+        cache_size: int | str | None = None,
         **options: Any,
     ) -> None:
         # A misspelt "cluster" would silently select another cluster.
         if unknown := sorted(options.keys() - _COMMON_OPTIONS):
             raise TypeError(
-                f"unknown option '{unknown[0]}': expected cluster, timeout, transfer_timeout, auto_mkdir or "
-                "same_host_reads"
+                f"unknown option '{unknown[0]}': expected cluster, timeout, transfer_timeout, auto_mkdir, "
+                "same_host_reads, cache_dir or cache_size"
             )
         super().__init__(**options)
         self.auto_mkdir = connections.switch("auto_mkdir", auto_mkdir)
@@ -115,7 +119,13 @@ class QuarryFileSystem(AbstractFileSystem):
             connections.duration("timeout", timeout),
             connections.duration("transfer_timeout", transfer_timeout),
             connections.switch("same_host_reads", same_host_reads),
+            connections.disk_cache(cache_dir, cache_size),
         )
+
+    def cache_stats(self) -> dict[str, int]:
+        """Returns how many of the bytes that this process has read were in the disk cache, and how many were not."""
+        hits, misses = self._connection().cache_stats()
+        return {"hit_bytes": hits, "miss_bytes": misses}
 
     def _connection(self) -> _native.Connection:
         return connections.connect(self._settings)

@@ -16,6 +16,7 @@ use quarry_client::{
 use quarry_common::Error;
 use quarry_common::duration::parse_duration;
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::size::parse_size;
 use quarry_common::wire::meta::{NewMode, RenameMode, SetAttr, SetTime, SnapshotChange};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,14 +57,19 @@ pub(crate) struct Connection {
 #[pymethods]
 impl Connection {
     #[new]
-    #[pyo3(signature = (cluster, timeout, transfer_timeout, same_host_reads))]
+    #[pyo3(signature = (cluster, timeout, transfer_timeout, same_host_reads, cache=None))]
     fn new(
         py: Python<'_>,
         cluster: Option<Vec<u8>>,
         timeout: Option<String>,
         transfer_timeout: Option<String>,
         same_host_reads: bool,
+        cache: Option<(Vec<u8>, String)>,
     ) -> PyResult<Connection> {
+        let cache = cache.map(|(dir, size)| parse_size(&size).map(|size| (local_path(dir), size)));
+        let disk_cache = cache
+            .transpose()
+            .map_err(|why| PyValueError::new_err(format!("cache_size: {why}")))?;
         let usual = Options::default();
         let options = Options {
             meta_deadline: timeout_option("timeout", timeout, usual.meta_deadline)?,
@@ -73,6 +79,7 @@ impl Connection {
                 usual.data_deadline,
             )?,
             same_host_reads,
+            disk_cache,
             ..usual
         };
         let client = run(py, async move {
@@ -82,6 +89,12 @@ impl Connection {
         })?;
         let client = ProcessLocal::new(py, client)?;
         Ok(Connection { client })
+    }
+
+    /// The bytes that were and were not found in the disk cache.
+    fn cache_stats(&self) -> PyResult<(u64, u64)> {
+        let stats = self.client.get()?.disk_cache_stats();
+        Ok((stats.hit_bytes, stats.miss_bytes))
     }
 
     /// Ends the session. The next change opens a new one.

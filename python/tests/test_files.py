@@ -254,3 +254,16 @@ def test_an_exceeded_quota_is_edquot(fs: QuarryFileSystem, root: str) -> None:
     with pytest.raises(OSError) as caught:
         fs.pipe_file(f"{root}/more", b"5")
     assert (caught.value.errno, caught.value.code) == (errno.EDQUOT, "QuotaExceeded")
+
+
+def test_a_second_read_comes_from_the_disk_cache(root, tmp_path):
+    cached, data = fsspec.filesystem("quarry", cache_dir=tmp_path, cache_size="1G"), b"x" * 500_000
+    cached.pipe_file(f"{root}/file", data)
+    # The cache is written in the background.
+    for _ in range(10_000):
+        assert cached.cat_file(f"{root}/file") == data
+        if cached.cache_stats()["hit_bytes"]:
+            break
+    assert min(cached.cache_stats().values()) > 0
+    with pytest.raises(ValueError, match="cache_size"):
+        fsspec.filesystem("quarry", cache_dir=tmp_path, cache_size="much").ls(root)

@@ -129,6 +129,20 @@ impl Client {
         self.context.shared.data.same_host.read_len()
     }
 
+    /// Returns the hits and misses of this client and its clones. Both are zero without a disk cache.
+    pub fn disk_cache_stats(&self) -> crate::DiskCacheStats {
+        let cache = self.context.shared.data.disk_cache.as_ref();
+        cache.map(|cache| cache.stats()).unwrap_or_default()
+    }
+
+    /// Makes every later read store its data in the disk cache before it returns, even if that evicts other data.
+    #[doc(hidden)]
+    pub fn warm_disk_cache(&self) {
+        if let Some(cache) = &self.context.shared.data.disk_cache {
+            cache.begin_warming();
+        }
+    }
+
     /// Waits until `len` bytes of the read memory budget are free, and reserves them. Keep the permit for as long as
     /// the data is in memory.
     pub async fn reserve_read_memory(&self, len: u64) -> MemoryPermit {

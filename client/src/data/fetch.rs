@@ -77,7 +77,7 @@ impl DataLink {
         }
         let whole = whole_blocks(range);
         let mut pieces = self.fetch_from_replicas(file, &whole, missing).await?;
-        cache.put(&whole, &pieces);
+        cache.put(&whole, &pieces).await?;
         cut(
             &mut pieces,
             (range.offset - whole.offset) as usize,

@@ -1,6 +1,8 @@
 //! The infrastructure of a process: tasks, workers, queues, buffers, logs and request timing.
 
 pub mod fair_queue;
+#[doc(hidden)]
+pub mod memory;
 pub mod read_buffers;
 #[doc(hidden)]
 pub mod sync;

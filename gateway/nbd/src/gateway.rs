@@ -32,7 +32,9 @@ impl Gateway {
             exports,
             tls,
             write_through,
-            memory: Arc::new(Semaphore::new(MEMORY_MAX as usize)),
+            memory: Arc::new(Semaphore::new(
+                quarry_common::memory::share(MEMORY_MAX.into(), 4) as usize,
+            )),
             failed_closes: AtomicUsize::new(0),
             metrics: Metrics::new(),
             stop: Stop::new(),

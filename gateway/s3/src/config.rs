@@ -1,5 +1,6 @@
 //! The settings of a gateway.
 
+use quarry_common::wire::meta::account::SecretKey;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -31,6 +32,8 @@ pub struct Config {
     pub upload_expiry: Duration,
     /// The web origins that may use a bucket without CORS rules. `*` matches any text. Default: all, as in MinIO.
     pub cors_origins: Vec<String>,
+    /// A further access key, which only this gateway knows. Default: none.
+    pub local_key: Option<LocalKey>,
     /// Limits and timeouts.
     pub limits: Limits,
 }
@@ -48,9 +51,21 @@ impl Default for Config {
             presigned_life_max: WEEK,
             upload_expiry: WEEK,
             cors_origins: vec!["*".to_owned()],
+            local_key: None,
             limits: Limits::default(),
         }
     }
+}
+
+/// An access key that is configured at a gateway instead of stored in the cluster.
+#[derive(Clone, Debug)]
+pub struct LocalKey {
+    /// The user as whom it acts.
+    pub user: String,
+    /// The access key id.
+    pub id: String,
+    /// The secret.
+    pub secret: SecretKey,
 }
 
 /// A certificate chain and its private key, in PEM files that are read again every minute. They may be the same file.
@@ -84,7 +99,8 @@ pub struct Limits {
     pub idle_timeout: Duration,
     /// How long a client may neither send nor receive in the middle of a body. Default: 60 s.
     pub stall_timeout: Duration,
-    /// The bytes that all uploads and downloads share, besides a small buffer for each. Default: 256 MiB.
+    /// The bytes that all uploads and downloads share, besides a small buffer for each. Default: 256 MiB, or a
+    /// quarter of the memory of the machine or cgroup if that is less.
     pub transfer_memory: u64,
 }
 
@@ -100,7 +116,7 @@ impl Default for Limits {
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
-            transfer_memory: 256 << 20,
+            transfer_memory: quarry_common::memory::share(256 << 20, 4),
         }
     }
 }

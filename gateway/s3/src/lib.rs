@@ -38,5 +38,5 @@ mod server;
 mod settings;
 mod xml;
 
-pub use config::{CertificateFiles, Config, Limits};
+pub use config::{CertificateFiles, Config, Limits, LocalKey};
 pub use server::Server;

@@ -54,7 +54,7 @@ impl Server {
             .as_ref()
             .map(Certificate::https_acceptor)
             .transpose()?;
-        let keys = Box::pin(Keys::load(client.clone())).await?;
+        let keys = Box::pin(Keys::load(client.clone(), config.local_key.clone())).await?;
         Box::pin(check_root(&client, &config.root)).await?;
         let (socket, local_address) = listener::bind(config.listen)?;
         let gateway = Arc::new(Gateway {

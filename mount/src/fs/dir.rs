@@ -44,6 +44,8 @@ pub struct OpenDir {
 pub struct Listed {
     open: Arc<OpenDir>,
     position: u64,
+    /// The number of the first entry after the position.
+    number: u64,
     entries: Option<Arc<Entries>>,
     /// The entries were just fetched. Otherwise they are valid only if known to be unchanged.
     are_new: bool,
@@ -228,7 +230,11 @@ impl MountState {
             // The pages belong to another handle.
             flags: FopenFlags::FOPEN_KEEP_CACHE,
         };
-        if !is_delegated && (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size) {
+        // A cached listing ends at a position that it does not contain, such as that of a deleted name.
+        if !is_delegated
+            && self.export.is_none()
+            && (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size)
+        {
             self.claim_pages(&mut open);
         }
         Ok(open)
@@ -299,11 +305,19 @@ impl MountState {
             self.fetch_search_permission(open.dir.inode).await?;
             self.revalidate_listing(&open, Claim::handle_begun).await;
             open.listing.rewind().await;
+        } else if position <= DOTS && self.export.is_some() {
+            open.listing.rewind().await;
         }
         if position == 0 && self.atimes.directories {
             self.client.note_read(&open.reading, None);
         }
-        let number = position.saturating_sub(DOTS);
+        let number = match &self.export {
+            Some(positions) if position > DOTS => {
+                let name = Box::pin(positions.name(&open.client, open.dir.inode, position)).await?;
+                open.listing.seek_after(name).await
+            }
+            _ => position.saturating_sub(DOTS),
+        };
         let found = open.listing.entries(&open.client, number).await?;
         let (entries, are_new) = found.unzip();
         if entries.is_none() && position >= DOTS {
@@ -329,6 +343,7 @@ impl MountState {
         Ok(Listed {
             open,
             position,
+            number,
             entries,
             are_new: are_new.unwrap_or_default(),
             written,
@@ -363,7 +378,6 @@ impl MountState {
             true => WITH_ATTRS_MAX,
             false => usize::MAX,
         };
-        let number = listed.position.saturating_sub(DOTS);
         let stream = cached.stream_id(Instant::now());
         // Sending attributes again would make the kernel discard what it has cached since, such as
         // the absence of ACLs.
@@ -372,14 +386,17 @@ impl MountState {
                 stream.map(|stream| self.inodes.dentry_key(stream, open.dir.inode, &found.name));
             by.is_some_and(|by| self.inodes.is_dentry_cached(found.inode, by))
         };
-        for (number, found) in entries.from(number).take(most) {
+        for (number, found) in entries.from(listed.number).take(most) {
             let written = listed.written.get(&found.inode);
             // A caller without search permission gets no attributes.
             let attr = found.attr.as_ref().map(|attr| written.unwrap_or(attr));
             let entry = Entry {
                 dir: open.dir.inode,
                 number: self.inodes.number(found.inode),
-                position: number + DOTS + 1,
+                position: match &self.export {
+                    Some(positions) => positions.after(&found.name),
+                    None => number + DOTS + 1,
+                },
                 kind: file_type(found.kind),
                 name: &found.name,
                 attr: attr

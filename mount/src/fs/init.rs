@@ -55,6 +55,9 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
         // With this, the kernel sends the caller's ids only in requests that create something.
         wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
     }
+    if state.export.is_some() {
+        wanted.push(InitFlags::FUSE_EXPORT_SUPPORT);
+    }
     state.set_caches_dentries(can_expire(config));
     let can_map = config
         .capabilities()

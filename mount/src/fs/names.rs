@@ -37,6 +37,9 @@ impl MountState {
     }
 
     async fn find(&self, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
+        if matches!(name, b"." | b"..") {
+            return Box::pin(self.find_by_handle(parent, name == b"..")).await;
+        }
         let parent = self.inodes.inode(parent);
         if let Some(attr) = self.lookup_delegated(parent, name).await? {
             return Ok(attr);

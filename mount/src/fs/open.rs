@@ -133,7 +133,7 @@ impl MountState {
             return Ok(self.with_options(open, &attr, flags));
         }
         self.hand_over(inode, is_for_change).await?;
-        let opened = match self.permissions.is_admin() {
+        let opened = match self.permissions.is_admin() && !self.permissions.is_subtree() {
             // The kernel has checked other callers, and an admin keeps access after a mode change.
             true => self.client.open_shared(inode).await,
             false => {

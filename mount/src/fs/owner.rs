@@ -29,6 +29,10 @@ impl MountState {
         if !is_owner && self.permissions.only_kernel_checks() {
             return Err(Errno::ESTALE.into());
         }
+        if self.permissions.is_subtree() {
+            // It may not act as another user.
+            return Ok(self.client.clone());
+        }
         let is_member = told_group == Some(attr.gid) || groups.contains(attr.gid.0);
         Ok(self.client.act_as(Caller {
             uid: attr.uid,

@@ -7,6 +7,7 @@ use crate::coherence::invalidator::Invalidator;
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::pages::poll_open_files;
+use crate::export::Positions;
 use crate::fs::FileSystem;
 use crate::idle::suspend_when_idle;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
@@ -131,20 +132,24 @@ fn mount_with_boxed<'a>(
             rustix::process::geteuid().as_raw(),
             rustix::process::getegid().as_raw(),
         );
-        let permissions = match PermissionMode::find(&client, local).await? {
-            PermissionMode::Callers if options.containers => PermissionMode::Containers,
-            permissions => permissions,
-        };
+        let mut permissions = PermissionMode::find(&client, local).await?;
+        let subdir = options.subdir.as_deref().unwrap_or(b"/");
+        let root = client.stat(subdir).await?;
+        if options.containers {
+            permissions = permissions.for_containers(&client, root.inode).await?;
+        }
+        if settings.writeback.is_some() && (settings.export || permissions.is_subtree()) {
+            let text = "-o writeback cannot be used with -o export, or with -o containers and a subtree superuser's client file";
+            return Err(Error::new(Code::Configuration, text));
+        }
         if options.allow_other && !permissions.kernel_checks() {
             let text = format!(
                 "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
-             or with another client file (--cluster FILE)",
+             or with another client file (--cluster FILE); -o containers also accepts a superuser of the mounted directory",
                 client.file().user
             );
             return Err(Error::new(Code::NotPermitted, text));
         }
-        let subdir = options.subdir.as_deref().unwrap_or(b"/");
-        let root = client.stat(subdir).await?;
         if root.kind != FileKind::Directory {
             let text = format!(
                 "cannot mount cluster path {}: not a directory",
@@ -170,6 +175,7 @@ fn mount_with_boxed<'a>(
             files: Handles::default(),
             mappable: Arc::default(),
             dirs: Handles::default(),
+            export: settings.export.then(Positions::default),
             dir_cache: Arc::default(),
             snapshots: SnapshotView::default(),
             ttl: options.ttl.unwrap_or_default(),
@@ -221,7 +227,9 @@ fn mount_with_boxed<'a>(
             options.inodes_max(),
         ));
         Ok(Mounted {
-            publication: state.metrics.publish(place.display().to_string()),
+            publication: state
+                .metrics
+                .publish(place.display().to_string(), state.client.clone()),
             exporter,
             syncs,
             state,

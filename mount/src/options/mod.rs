@@ -150,7 +150,7 @@ const OF_MOUNT: [&str; 22] = [
 ];
 
 /// The valid `-o` options, for error messages.
-const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
+const KNOWN: &str = "ro, allow_other, containers, export, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, metrics_listen=ADDR, suid, nodev, \
      noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 
@@ -177,10 +177,8 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 impl MountOptions {
     /// Memory in bytes for uncommitted writes and reads in progress.
     pub fn memory_max(&self) -> u64 {
-        let machine = rustix::system::sysinfo();
-        let all = u128::from(machine.totalram) * u128::from(machine.mem_unit);
-        let eighth = u64::try_from(all / 8).unwrap_or(MEMORY_MAX);
-        self.cache.unwrap_or(MEMORY_MAX.min(eighth))
+        self.cache
+            .unwrap_or(quarry_common::memory::share(MEMORY_MAX, 8))
     }
 
     /// The memory for inodes beyond [`INODES_LEAST`]: a quarter of the amount above the default.

@@ -23,6 +23,8 @@ pub struct MountSettings {
     pub writeback: Option<Duration>,
     /// Serve Prometheus metrics and health checks over HTTP on this address. Default: off.
     pub metrics_listen: Option<SocketAddr>,
+    /// Keep file handles and directory positions valid for an NFS server. Default: off.
+    pub export: bool,
 }
 
 impl From<MountOptions> for MountSettings {
@@ -31,6 +33,7 @@ impl From<MountOptions> for MountSettings {
             options,
             writeback: None,
             metrics_listen: None,
+            export: false,
         }
     }
 }
@@ -44,6 +47,12 @@ impl MountSettings {
         for option in list.split(',') {
             match (option, option.split_once('=')) {
                 ("writeback", _) => self.writeback = Some(WRITEBACK_DELAY),
+                ("export", _) => {
+                    self.export = true;
+                    self.options.add("containers")?;
+                    // An NFS server would confirm a commit of writes that were lost with an earlier mount.
+                    self.options.sync.get_or_insert(true);
+                }
                 ("nowriteback", _) => self.writeback = None,
                 (_, Some(("writeback", text))) => {
                     self.writeback = Some(writeback_delay(option, text)?);

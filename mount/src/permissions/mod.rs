@@ -9,6 +9,7 @@ use quarry_client::Client;
 use quarry_common::acl::Acl;
 use quarry_common::error::Result;
 use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Attr, Caller, SetAttr, User};
 
 /// Who checks permissions, and as which user.
@@ -22,6 +23,9 @@ pub enum PermissionMode {
     /// an operation, and the cluster would refuse those that rely on capabilities, user namespaces,
     /// id-mapped mounts or the credentials of an overlay's mounter.
     Containers,
+    /// Like `Containers`, with the client file of a superuser of the mounted directory. The cluster uses a caller's
+    /// ids only as the owner of new inodes.
+    Subtree,
     /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
 }
@@ -61,14 +65,35 @@ impl PermissionMode {
         Ok(PermissionMode::new(&client.user().await?, local))
     }
 
+    /// The mode with `-o containers` for the directory `root`. It is unchanged if the user lacks the rights.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    pub async fn for_containers(self, client: &Client, root: InodeId) -> Result<PermissionMode> {
+        let PermissionMode::SingleUser(one) = &self else {
+            return Ok(PermissionMode::Containers);
+        };
+        for top in client.registry().await?.roles.subtrees(one.user.uid) {
+            if one.local.0 == 0 && client.is_within(root, *top).await? {
+                return Ok(PermissionMode::Subtree);
+            }
+        }
+        Ok(self)
+    }
+
+    /// Whether the mount's rights end at a directory.
+    pub fn is_subtree(&self) -> bool {
+        matches!(self, PermissionMode::Subtree)
+    }
+
     /// Whether the kernel checks permissions, using the modes and owners that the mount reports.
     pub fn kernel_checks(&self) -> bool {
-        matches!(self, PermissionMode::Callers | PermissionMode::Containers)
+        matches!(self, Self::Callers | Self::Containers | Self::Subtree)
     }
 
     /// Whether the cluster skips its own checks.
     pub fn only_kernel_checks(&self) -> bool {
-        matches!(self, PermissionMode::Containers)
+        matches!(self, PermissionMode::Containers | PermissionMode::Subtree)
     }
 
     /// Whether a caller that passed the kernel's checks is a superuser to the cluster.
@@ -76,10 +101,10 @@ impl PermissionMode {
         self.only_kernel_checks() || self.kernel_checks() && requester.is_root()
     }
 
-    /// Whether the mount itself is an admin, so that reads need no permission check by the cluster.
+    /// Whether the mount itself is a superuser, so that reads need no permission check by the cluster.
     pub fn is_admin(&self) -> bool {
         match self {
-            PermissionMode::Callers | PermissionMode::Containers => true,
+            Self::Callers | Self::Containers | Self::Subtree => true,
             PermissionMode::SingleUser(one) => one.user.superuser,
         }
     }
@@ -88,12 +113,19 @@ impl PermissionMode {
     pub fn client(&self, client: &Client, requester: Requester) -> Client {
         match self {
             PermissionMode::Callers => client.act_as(requester.caller()),
-            PermissionMode::Containers => client.act_as(Caller {
-                uid: Uid(requester.uid),
-                gids: vec![Gid(requester.gid)],
-                superuser: true,
-                opened: Vec::new(),
-            }),
+            PermissionMode::Containers | PermissionMode::Subtree => {
+                let (uid, gid) = (Uid(requester.uid), Gid(requester.gid));
+                let mut caller = Caller {
+                    uid,
+                    gids: vec![gid],
+                    superuser: true,
+                    opened: Vec::new(),
+                };
+                if self.is_subtree() {
+                    caller.add_claim(Claim::CreatesAs(uid, gid));
+                }
+                client.act_as(caller)
+            }
             PermissionMode::SingleUser(_) => client.clone(),
         }
     }
@@ -101,7 +133,7 @@ impl PermissionMode {
     /// The local uid and gid of a file.
     pub fn shown(&self, attr: &Attr) -> (u32, u32) {
         match self {
-            PermissionMode::Callers | PermissionMode::Containers => (attr.uid.0, attr.gid.0),
+            Self::Callers | Self::Containers | Self::Subtree => (attr.uid.0, attr.gid.0),
             PermissionMode::SingleUser(one) => (one.uid(attr.uid.0), one.gid(attr.gid.0)),
         }
     }
@@ -109,7 +141,7 @@ impl PermissionMode {
     /// Maps the local owner and group in `set` to the cluster's.
     pub fn to_cluster_ids(&self, set: SetAttr) -> SetAttr {
         match self {
-            PermissionMode::Callers | PermissionMode::Containers => set,
+            Self::Callers | Self::Containers | Self::Subtree => set,
             PermissionMode::SingleUser(one) => SetAttr {
                 uid: set.uid.map(|uid| Uid(one.uid(uid.0))),
                 gid: set.gid.map(|gid| Gid(one.gid(gid.0))),

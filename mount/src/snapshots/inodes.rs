@@ -12,7 +12,7 @@ pub type SnapshotKey = (Version, InodeId);
 
 /// The bit set in all snapshot inode numbers. A live inode id has it only after 140 trillion others
 /// in its slot.
-const MARK: u64 = 1 << 47;
+pub const MARK: u64 = 1 << 47;
 
 /// The snapshot inodes that the kernel has cached, by kernel number.
 ///

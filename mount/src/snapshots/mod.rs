@@ -5,7 +5,7 @@
 //! require a live inode ([`MountState::live_inode`]).
 
 mod dir;
-mod inodes;
+pub mod inodes;
 
 pub use dir::{OpenDir, listed, opened};
 

@@ -213,6 +213,19 @@ impl Listing {
         *self.state.lock().await = state;
     }
 
+    /// Returns the number of the entry after a name. The listing restarts there unless it has the name.
+    pub async fn seek_after(&self, name: Vec<u8>) -> u64 {
+        let mut state = self.state.lock().await;
+        for page in &state.places.kept {
+            if let Some(at) = page.entries.iter().position(|entry| entry.name == name) {
+                return page.first + at as u64 + 1;
+            }
+        }
+        *state = State::new();
+        state.places.next = (0, Some(name));
+        0
+    }
+
     /// Whether nothing was fetched yet.
     pub async fn is_new(&self) -> bool {
         let places = &self.state.lock().await.places;
@@ -250,6 +263,8 @@ impl Listing {
         let mut state = self.state.lock().await;
         let State { places, ahead } = &mut *state;
         let limit = page_len(match self.with_attrs {
+            // An NFS server opens the directory for each request, and reads little of it.
+            _ if matches!(places.next, (0, Some(_))) => UNLEASED_ENTRIES,
             true if client
                 .metadata_cache_of(self.dir)
                 .stream_id(Instant::now())

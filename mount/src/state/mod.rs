@@ -13,6 +13,7 @@ use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::mappings::MappableFiles;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::ttl::Ttl;
+use crate::export::Positions;
 use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
 use crate::fuse::attributes;
@@ -59,6 +60,8 @@ pub struct MountState {
     pub temporary: TemporaryFiles,
     /// Open directories.
     pub dirs: Handles<OpenDir>,
+    /// Set with `-o export`.
+    pub export: Option<Positions>,
     /// The listings that the kernel has cached.
     pub dir_cache: Arc<DirCache>,
     /// Cached inodes and open directories under `.snapshot`.

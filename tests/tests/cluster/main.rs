@@ -13,6 +13,7 @@ mod mounts;
 mod nbd;
 mod operations;
 mod overload;
+mod platform;
 mod python;
 mod recovery;
 mod s3;

@@ -1,6 +1,8 @@
 //! Commands that work on files and directories.
 
 pub mod attributes;
+#[cfg(feature = "mount")]
+pub mod cache;
 pub mod coordination;
 pub mod edit;
 pub mod inspect;

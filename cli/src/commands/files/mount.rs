@@ -11,9 +11,7 @@ use quarry_admin::no_leader::require_quorum;
 use quarry_client::ClientFile;
 use quarry_common::note;
 use quarry_monitor::http::parse_listen;
-use quarry_mount::{
-    CacheDir, MountOptions, MountSettings, Source, check_mountpoint, mount_with, remount,
-};
+use quarry_mount::{CacheDir, MountSettings, Source, check_mountpoint, mount_with, remount};
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
@@ -105,6 +103,8 @@ pub struct Mount {
     /// containers          allow_other, with permissions checked only on
     ///                     this machine: for user namespaces, id-mapped
     ///                     mounts, overlays and non-root capabilities
+    /// export              containers and sync, with stable file handles
+    ///                     and directory positions: for an NFS server
     /// suid                honour set-user-id bits (requires root and
     ///                     an admin's client file)
     /// nodev, noexec,      as in mount(8)
@@ -131,9 +131,7 @@ fn memory(text: &str) -> Result<u64, String> {
 /// The mount's settings, resolved without contacting the cluster.
 struct Plan {
     found: (PathBuf, ClientFile),
-    options: MountOptions,
-    writeback: Option<Duration>,
-    metrics_listen: Option<SocketAddr>,
+    settings: MountSettings,
     source: OsString,
 }
 
@@ -144,10 +142,10 @@ impl Mount {
     /// The options or the mountpoint are invalid, or the mount fails.
     pub fn run(self, context: &Context) -> Result<()> {
         let plan = self.plan(context)?;
-        if plan.options.remount {
-            return Ok(remount(&self.mountpoint, &plan.options)?);
+        if plan.settings.options.remount {
+            return Ok(remount(&self.mountpoint, &plan.settings.options)?);
         }
-        let (place, note) = check_mountpoint(&self.mountpoint, &plan.options)?;
+        let (place, note) = check_mountpoint(&self.mountpoint, &plan.settings.options)?;
         if let Some(note) = note.filter(|_| !self.detached) {
             note!("quarry: mount: {note}");
         }
@@ -161,7 +159,7 @@ impl Mount {
         let usual = tracing::level_filters::LevelFilter::WARN;
         quarry_common::telemetry::init_from(false, usual);
         let log = match self.detached {
-            true => Some(Log::open(plan.options.log.as_deref())?),
+            true => Some(Log::open(plan.settings.options.log.as_deref())?),
             false => None,
         };
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -177,7 +175,8 @@ impl Mount {
         for list in &self.options {
             settings.add(list).map_err(UsageError::new)?;
         }
-        let (mut options, writeback) = (settings.options, settings.writeback);
+        settings.metrics_listen = self.metrics_listen.or(settings.metrics_listen);
+        let options = &mut settings.options;
         if self.read_only {
             options.read_only = Some(true);
         }
@@ -185,7 +184,7 @@ impl Mount {
         options.cache = self.cache.or(options.cache);
         let cache_dir = self.cache_dir.as_deref().map(CacheDir::try_parse);
         let cache_dir = cache_dir.transpose().map_err(UsageError::new)?;
-        options.cache_dir = cache_dir.or(options.cache_dir);
+        options.cache_dir = cache_dir.or(options.cache_dir.take());
         if let Some(cache) = &mut options.cache_dir {
             // The background process does not keep the working directory.
             cache.dir = std::path::absolute(&cache.dir)?;
@@ -200,7 +199,7 @@ impl Mount {
             Some(source) => (source.file, source.subdir),
             None => (None, None),
         };
-        options.subdir = options.subdir.or(named_dir);
+        options.subdir = options.subdir.take().or(named_dir);
         let file = context.cluster.clone();
         let file = file.or(options.cluster.clone()).or(named_file);
         let found = ClientFile::find(file.as_deref())?;
@@ -210,9 +209,7 @@ impl Mount {
         };
         Ok(Plan {
             found,
-            options,
-            writeback,
-            metrics_listen: self.metrics_listen.or(settings.metrics_listen),
+            settings,
             source,
         })
     }
@@ -224,24 +221,24 @@ impl Mount {
         command.args(["mount", "--detached", "--cluster"]);
         command.arg(std::path::absolute(&plan.found.0)?);
         command.arg("--source").arg(&plan.source);
-        if let Some(dir) = &plan.options.subdir {
+        if let Some(dir) = &plan.settings.options.subdir {
             command.arg("--subdir").arg(OsStr::from_bytes(dir));
         }
         for list in &self.options {
             command.arg("-o").arg(list);
         }
-        if let Some(log) = &plan.options.log {
+        if let Some(log) = &plan.settings.options.log {
             let mut option = OsString::from("log=");
             option.push(std::path::absolute(log)?);
             command.arg("-o").arg(option);
         }
-        if let Some(address) = plan.metrics_listen {
+        if let Some(address) = plan.settings.metrics_listen {
             command.arg("--metrics-listen").arg(address.to_string());
         }
-        if let Some(size) = plan.options.cache {
+        if let Some(size) = plan.settings.options.cache {
             command.arg("--cache").arg(size.to_string());
         }
-        if let Some(cache) = &plan.options.cache_dir {
+        if let Some(cache) = &plan.settings.options.cache_dir {
             let mut value = cache.dir.clone().into_os_string();
             if let Some(size) = cache.size {
                 value.push(format!(":{size}"));
@@ -269,10 +266,7 @@ impl Mount {
     ) -> Result<()> {
         let (path, file) = plan.found;
         let source = plan.source.to_string_lossy();
-        let mut settings = MountSettings::from(plan.options);
-        settings.writeback = plan.writeback;
-        settings.metrics_listen = plan.metrics_listen;
-        let mounting = mount_with(file.clone(), &source, place, &settings);
+        let mounting = mount_with(file.clone(), &source, place, &plan.settings);
         let mounting = async {
             match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {
                 Ok(mounted) => Ok::<_, anyhow::Error>(mounted?),

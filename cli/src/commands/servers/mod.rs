@@ -4,6 +4,8 @@
 pub mod cluster;
 #[cfg(feature = "servers")]
 pub mod config;
+#[cfg(feature = "csi")]
+pub mod csi;
 #[cfg(feature = "servers")]
 pub mod dataserver;
 #[cfg(feature = "servers")]

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 const WRITE_BUFFER_LEN: usize = 8 << 20;
 
 /// The block cache size per disk. RocksDB splits it into shards of 512 KiB, and never keeps a block that exceeds its shard.
-const CACHE_LEN: usize = 32 << 20;
+const CACHE_LEN: u64 = 32 << 20;
 
 /// Threads for disks that are closing, and for a metaserver in the same process.
 const SPARE_THREADS: usize = 4;
@@ -50,7 +50,9 @@ pub fn options() -> Options {
 
 fn table_options() -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&Cache::new_lru_cache(CACHE_LEN));
+    table.set_block_cache(&Cache::new_lru_cache(
+        quarry_common::memory::share(CACHE_LEN, 32) as usize,
+    ));
     table.set_bloom_filter(10.0, false);
     // A whole filter exceeds a cache shard at about 200,000 chunks per table, and a whole index block later. Partitions have
     // 4 KiB, and always go through the block cache.

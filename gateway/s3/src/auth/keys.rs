@@ -1,7 +1,7 @@
 //! A cache of the cluster's users and access keys.
 
+use crate::config::LocalKey;
 use quarry_client::Client;
-use quarry_common::Result;
 use quarry_common::ids::Uid;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::time::Nanos;
@@ -9,6 +9,7 @@ use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{
     ACCESS_KEY_ID_LEN, KeyLimits, Keyring, LimitsByKey, SecretKey,
 };
+use quarry_common::{Code, Error, Result};
 use s3s::{S3Result, s3_error};
 use std::collections::HashMap;
 use std::sync::{RwLock, RwLockReadGuard};
@@ -61,6 +62,17 @@ impl Table {
         }
     }
 
+    /// Adds the gateway's own key, if its user exists.
+    fn with(mut self, local: Option<&LocalKey>) -> Table {
+        if let Some(key) = local
+            && let Some(index) = self.users.iter().position(|user| user.name == key.user)
+        {
+            self.by_key
+                .insert(key.id.clone(), (index, Some(key.secret.clone())));
+        }
+        self
+    }
+
     fn find(&self, id: &str) -> S3Result<Key> {
         let limits = self.limits.get(id).cloned().unwrap_or_default();
         match self.by_key.get(id) {
@@ -96,6 +108,7 @@ struct Cache {
 /// The users and access keys, at most [`Keys::AGE_MAX`] old.
 pub(crate) struct Keys {
     client: Client,
+    local: Option<LocalKey>,
     cache: RwLock<Cache>,
     /// Lets one refresh run at a time, so that many cache misses cost one request.
     refreshing: Mutex<()>,
@@ -105,11 +118,26 @@ impl Keys {
     /// An older cache is refreshed before it is used, because a key may have been removed. This outlasts an election.
     pub const AGE_MAX: Duration = Duration::from_secs(10);
 
-    pub async fn load(client: Client) -> Result<Keys> {
+    pub async fn load(client: Client, local: Option<LocalKey>) -> Result<Keys> {
         let as_of = Instant::now();
         let keyring = client.limited_keyring(None).await?;
-        let table = keyring.changed.map(Table::new).unwrap_or_default();
+        let table = keyring
+            .changed
+            .map(Table::new)
+            .unwrap_or_default()
+            .with(local.as_ref());
+        if let Some(key) = local
+            .as_ref()
+            .filter(|key| !table.by_key.contains_key(&key.id))
+        {
+            let text = format!(
+                "the user '{}' of the gateway's access key does not exist",
+                key.user.escape_debug()
+            );
+            return Err(Error::new(Code::Configuration, text));
+        }
         Ok(Keys {
+            local,
             client,
             cache: RwLock::new(Cache {
                 table,
@@ -170,7 +198,9 @@ impl Keys {
         }
         let started = Instant::now();
         let update = self.client.limited_keyring(known).await?;
-        let table = update.changed.map(Table::new);
+        let table = update
+            .changed
+            .map(|all| Table::new(all).with(self.local.as_ref()));
         let mut cache = write_lock(&self.cache);
         if let Some(table) = table {
             cache.table = table;

@@ -268,7 +268,7 @@ fn refused(name: &str, error: Error) -> Error {
 fn db_options() -> (Options, [ColumnFamilyDescriptor; 3]) {
     let mut family = Options::default();
     family.set_compression_type(DBCompressionType::Lz4);
-    family.set_write_buffer_size(64 << 20);
+    family.set_write_buffer_size(quarry_common::memory::share(64 << 20, 32) as usize);
     family.set_max_write_buffer_number(4);
 
     let mut db = family.clone();

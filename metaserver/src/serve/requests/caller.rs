@@ -215,11 +215,18 @@ impl ShardService {
     ) -> Result<Caller> {
         let account = self.account_of(peer)?;
         let opened = self.opened(peer, opened);
-        if let Some(other) = act_as {
+        let (user, subtrees) = account.rights();
+        // A subtree superuser never gets the other user's rights, which would reach outside its subtrees.
+        let creates_as = act_as
+            .as_ref()
+            .and_then(Caller::creates_as)
+            .filter(|_| !subtrees.is_empty());
+        if let Some(other) = act_as.filter(|_| creates_as.is_none()) {
             account.check_may_act_as(&other)?;
             let is_granted = |claim: &Claim| match claim {
                 Claim::SuperuserOf(dir) => account.roles.subtrees(other.uid).contains(dir),
                 Claim::RealUser(_) | Claim::HdfsRules => true,
+                Claim::CreatesAs(..) => false,
             };
             let claims: Vec<_> = other
                 .claims()
@@ -233,7 +240,6 @@ impl ShardService {
             }
             return Ok(caller);
         }
-        let (user, subtrees) = account.rights();
         let mut caller = Caller {
             uid: user.uid,
             gids: user.gids.clone(),
@@ -242,6 +248,9 @@ impl ShardService {
         };
         for dir in subtrees {
             caller.add_claim(Claim::SuperuserOf(*dir));
+        }
+        if let Some((uid, gid)) = creates_as {
+            caller.add_claim(Claim::CreatesAs(uid, gid));
         }
         Ok(caller)
     }

@@ -1,4 +1,5 @@
-//! Decides where a subtree superuser passes permission checks. A file belongs to the directory of its primary name.
+//! Decides where a subtree superuser passes permission checks. A file belongs to the directory of its primary name,
+//! and without a name to the directory in which it was last.
 //!
 //! The role never makes its holder an admin: devices, backups and purges still check `Caller::superuser` itself.
 
@@ -9,8 +10,9 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::Caller;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::roles::Claim;
+use quarry_common::wire::meta::{Caller, FileKind};
 use quarry_metaserver_store::{Family, KvRead};
 use std::borrow::Cow;
 
@@ -29,10 +31,38 @@ pub(crate) fn contains(state: &dyn KvRead, caller: &Caller, mut inode: InodeId) 
         }
         match load::<InodeRecord>(state, Family::Inodes, &keys::inode(inode))? {
             Some(record) if record.parent != inode => inode = record.parent,
+            Some(record) if record.kind == FileKind::File => match record.target.first_chunk() {
+                Some(dir) => inode = InodeId(u64::from_be_bytes(*dir)),
+                None => break,
+            },
             _ => break,
         }
     }
     Ok(false)
+}
+
+/// Records the directory of a regular file that has no name, or with `None` that it has a name.
+pub(crate) fn set_last_directory(txn: &Txn<'_>, record: &mut InodeRecord, dir: Option<InodeId>) {
+    if record.kind == FileKind::File && txn.level() >= FeatureLevel::V3 {
+        record.target = dir.map_or_else(Vec::new, |dir| dir.0.to_be_bytes().to_vec());
+    }
+}
+
+/// The caller who owns a new inode in `dir`.
+pub(crate) fn creator<'a>(
+    txn: &Txn<'_>,
+    caller: &'a Caller,
+    dir: InodeId,
+) -> OpResult<Cow<'a, Caller>> {
+    Ok(match caller.creates_as() {
+        Some((uid, gid)) if effective(txn, caller, dir)?.superuser => Cow::Owned(Caller {
+            uid,
+            gids: vec![gid],
+            superuser: true,
+            opened: Vec::new(),
+        }),
+        _ => Cow::Borrowed(caller),
+    })
 }
 
 /// The caller whose permissions apply to an inode.

@@ -33,11 +33,11 @@ pub struct RocksOptions {
 }
 
 impl Default for RocksOptions {
-    /// 256 MiB of cache, 128 MiB of writes: about a million files are served from memory.
+    /// 256 MiB of cache, up to 128 MiB of writes: about a million files are served from memory.
     fn default() -> RocksOptions {
         RocksOptions {
             cache_len: 256 << 20,
-            write_buffer_len: 128 << 20,
+            write_buffer_len: quarry_common::memory::share(128 << 20, 16) as usize,
         }
     }
 }

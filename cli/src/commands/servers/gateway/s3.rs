@@ -7,8 +7,9 @@ use crate::parse::{local, value};
 use anyhow::Result;
 use quarry_client::{Client, Options};
 use quarry_common::typed::clean;
+use quarry_common::wire::meta::account::SecretKey;
 use quarry_monitor::http::parse_listen;
-use quarry_s3::{CertificateFiles, Config, Server};
+use quarry_s3::{CertificateFiles, Config, LocalKey, Server};
 use serde_json::json;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -65,9 +66,12 @@ pub struct S3 {
     /// Number of requests that run at once; further ones wait
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
     max_requests: u16,
-    /// Memory that all uploads and downloads share, besides a small buffer for each
-    #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = value::size)]
-    transfer_memory: u64,
+    /// Memory that all uploads and downloads share, besides a small buffer for each [default: 1/4 of RAM, at most 256M]
+    #[arg(long, value_name = "SIZE", value_parser = value::size)]
+    transfer_memory: Option<u64>,
+    /// Also accept the key in $QUARRY_ACCESS_KEY and $QUARRY_SECRET_KEY, for this user
+    #[arg(long, value_name = "USER")]
+    key_user: Option<String>,
     /// Web origins that may use buckets without CORS rules, such as https://*.example.com, or 'none'
     #[arg(
         long = "cors-origin",
@@ -115,7 +119,10 @@ impl S3 {
         config.presigned_life_max = self.max_presigned_life;
         config.upload_expiry = self.upload_expiry;
         config.limits.requests = self.max_requests.into();
-        config.limits.transfer_memory = self.transfer_memory;
+        config.limits.transfer_memory = self
+            .transfer_memory
+            .unwrap_or(config.limits.transfer_memory);
+        config.local_key = self.key_user.as_deref().map(local_key).transpose()?;
         let origins = self
             .cors_origins
             .iter()
@@ -123,6 +130,27 @@ impl S3 {
         config.cors_origins = origins.filter(|origin| origin != "none").collect();
         Ok(config)
     }
+}
+
+fn local_key(user: &str) -> Result<LocalKey> {
+    let variable = |name| std::env::var(name).unwrap_or_default().trim().to_owned();
+    let (id, secret) = (variable("QUARRY_ACCESS_KEY"), variable("QUARRY_SECRET_KEY"));
+    let is_plain = id
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    anyhow::ensure!(
+        is_plain && (3..=128).contains(&id.len()),
+        "QUARRY_ACCESS_KEY must have 3 to 128 characters from A-Z a-z 0-9 . _ -"
+    );
+    anyhow::ensure!(
+        (8..=128).contains(&secret.len()),
+        "QUARRY_SECRET_KEY must have 8 to 128 bytes"
+    );
+    Ok(LocalKey {
+        user: clean(user),
+        id,
+        secret: SecretKey(secret),
+    })
 }
 
 /// Parses a domain, also as a URL or as the wildcard of a certificate. The gateway checks the rest.

@@ -67,18 +67,25 @@ pub enum Claim {
     RealUser(Uid),
     /// Gets the rules of HDFS where they differ from POSIX.
     HdfsRules,
+    /// Gives this owner and group to the inodes that it creates in its subtrees.
+    CreatesAs(Uid, Gid),
 }
 
 // The layout of `Caller` is released, so a claim is an entry of `opened` with one of these bits, which no open file has.
 const SUPERUSER_OF: u8 = 0x10;
 const REAL_USER: u8 = 0x20;
 const HDFS_RULES: u8 = 0x40;
+const CREATES_AS: u8 = 0x80;
 
 fn claim_of((inode, bits): &(InodeId, u8)) -> Option<Claim> {
     match *bits {
         SUPERUSER_OF => Some(Claim::SuperuserOf(*inode)),
         REAL_USER => Some(Claim::RealUser(Uid(inode.0.try_into().ok()?))),
         HDFS_RULES => Some(Claim::HdfsRules),
+        CREATES_AS => Some(Claim::CreatesAs(
+            Uid((inode.0 >> 32) as u32),
+            Gid(inode.0 as u32),
+        )),
         _ => None,
     }
 }
@@ -95,6 +102,10 @@ impl Caller {
             Claim::SuperuserOf(dir) => (dir, SUPERUSER_OF),
             Claim::RealUser(uid) => (InodeId(uid.0.into()), REAL_USER),
             Claim::HdfsRules => (InodeId(0), HDFS_RULES),
+            Claim::CreatesAs(uid, gid) => (
+                InodeId(u64::from(uid.0) << 32 | u64::from(gid.0)),
+                CREATES_AS,
+            ),
         });
     }
 
@@ -115,6 +126,15 @@ impl Caller {
     pub fn real_user(&self) -> Option<Uid> {
         self.claims().find_map(|claim| match claim {
             Claim::RealUser(uid) => Some(uid),
+            _ => None,
+        })
+    }
+
+    /// The ids of [`Claim::CreatesAs`].
+    #[doc(hidden)]
+    pub fn creates_as(&self) -> Option<(Uid, Gid)> {
+        self.claims().find_map(|claim| match claim {
+            Claim::CreatesAs(uid, gid) => Some((uid, gid)),
             _ => None,
         })
     }

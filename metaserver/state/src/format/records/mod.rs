@@ -145,7 +145,7 @@ pub struct InodeRecord {
     pub btime: Nanos,
     /// The numbers of a device, as Linux packs them. Of a directory: see [`InodeRecord::shadowed_by`].
     pub device: u64,
-    /// What a symbolic link leads to.
+    /// The target of a symbolic link. From level 3 on, a regular file without a name has its last directory here.
     pub target: Vec<u8>,
     /// Facts.
     pub flags: Flags,

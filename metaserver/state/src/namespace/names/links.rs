@@ -13,7 +13,7 @@ use crate::format::place::Place;
 use crate::format::records::{InodeRecord, NameRecord};
 use crate::format::refusal::{Refusal, Subject};
 use crate::format::{hidden, keys};
-use crate::namespace::{quota, retired_directories, undelete};
+use crate::namespace::{quota, retired_directories, subtrees, undelete};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::time::Nanos;
@@ -39,6 +39,7 @@ pub fn add(
     if record.links == 0 {
         undelete::make_spare(txn, inode, record)?;
         record.parent = at.parent;
+        subtrees::set_last_directory(txn, record, None);
         record.name = at.name.to_vec();
         record.linked_at = linked_at;
         txn.usage().note(at.parent, own_usage(record));
@@ -102,6 +103,7 @@ pub fn remove(
             record.size.into()
         };
         record.parent = inode;
+        subtrees::set_last_directory(txn, record, Some(parent));
         record.name.clear();
         record.orphaned_at = Some(txn.version());
         match until {

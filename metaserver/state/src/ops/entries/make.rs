@@ -7,7 +7,7 @@ use crate::format::op_error::OpResult;
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::namespace::access::ownership;
-use crate::namespace::{acls, depth, names};
+use crate::namespace::{acls, depth, names, subtrees};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
@@ -40,7 +40,14 @@ fn allocate(
     NewInode { shard, kind, mode }: NewInode,
 ) -> OpResult<(InodeId, InodeRecord)> {
     let inode = txn.new_inode_id(shard.slot())?;
-    let mut record = bare_inode(txn, actor, parent_record, kind, mode.bits);
+    let caller = &*subtrees::creator(txn, actor.caller, parent)?;
+    let mut record = bare_inode(
+        txn,
+        &Actor { caller, ..*actor },
+        parent_record,
+        kind,
+        mode.bits,
+    );
     acls::inherit(txn, (parent, parent_record), inode, &mut record, mode.umask)?;
     Ok((inode, record))
 }

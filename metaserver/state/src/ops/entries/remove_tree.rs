@@ -9,6 +9,7 @@ use crate::format::op_error::OpResult;
 use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal};
+use crate::namespace::subtrees;
 use crate::namespace::{names, undelete};
 use crate::ops::history::snapshot;
 use quarry_common::ids::{InodeId, Version};
@@ -26,7 +27,7 @@ pub fn remove_tree(
     snapshots: bool,
 ) -> OpResult<OpReply> {
     let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
-    if !actor.caller.superuser {
+    if !subtrees::effective(txn, actor.caller, parent)?.superuser {
         let name = Name::of(name);
         return Err(Refusal::RemoveTreeNeedsSuperuser { name }.into());
     }

@@ -3,6 +3,7 @@
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::namespace::names;
+use crate::namespace::subtrees;
 use crate::ops::entries::{create, make};
 use crate::sessions::session;
 use quarry_common::ids::InodeId;
@@ -21,6 +22,7 @@ pub fn create_unnamed(
     let place = (parent, &parent_record);
     let (inode, mut record) = make::new_inode(txn, actor, place, FileKind::File, mode)?;
     record.parent = inode;
+    subtrees::set_last_directory(txn, &mut record, Some(parent));
     session::hold(txn, actor.session, inode)?;
     txn.put_inode(inode, &mut record)?;
     let made = OpReply::Attr(txn.attr(inode, &record)?);

@@ -3,6 +3,8 @@
 //! Chunks are immutable, so cached data is never stale. It is only looked up with extents from the metaserver, which checks
 //! permissions. Several clients may share one directory concurrently, and it may be emptied at any time.
 //!
+//! A full cache admits few misses. Otherwise each pass over more data than fits would evict what the next pass needs.
+//!
 //! Each file holds the blocks of one MiB of a chunk (integers are little-endian):
 //!
 //! ```text
@@ -13,20 +15,23 @@
 //!
 //! Nothing is synced. A block that a crash left half written fails its CRC check and counts as a cache miss.
 
+mod eviction;
+
 use crate::data::chunk_range::ChunkRange;
 use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ClusterId, PoolId};
 use quarry_common::limits::BLOCK_LEN;
+use quarry_common::sync::lock;
 use quarry_common::task;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Semaphore;
 
 const MAGIC: &[u8; 16] = b"quarry cache 1 \n";
@@ -44,14 +49,35 @@ const WRITES_MAX: usize = 16;
 /// Minimum interval between updates of a cache file's last-use time.
 const TOUCH_AFTER: Duration = Duration::from_secs(60);
 
-/// An unfinished file older than this has been abandoned.
-const UNFINISHED_FOR: Duration = Duration::from_secs(600);
+/// A full cache is checked this often for unused files and for space that others have freed.
+const RECHECK_AFTER: Duration = Duration::from_secs(600);
 
 /// The cache's size is checked whenever this fraction of its limit (1/n) has been written.
 const EVICT_AFTER_PART: u64 = 32;
 
-/// Eviction shrinks the cache to this many eighths of its limit.
-const KEPT_EIGHTHS: u64 = 7;
+/// A full cache admits one miss in this many, so that data which is read often still gets in.
+const ADMIT_ONE_IN: u64 = 64;
+
+/// How much of what a client has read came from its disk cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskCacheStats {
+    /// The bytes that were in the cache.
+    pub hit_bytes: u64,
+    /// The bytes that were not.
+    pub miss_bytes: u64,
+}
+
+/// The space in a cache, as far as one client knows.
+#[derive(Debug)]
+struct Space {
+    free: u64,
+    /// Bytes admitted since the last size check began.
+    admitted: u64,
+    checked_at: Instant,
+    /// Misses while it was full.
+    overflows: u64,
+}
 
 /// A local directory that caches chunk data.
 #[derive(Debug)]
@@ -59,8 +85,10 @@ pub struct DiskCache {
     dir: PathBuf,
     size: u64,
     writes: Arc<Semaphore>,
-    /// Bytes written since the last size check.
-    written: AtomicU64,
+    space: Mutex<Space>,
+    stats: Mutex<DiskCacheStats>,
+    /// Every miss is admitted, and written before its read returns.
+    is_warming: AtomicBool,
     is_evicting: AtomicBool,
 }
 
@@ -155,7 +183,15 @@ impl DiskCache {
             dir: own,
             size,
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
-            written: AtomicU64::new(0),
+            space: Mutex::new(Space {
+                // Until the first check ends.
+                free: size / EVICT_AFTER_PART / 4,
+                admitted: 0,
+                checked_at: Instant::now(),
+                overflows: 0,
+            }),
+            stats: Mutex::default(),
+            is_warming: AtomicBool::new(false),
             is_evicting: AtomicBool::new(false),
         });
         cache.spawn_eviction();
@@ -166,12 +202,25 @@ impl DiskCache {
     pub async fn get(self: &Arc<Self>, range: &ChunkRange) -> Option<Bytes> {
         let (cache, wanted) = (self.clone(), range.clone());
         let reading = task::spawn_blocking(move || cache.read(&wanted));
-        let found = reading.await.ok().flatten()?;
         let is_whole = range.offset == 0 && range.len == range.chunk_len;
-        if is_whole && Crc::of(&found) != range.chunk_crc {
-            return None;
+        let found = reading
+            .await
+            .ok()
+            .flatten()
+            .filter(|found| !is_whole || Crc::of(found) == range.chunk_crc);
+        match found {
+            Some(_) => lock(&self.stats).hit_bytes += u64::from(range.len),
+            None => lock(&self.stats).miss_bytes += u64::from(range.len),
         }
-        Some(found)
+        found
+    }
+
+    pub fn stats(&self) -> DiskCacheStats {
+        *lock(&self.stats)
+    }
+
+    pub fn begin_warming(&self) {
+        self.is_warming.store(true, Ordering::Relaxed);
     }
 
     fn read(&self, range: &ChunkRange) -> Option<Bytes> {
@@ -193,19 +242,52 @@ impl DiskCache {
         Some(data.freeze())
     }
 
-    /// Caches a range of [`whole_blocks`] in the background, unless too many writes are pending.
-    pub fn put(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) {
-        let Ok(turn) = self.writes.clone().try_acquire_owned() else {
-            return;
-        };
+    /// Caches a range of [`whole_blocks`] in the background, unless the cache is full or too many writes are pending.
+    ///
+    /// # Errors
+    /// Only while warming: the range cannot be written.
+    pub async fn put(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) -> Result<()> {
+        let is_warming = self.is_warming.load(Ordering::Relaxed);
+        let turn = self.writes.clone().try_acquire_owned();
+        if !(is_warming || turn.is_ok()) || !self.admit(range, is_warming) {
+            return Ok(());
+        }
         let (cache, range, pieces) = (self.clone(), range.clone(), pieces.to_vec());
-        task::spawn_blocking(move || {
+        let writing = task::spawn_blocking(move || {
             let _turn = turn;
-            cache.write(&range, &pieces);
+            cache.write(&range, &pieces)
         });
+        if is_warming && let Err(error) = writing.await.unwrap_or_else(|error| Err(error.into())) {
+            let text = format!(
+                "cannot write to the cache in {}: {error}",
+                self.dir.display()
+            );
+            return Err(Error::new(Code::Configuration, text));
+        }
+        Ok(())
     }
 
-    fn write(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) {
+    /// Decides whether a miss is cached, and accounts for it.
+    fn admit(self: &Arc<Self>, range: &ChunkRange, always: bool) -> bool {
+        let len = ((range.len as usize).next_multiple_of(BLOCKS_AT)
+            + BLOCKS_AT * units(range).count()) as u64;
+        let mut space = lock(&self.space);
+        let fits = len <= space.free;
+        space.overflows += u64::from(!fits);
+        let is_admitted = always || fits || space.overflows.is_multiple_of(ADMIT_ONE_IN);
+        if is_admitted {
+            space.free = space.free.saturating_sub(len);
+            space.admitted += len;
+        }
+        if space.admitted > self.size / EVICT_AFTER_PART
+            || !fits && space.checked_at.elapsed() > RECHECK_AFTER
+        {
+            self.spawn_eviction();
+        }
+        is_admitted
+    }
+
+    fn write(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) -> io::Result<()> {
         let data = match pieces {
             [one] => one.clone(),
             pieces => pieces.concat().into(),
@@ -217,14 +299,11 @@ impl DiskCache {
                 tracing::debug!("{}: {error}", unit.path(&self.dir).display());
                 // The disk may be full, since other programs use it too.
                 self.spawn_eviction();
-                return;
+                return Err(error);
             }
             at += len;
         }
-        let written = self.written.fetch_add(at as u64, Ordering::Relaxed);
-        if written > self.size / EVICT_AFTER_PART {
-            self.spawn_eviction();
-        }
+        Ok(())
     }
 
     fn write_unit(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
@@ -265,7 +344,6 @@ impl DiskCache {
         }
         let cache = self.clone();
         std::thread::spawn(move || {
-            cache.written.store(0, Ordering::Relaxed);
             if let Err(error) = cache.tidy(SystemTime::now()) {
                 tracing::warn!(
                     "cannot clean up the cache in {}: {error}",
@@ -277,46 +355,12 @@ impl DiskCache {
     }
 
     fn tidy(&self, now: SystemTime) -> io::Result<()> {
-        let mut kept = Vec::new();
-        let mut total = 0;
-        for folder in fs::read_dir(&self.dir)? {
-            let folder = folder?;
-            if !folder.file_type()?.is_dir() {
-                // Not a cache entry.
-                continue;
-            }
-            for file in fs::read_dir(folder.path())? {
-                let file = file?;
-                // Another client may have removed it.
-                let Ok(about) = file.metadata() else {
-                    continue;
-                };
-                let used_at = about.modified()?;
-                let path = file.path();
-                let age = now.duration_since(used_at).unwrap_or_default();
-                let is_new = file.file_name().to_string_lossy().starts_with("new-");
-                if is_new && age > UNFINISHED_FOR {
-                    fs::remove_file(&path).ok();
-                    continue;
-                }
-                let len = about.blocks() * 512;
-                total += len;
-                kept.push((used_at, len, path));
-            }
-        }
-        if total <= self.size {
-            return Ok(());
-        }
-        kept.sort_unstable();
-        for (_, len, path) in kept {
-            if total <= self.size / 8 * KEPT_EIGHTHS {
-                break;
-            }
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => total -= len,
-            }
-        }
+        let mut space = lock(&self.space);
+        (space.admitted, space.checked_at) = (0, Instant::now());
+        drop(space);
+        let used = eviction::evict(&self.dir, self.size, now)?;
+        let mut space = lock(&self.space);
+        space.free = self.size.saturating_sub(used + space.admitted);
         Ok(())
     }
 }
@@ -424,7 +468,7 @@ mod tests {
         let middle = from + (to - from) / 3;
         let pieces = [from..middle, middle..to];
         let pieces = pieces.map(|part| Bytes::copy_from_slice(&all[part]));
-        cache.write(&whole, &pieces);
+        cache.write(&whole, &pieces).unwrap();
     }
 
     #[tokio::test]
@@ -540,6 +584,14 @@ mod tests {
             left.push(cache.get(&range(&all, unit << 20, 10)).await.is_some());
         }
         assert_eq!(left, [false, true, false, true]);
+        let unit = range(&all, 0, 1 << 20);
+        assert!(!cache.admit(&unit, false));
+        // Unused files make room, even in a cache that is within its limit.
+        let remaining = |now| eviction::evict(&cache.dir, 2_200_000, now).unwrap() >> 20;
+        assert_eq!(remaining(now), 2);
+        assert_eq!(remaining(now + Duration::from_secs(2 * 86_400)), 1);
+        cache.tidy(now).unwrap();
+        assert!(cache.admit(&unit, false));
     }
 
     #[test]

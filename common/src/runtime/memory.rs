@@ -1,0 +1,73 @@
+//! Sizes caches and buffers by the memory that this process may use.
+
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The machine's memory or the limit of the process's cgroup, whichever is lower.
+static LIMIT: LazyLock<u64> = LazyLock::new(|| {
+    let machine = rustix::system::sysinfo();
+    let installed = u128::from(machine.totalram) * u128::from(machine.mem_unit);
+    let installed = u64::try_from(installed).unwrap_or(u64::MAX);
+    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)
+        .map_or(installed, |limit| limit.min(installed))
+});
+
+/// `wanted` bytes, or `1/parts` of the available memory if that is less. The result is at least an eighth of `wanted`.
+pub fn share(wanted: u64, parts: u64) -> u64 {
+    (*LIMIT / parts).clamp(wanted / 8, wanted)
+}
+
+/// The lowest limit of the cgroups that `groups` lists, and of their ancestors. In a container, `mount` may show only
+/// the last of them.
+fn cgroup_limit(mount: &Path, groups: &str) -> Option<u64> {
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let names: &[&str] = match controllers {
+            "" => &["memory.max", "memory.high"],
+            "memory" => &["memory.limit_in_bytes"],
+            _ => continue,
+        };
+        for group in Path::new(group).ancestors() {
+            files.extend(
+                names
+                    .iter()
+                    .map(|name| mount.join(controllers).join(group).join(name)),
+            );
+        }
+    }
+    files
+        .iter()
+        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
+        .min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_above_a_process_counts() {
+        let mount = tempfile::tempdir().unwrap();
+        for (file, value) in [
+            ("pod/memory.max", "500\n"),
+            ("pod/app/memory.max", "max\n"),
+            ("pod/low/memory.high", "300\n"),
+            ("memory/memory.limit_in_bytes", "700\n"),
+        ] {
+            let path = mount.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, value).unwrap();
+        }
+        let limit = |groups| cgroup_limit(mount.path(), groups);
+        assert_eq!(limit("0::/pod/app\n"), Some(500));
+        assert_eq!(limit("0::/pod/low\n"), Some(300));
+        assert_eq!(
+            limit("5:cpu,cpuacct:/pod\n4:memory:/docker/1f\n0::/\n"),
+            Some(700)
+        );
+        assert_eq!(limit("0::/other\n"), None);
+    }
+}

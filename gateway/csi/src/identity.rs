@@ -1,0 +1,80 @@
+//! The calls by which Kubernetes discovers the driver and its capabilities.
+
+use crate::error::Result;
+use crate::proto::{
+    Capabilities, Capability, CapabilityType, Empty, Flag, PluginInfo, ProbeReply,
+    RegistrationInfo, RegistrationStatus,
+};
+use crate::service::Service;
+
+fn capabilities(numbers: &[i32]) -> Capabilities {
+    let one = |&number| Capability {
+        service: Some(CapabilityType { number }),
+        expansion: None,
+    };
+    Capabilities {
+        all: numbers.iter().map(one).collect(),
+    }
+}
+
+pub async fn info(service: &Service, _: Empty) -> Result<PluginInfo> {
+    Ok(PluginInfo {
+        name: service.name.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+    })
+}
+
+/// Ignores the cluster's state, because restarting the driver would not end an outage.
+pub async fn probe(_: &Service, _: Empty) -> Result<ProbeReply> {
+    Ok(ProbeReply {
+        ready: Some(Flag { value: true }),
+    })
+}
+
+pub async fn plugin_capabilities(_: &Service, _: Empty) -> Result<Capabilities> {
+    const CONTROLLER: i32 = 1;
+    const ONLINE: i32 = 1;
+    let mut reply = capabilities(&[CONTROLLER]);
+    reply.all.push(Capability {
+        service: None,
+        expansion: Some(CapabilityType { number: ONLINE }),
+    });
+    Ok(reply)
+}
+
+pub async fn controller_capabilities(_: &Service, _: Empty) -> Result<Capabilities> {
+    Ok(capabilities(&[
+        1, // CREATE_DELETE_VOLUME
+        3, // LIST_VOLUMES
+        4, // GET_CAPACITY
+        5, // CREATE_DELETE_SNAPSHOT
+        6, // LIST_SNAPSHOTS
+        7, // CLONE_VOLUME
+        9, // EXPAND_VOLUME
+    ]))
+}
+
+pub async fn node_capabilities(_: &Service, _: Empty) -> Result<Capabilities> {
+    Ok(capabilities(&[
+        1, // STAGE_UNSTAGE_VOLUME
+        2, // GET_VOLUME_STATS
+        6, // VOLUME_MOUNT_GROUP
+    ]))
+}
+
+pub async fn registration(service: &Service, _: Empty) -> Result<RegistrationInfo> {
+    Ok(RegistrationInfo {
+        kind: "CSIPlugin".to_owned(),
+        name: service.name.clone(),
+        endpoint: service.endpoint.display().to_string(),
+        versions: vec!["1.0.0".to_owned()],
+    })
+}
+
+pub async fn registered(_: &Service, status: RegistrationStatus) -> Result<Empty> {
+    match status.registered {
+        true => tracing::info!("registered with the kubelet"),
+        false => tracing::error!("the kubelet refused the driver: {}", status.error),
+    }
+    Ok(Empty {})
+}

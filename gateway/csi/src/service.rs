@@ -1,0 +1,141 @@
+//! Serves gRPC, and routes each call to its handler.
+
+use crate::error::{Failure, Result};
+use crate::node::Node;
+use crate::store::Store;
+use crate::{controller, identity, node, socket};
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use quarry_common::sync::lock;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use tokio::net::UnixListener;
+use tokio::task::JoinSet;
+use tonic::{Code, Status};
+
+type Request = http::Request<Incoming>;
+type Response = http::Response<tonic::body::Body>;
+
+/// The controller, or the plugin of one node.
+pub struct Service {
+    pub(crate) name: String,
+    pub(crate) endpoint: PathBuf,
+    pub(crate) store: Store,
+    pub(crate) node: Option<Node>,
+    busy: Mutex<BTreeSet<String>>,
+}
+
+/// Keeps other calls away from a volume or a snapshot until it is dropped.
+pub(crate) struct Reservation<'a>(&'a Service, String);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.busy).remove(&self.1);
+    }
+}
+
+impl Service {
+    /// Creates the plugin of `node`, or without one the controller. The kubelet is told to connect to `endpoint`.
+    pub fn new(name: String, endpoint: PathBuf, store: Store, node: Option<Node>) -> Service {
+        Service {
+            name,
+            endpoint,
+            store,
+            node,
+            busy: Mutex::default(),
+        }
+    }
+
+    /// Serves until the future is dropped.
+    pub async fn serve(self, listeners: Vec<UnixListener>) {
+        let service = Arc::new(self);
+        let all = listeners
+            .into_iter()
+            .map(|listener| accept(Arc::clone(&service), listener));
+        JoinSet::from_iter(all).join_all().await;
+    }
+
+    pub(crate) fn reserve(&self, kind: &str, id: &str) -> Result<Reservation<'_>> {
+        let name = format!("{kind} '{}'", id.escape_debug());
+        match lock(&self.busy).insert(name.clone()) {
+            true => Ok(Reservation(self, name)),
+            false => Err(Failure(
+                Code::Aborted,
+                format!("another operation on {name} is in progress"),
+            )),
+        }
+    }
+}
+
+async fn accept(service: Arc<Service>, listener: UnixListener) {
+    loop {
+        let stream = TokioIo::new(socket::accept(&listener).await);
+        let service = Arc::clone(&service);
+        // A call has its own task, so that a long clone goes on after its caller has timed out.
+        let answer = hyper::service::service_fn(move |request| {
+            tokio::spawn(route(Arc::clone(&service), request))
+        });
+        tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(stream, answer));
+    }
+}
+
+async fn route(service: Arc<Service>, request: Request) -> Response {
+    macro_rules! routes {
+        ($($method:pat => $handler:path,)*) => {
+            match (request.uri().path().rsplit('.').next().unwrap_or_default(), &service.node) {
+                $($method => Box::pin(unary(request, |message| Box::pin($handler(&service, message)))).await,)*
+                _ => Status::unimplemented(request.uri().path()).into_http(),
+            }
+        };
+    }
+    routes! {
+        ("Identity/GetPluginInfo", _) => identity::info,
+        ("Identity/GetPluginCapabilities", _) => identity::plugin_capabilities,
+        ("Identity/Probe", _) => identity::probe,
+        ("Controller/ControllerGetCapabilities", _) => identity::controller_capabilities,
+        ("Controller/CreateVolume", None) => controller::create_volume,
+        ("Controller/DeleteVolume", None) => controller::delete_volume,
+        ("Controller/ValidateVolumeCapabilities", None) => controller::validate,
+        ("Controller/ListVolumes", None) => controller::list_volumes,
+        ("Controller/GetCapacity", None) => controller::capacity,
+        ("Controller/ControllerExpandVolume", None) => controller::expand,
+        ("Controller/CreateSnapshot", None) => controller::create_snapshot,
+        ("Controller/DeleteSnapshot", None) => controller::delete_snapshot,
+        ("Controller/ListSnapshots", None) => controller::list_snapshots,
+        ("Registration/GetInfo", Some(_)) => identity::registration,
+        ("Registration/NotifyRegistrationStatus", Some(_)) => identity::registered,
+        ("Node/NodeGetCapabilities", _) => identity::node_capabilities,
+        ("Node/NodeGetInfo", Some(_)) => node::info,
+        ("Node/NodeStageVolume", Some(_)) => node::stage,
+        ("Node/NodeUnstageVolume", Some(_)) => node::unstage,
+        ("Node/NodePublishVolume", Some(_)) => node::publish,
+        ("Node/NodeUnpublishVolume", Some(_)) => node::unpublish,
+        ("Node/NodeGetVolumeStats", Some(_)) => node::statistics,
+    }
+}
+
+async fn unary<In, Out, Work>(request: Request, handler: impl Fn(In) -> Work) -> Response
+where
+    In: Message + Default + 'static,
+    Out: Message + 'static,
+    Work: Future<Output = Result<Out>>,
+{
+    let method = &request.uri().path().to_owned();
+    let call = tower::service_fn(|request: tonic::Request<In>| {
+        let work = handler(request.into_inner());
+        async move {
+            work.await
+                .map(tonic::Response::new)
+                .map_err(|Failure(code, text)| {
+                    tracing::warn!("{method}: {text}");
+                    Status::new(code, text)
+                })
+        }
+    });
+    tonic::server::Grpc::new(tonic_prost::ProstCodec::default())
+        .unary(call, request)
+        .await
+}

@@ -1,0 +1,54 @@
+"""The disk cache under repeated passes over a data set."""
+
+import json
+import random
+import re
+from urllib.request import urlopen
+
+import pytest
+from harness import run
+
+FILES, LEN = 200, 500 << 10
+
+
+def contents(number):
+    return bytes([number + 1]) * LEN
+
+
+@pytest.fixture(scope="module", autouse=True)
+def data(cluster, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("set", numbered=False)
+    for number in range(FILES):
+        (folder / f"{number:03}").write_bytes(contents(number))
+    run("quarry", "put", "-r", folder, "/")
+
+
+def hit_rate(mount, cache, order):
+    with mount(f"subdir=/set,cache_dir={cache},metrics_listen=127.0.0.1:9440") as place:
+        assert all((place / f"{number:03}").read_bytes() == contents(number) for number in order)
+        metrics = urlopen("http://127.0.0.1:9440/metrics").read().decode()
+    hits, misses = (float(re.search(rf"cache_{kind}_bytes_total{{.* (.*)", metrics)[1]) for kind in ("hit", "miss"))
+    return hits / (hits + misses)
+
+
+@pytest.mark.parametrize("shuffled", [False, True])
+def test_a_cache_of_half_the_data_hits_almost_half(mount, tmp_path, shuffled):
+    order, size, rates = list(range(FILES)), FILES * LEN // 2, []
+    for seed in range(4):
+        if shuffled:
+            random.Random(seed).shuffle(order)
+        rates.append(hit_rate(mount, f"{tmp_path}/cache:{size}", order))
+    print(rates)
+    assert rates[0] == 0 and min(rates[1:]) >= 0.45
+    assert int(run("du", "-sB1", tmp_path / "cache").split()[0]) < size * 1.1
+
+
+def test_warming_stores_everything_that_fits(mount, tmp_path):
+    def warm(cache):
+        return json.loads(run("quarry", "cache", "warm", "--json", "--cache-dir", cache, "/set"))
+
+    assert warm(f"{tmp_path}/large:1G") == {"fetched_bytes": FILES * LEN, "present_bytes": 0, "left_out_bytes": 0}
+    assert hit_rate(mount, f"{tmp_path}/large:1G", range(FILES)) == 1
+    assert warm(f"{tmp_path}/small:20M")["left_out_bytes"] >= FILES * LEN - (20 << 20)
+    assert warm(f"{tmp_path}/small:20M")["fetched_bytes"] == 0
+    assert "/missing" in run("quarry", "cache", "warm", "--cache-dir", tmp_path, "/missing", fails=True)

@@ -1,0 +1,69 @@
+//! Containers, Kubernetes, NFS, SMB and the disk cache. The tests are in `tests/platform`.
+
+use crate::s3::{NO_INSTANCE_METADATA, clients};
+use anyhow::{Context, Result};
+use quarry_tests::run::{ok, quarry};
+use std::path::Path;
+use std::process::Command;
+
+/// Runs pytest, with `enclosed` apart from the machine's files and settings.
+fn pytest(enclosed: bool, selection: &[&str]) -> Result<()> {
+    let (scratch, binary, clients) = (tempfile::tempdir()?, quarry(), clients()?);
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("platform");
+    let path = std::env::join_paths([
+        binary.parent().context("the binary is in a directory")?,
+        &clients.join("../../platform/bin"),
+        &clients.join("../../suites/bin"),
+        Path::new("/usr/sbin"),
+        Path::new("/usr/bin"),
+    ])?;
+    let mut command = Command::new("env");
+    if enclosed {
+        command.arg(tests.join("enclose.sh")).arg(scratch.path());
+    }
+    ok(command
+        .arg(clients.join("python3"))
+        .args(["-B", "-m", "pytest", "-x", "--basetemp"])
+        .arg(scratch.path().join("pytest"))
+        .args(selection)
+        .current_dir(tests)
+        .env_clear()
+        .env("PATH", path)
+        .env("HOME", scratch.path())
+        .envs([NO_INSTANCE_METADATA]))?;
+    Ok(())
+}
+
+#[test]
+fn the_driver_manages_volumes() -> Result<()> {
+    pytest(false, &["test_csi.py", "-k", "not sanity"])
+}
+
+#[test]
+fn handles_and_positions_are_stable() -> Result<()> {
+    pytest(false, &["test_export.py"])
+}
+
+#[test]
+fn the_disk_cache_suits_training_data() -> Result<()> {
+    pytest(false, &["test_cache.py"])
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn csi_sanity() -> Result<()> {
+        pytest(false, &["test_csi.py", "-k", "sanity"])
+    }
+
+    #[test]
+    fn kubernetes() -> Result<()> {
+        pytest(true, &["test_kubernetes.py"])
+    }
+
+    #[test]
+    fn nfs_and_samba() -> Result<()> {
+        pytest(true, &["test_servers.py"])
+    }
+}
