@@ -41,9 +41,9 @@ quarry_build_setup() {
   export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 }
 
-# Builds $CARGO_TARGET_DIR/release/quarry.
+# Builds $CARGO_TARGET_DIR/release/quarry, without the Kubernetes driver.
 quarry_build_release() {
-  scripts/at-fixed-path.sh cargo build --locked --release -p quarry-cli
+  scripts/at-fixed-path.sh cargo build --locked --release -p quarry-cli --no-default-features --features cloud,hdfs,mount,nbd,s3,servers
 }
 
 # Prints the released versions.

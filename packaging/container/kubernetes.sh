@@ -8,12 +8,12 @@ fail() {
   exit 1
 }
 
-# Copies a credential to where it can be renewed. A renewed copy stays until the Secret changes.
+# Copies a credential to where it can be renewed. A renewed copy stays until the Secret changes, or while
+# the disk is full.
 adopt() {
   if ! cmp -s "/secret/$1" "/data/$1.issued"; then
     for copy in "/data/$1" "/data/$1.issued"; do
-      (umask 077 && cat "/secret/$1" >"$copy")
-      sync "$copy"
+      (umask 077 && cat "/secret/$1" >/data/new && sync /data/new && mv /data/new "$copy") || break
     done
   fi
   chmod 600 "/data/$1"
@@ -45,7 +45,9 @@ issue() { quarry cert issue --authority /data/authority.pem "$@" >/dev/null; }
 
 become_admin() {
   adopt authority.pem
-  issue --user admin --metaservers "$METASERVERS" --out "$QUARRY_CLUSTER"
+  rm -f /tmp/admin.toml
+  issue --user admin --metaservers "$METASERVERS" --out /tmp/admin.toml
+  [ -L "$QUARRY_CLUSTER" ] || ln -s /tmp/admin.toml "$QUARRY_CLUSTER"
 }
 
 # Whether every placement group has all its replicas.

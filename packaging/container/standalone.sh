@@ -50,7 +50,8 @@ cd cluster
 # Kubernetes may have opened these to the pod's group, and the certificates may have expired meanwhile.
 chmod 600 ./*/*.pem client.toml
 for identity in client.toml dataserver-1/identity.pem; do
-  quarry cert issue --config metaserver-1/metaserver.toml --out $identity >/dev/null
+  quarry cert issue --config metaserver-1/metaserver.toml --out $identity >/dev/null ||
+    echo "keeping the old certificate in $identity"
 done
 
 trap stop EXIT

@@ -1,10 +1,7 @@
 //! The calls by which Kubernetes discovers the driver and its capabilities.
 
 use crate::error::Result;
-use crate::proto::{
-    Capabilities, Capability, CapabilityType, Empty, Flag, PluginInfo, ProbeReply,
-    RegistrationInfo, RegistrationStatus,
-};
+use crate::proto::{Capabilities, Capability, CapabilityType, Empty, Flag, PluginInfo, ProbeReply};
 use crate::service::Service;
 
 fn capabilities(numbers: &[i32]) -> Capabilities {
@@ -60,21 +57,4 @@ pub async fn node_capabilities(_: &Service, _: Empty) -> Result<Capabilities> {
         2, // GET_VOLUME_STATS
         6, // VOLUME_MOUNT_GROUP
     ]))
-}
-
-pub async fn registration(service: &Service, _: Empty) -> Result<RegistrationInfo> {
-    Ok(RegistrationInfo {
-        kind: "CSIPlugin".to_owned(),
-        name: service.name.clone(),
-        endpoint: service.endpoint.display().to_string(),
-        versions: vec!["1.0.0".to_owned()],
-    })
-}
-
-pub async fn registered(_: &Service, status: RegistrationStatus) -> Result<Empty> {
-    match status.registered {
-        true => tracing::info!("registered with the kubelet"),
-        false => tracing::error!("the kubelet refused the driver: {}", status.error),
-    }
-    Ok(Empty {})
 }

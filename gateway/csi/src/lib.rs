@@ -10,6 +10,7 @@ mod mounter;
 mod node;
 mod parameters;
 mod proto;
+mod registration;
 mod service;
 mod socket;
 mod store;

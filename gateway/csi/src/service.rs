@@ -3,7 +3,7 @@
 use crate::error::{Failure, Result};
 use crate::node::Node;
 use crate::store::Store;
-use crate::{controller, identity, node, socket};
+use crate::{controller, identity, node, registration, socket};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -12,8 +12,8 @@ use quarry_common::sync::lock;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
-use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
 type Request = http::Request<Incoming>;
@@ -49,13 +49,17 @@ impl Service {
         }
     }
 
-    /// Serves until the future is dropped.
-    pub async fn serve(self, listeners: Vec<UnixListener>) {
+    /// Serves until the future is dropped. `registry` is the socket by which the kubelet finds a node's plugin.
+    pub async fn serve(self, endpoint: UnixListener, registry: Option<UnixListener>) {
         let service = Arc::new(self);
-        let all = listeners
-            .into_iter()
-            .map(|listener| accept(Arc::clone(&service), listener));
-        JoinSet::from_iter(all).join_all().await;
+        loop {
+            tokio::select! {
+                stream = socket::accept(&endpoint) => spawn_connection(&service, Box::new(stream)),
+                Some(stream) = async { Some(socket::accept(registry.as_ref()?).await) } => {
+                    spawn_connection(&service, Box::new(registration::repaired(stream)));
+                }
+            }
+        }
     }
 
     pub(crate) fn reserve(&self, kind: &str, id: &str) -> Result<Reservation<'_>> {
@@ -70,16 +74,17 @@ impl Service {
     }
 }
 
-async fn accept(service: Arc<Service>, listener: UnixListener) {
-    loop {
-        let stream = TokioIo::new(socket::accept(&listener).await);
-        let service = Arc::clone(&service);
-        // A call has its own task, so that a long clone goes on after its caller has timed out.
-        let answer = hyper::service::service_fn(move |request| {
-            tokio::spawn(route(Arc::clone(&service), request))
-        });
-        tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(stream, answer));
-    }
+/// Lets the HTTP/2 server be compiled once for both kinds of connections.
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+fn spawn_connection(service: &Arc<Service>, stream: Box<dyn Stream>) {
+    let (service, stream) = (Arc::clone(service), TokioIo::new(stream));
+    // A call has its own task, so that a long clone goes on after its caller has timed out.
+    let answer = hyper::service::service_fn(move |request| {
+        tokio::spawn(route(Arc::clone(&service), request))
+    });
+    tokio::spawn(http2::Builder::new(TokioExecutor::new()).serve_connection(stream, answer));
 }
 
 async fn route(service: Arc<Service>, request: Request) -> Response {
@@ -105,8 +110,7 @@ async fn route(service: Arc<Service>, request: Request) -> Response {
         ("Controller/CreateSnapshot", None) => controller::create_snapshot,
         ("Controller/DeleteSnapshot", None) => controller::delete_snapshot,
         ("Controller/ListSnapshots", None) => controller::list_snapshots,
-        ("Registration/GetInfo", Some(_)) => identity::registration,
-        ("Registration/NotifyRegistrationStatus", Some(_)) => identity::registered,
+        ("/Registration", Some(_)) => registration::answer,
         ("Node/NodeGetCapabilities", _) => identity::node_capabilities,
         ("Node/NodeGetInfo", Some(_)) => node::info,
         ("Node/NodeStageVolume", Some(_)) => node::stage,

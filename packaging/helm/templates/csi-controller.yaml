@@ -13,7 +13,9 @@ metadata: {name: {{ quote .Release.Name }}}
 provisioner: {{ quote .Release.Name }}
 allowVolumeExpansion: true
 reclaimPolicy: {{ .Values.csi.reclaimPolicy }}
-parameters: {{ toJson .Values.csi.parameters }}
+{{- with .Values.csi.parameters }}
+parameters: {{ toJson . }}
+{{- end }}
 mountOptions: {{ toJson .Values.csi.mountOptions }}
 {{- if $snapshots }}
 ---

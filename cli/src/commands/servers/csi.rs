@@ -120,11 +120,11 @@ impl Csi {
             let serve = async {
                 let store =
                     Store::open(connect(found, Options::default()).await?, root.bytes()).await?;
-                let mut listeners = vec![listen(&driver.endpoint)?];
-                listeners.extend(register.as_deref().map(listen).transpose()?);
+                let endpoint = listen(&driver.endpoint)?;
+                let registry = register.as_deref().map(listen).transpose()?;
                 announce(context, &driver.endpoint);
                 Service::new(driver.name, driver.endpoint, store, node)
-                    .serve(listeners)
+                    .serve(endpoint, registry)
                     .await;
                 Ok(())
             };
