@@ -111,6 +111,7 @@ subcommands! {
     quota::Quota in files::attributes => run_client,
     volume::Volume in files => run_client,
     backup::Backup in history => run_client,
+    mirror::Mirror in history => run_client,
     #[cfg(feature = "mount")]
     mount::Mount in files => std::convert::identity,
     #[cfg(feature = "mount")]

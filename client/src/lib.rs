@@ -54,6 +54,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `volume` | [`Volume`]: a file as a block device with one writer |
+//! | `mirror` | Replication of snapshots to another cluster |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
 //! | `transaction` | [`Transaction`]: staging files, and committing them with other changes |
@@ -82,6 +83,8 @@ mod data;
 mod deprecated;
 mod file;
 mod meta;
+#[doc(hidden)]
+pub mod mirror;
 mod snapshots;
 mod sync;
 mod transaction;

@@ -107,6 +107,9 @@ features! {
     RenewableTokens: V3, "delegation tokens that can be renewed and cancelled";
     AuditEvents: V3, "refusals and administrative changes in the audit log";
     S3Access: V3, "private buckets, limited access keys and bucket settings";
+    Mirrors: V3, "mirrors in a second cluster";
+    RequiredEncryption: V3, "requiring encrypted disks";
+    AuthorityReplacement: V3, "replacing the certificate authority";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -11,6 +11,7 @@ mod directory;
 mod group;
 mod lock;
 mod recovery;
+mod security;
 mod shards;
 mod standby;
 mod supervisor;
@@ -25,6 +26,7 @@ use crate::serve::{LeaderStatus, accept_loop, report_workers};
 use audit_logs::AuditLogs;
 use directory::create_directory;
 use group::{Group, Replica};
+use quarry_common::encryption::check_unlocked;
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::ids::{Epoch, ServerId, ShardId};
@@ -35,7 +37,7 @@ use quarry_common::wire::meta::dashboard::LinkIssuer;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::{Network, Raft};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use supervisor::{Running, Supervisor};
@@ -77,6 +79,7 @@ impl Metaserver {
             seed.check().map_err(|error| error.context("the seed"))?;
         }
         config.timing()?;
+        check_unlocked(&config.dir, Code::Configuration)?;
         create_directory(&config.dir)?;
         check_directory(&config.dir)?;
         if config.advertise.is_none() && config.listen.ip().is_unspecified() {
@@ -158,6 +161,19 @@ impl Setup {
         network
     }
 
+    /// The places with names, contents or keys. The authority's file is usually beside the identity.
+    fn paths(&self) -> Vec<PathBuf> {
+        let keys = self.identity.file().and_then(|file| file.path().parent());
+        let all = [
+            Some(&*self.config.dir),
+            self.config.audit_log.as_deref(),
+            keys,
+        ];
+        let mut all: Vec<PathBuf> = all.into_iter().flatten().map(Path::to_owned).collect();
+        all.dedup();
+        all
+    }
+
     /// Where the others reach this metaserver.
     fn address(&self) -> String {
         let advertised = self.config.advertise.clone();
@@ -184,6 +200,7 @@ async fn launch(
     // Before the first connection, because the certificate may have expired while the server was off.
     let mut renewer = setup.renewer(endpoint)?;
     renewer.renew_if_due().await;
+    security::check(setup, endpoint, &*kv).await?;
     let group = Group::open(setup, endpoint, &replica, kv, &running.alarm, None).await?;
     let Group { service, raft, .. } = &group;
     running.raft = Some(Arc::clone(raft));
@@ -198,7 +215,10 @@ async fn launch(
     }
     let led = group.spawn_tasks(setup, &stop)?;
     stop.spawn_cancellable("renewal", renewer.run_as_worker(service.workers.clone()));
-    stop.spawn_cancellable("reports", report_workers(Arc::clone(service)));
+    stop.spawn_cancellable(
+        "reports",
+        report_workers(Arc::clone(service), setup.paths()),
+    );
     let monitoring = directory::monitor_disk_space(replica.dir.clone(), &service.workers);
     stop.spawn_cancellable("disk space", monitoring);
     let others = shards::Hosting {
@@ -273,6 +293,11 @@ pub fn check_identity(
             "{name} is not a metaserver of cluster {}, whose certificate authority it was given: \
              use the identity that 'quarry cluster init' created for it",
             authority.cluster()
+        ));
+    }
+    if !authority.has_issued(identity) {
+        return wrong(format!(
+            "the identity of {name} comes from another CA than the one in its authority file: issue it again with 'quarry cert issue'"
         ));
     }
     let server = name.server_id()?;

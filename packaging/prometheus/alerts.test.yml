@@ -153,6 +153,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'quarry_cluster_conditions{job="quarry",kind="single_replica",severity="warning"}', values: 1x20}
+      - {series: 'quarry_cluster_conditions{job="quarry",kind="mirror_behind",severity="warning"}', values: 1x20}
       - {series: 'quarry_cluster_conditions{job="quarry",kind="draining",severity="notice"}', values: 1x20}
       - {series: 'quarry_cluster_dataserver_up{job="quarry",server="1"}', values: 0x20}
       - {series: 'quarry_cluster_disk_state{job="quarry",server="1",disk="1",state="out"}', values: 1x20}
@@ -162,6 +163,7 @@ tests:
       - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
+          - {labels: '{alertname="QuarryMirrorBehind",severity="warning"}', value: 1}
           - {labels: '{alertname="QuarryProblem",severity="warning"}', value: 1}
           - {labels: '{alertname="QuarryDiskOut",severity="notice"}', value: 1}
           - {labels: '{alertname="QuarryClusterFull",severity="critical"}', value: 1}

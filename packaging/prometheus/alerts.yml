@@ -15,7 +15,7 @@ groups:
             severity=~"warning|critical",
             kind!~"shard_down|metaserver_down|dataserver_down|disk_down|disk_nearly_full|pool_nearly_full",
             kind!~"lost_chunks|unavailable|unwritable|last_replica|under_replicated|too_few_disks|rebuild_held_back",
-            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|archive_behind|worker_failing"
+            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|archive_behind|mirror_behind|worker_failing"
           })
         for: 5m
         annotations:
@@ -185,6 +185,13 @@ groups:
         annotations:
           summary: The metadata archive is {{ $value | humanizeDuration }} behind.
           runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryarchivebehind
+      - alert: QuarryMirrorBehind
+        expr: max by (job) (quarry_cluster_conditions{kind="mirror_behind"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The lag of {{ $value }} mirrors is over its limit.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrymirrorbehind
   - name: quarry-capacity
     rules:
       - alert: QuarryDiskNearlyFull

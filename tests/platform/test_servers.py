@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from harness import HERE, REPOSITORY, eventually, run
+from harness import REPOSITORY, eventually, in_guest, run
 
 MANUAL = (REPOSITORY / "docs/connect/nfs-and-smb.md").read_text()
 
@@ -17,15 +17,7 @@ def test_nfs(tmp_path):
     assert os.environ["ENCLOSED"], "the guest kernel can write to every file"
     Path("/etc/exports").write_text(block("text").replace("10.0.0.0/24", "127.0.0.1").replace("rw,", "rw,no_root_squash,"))
     (tmp_path / "restart.sh").write_text(block("sh"))
-    init = tmp_path / "init"
-    init.write_text(
-        f"#!/bin/bash\nexport PATH={os.environ['PATH']}\ncd {tmp_path}\n{HERE}/nfs.sh >output 2>&1\nbusybox poweroff -f\n"
-    )
-    init.chmod(0o755)
-    kernel = ["linux.uml", "mem=1500M", "rootfstype=hostfs", "rw", f"init={init}", "con=null", "con0=null,fd:1"]
-    subprocess.run(kernel, stdin=subprocess.DEVNULL, start_new_session=True, timeout=900)
-    output = (tmp_path / "output").read_text()
-    assert output.endswith("passed\n"), output[-4000:]
+    in_guest("nfs.sh", tmp_path)
 
 
 def test_samba(mount, tmp_path):

@@ -99,6 +99,11 @@ impl Client {
         &self.context.shared.file
     }
 
+    /// Whether `other` is a client of the same cluster.
+    pub(crate) fn has_cluster_of(&self, other: &Client) -> bool {
+        self.file().cluster == other.file().cluster
+    }
+
     /// Returns advice for updating the client file if at least half of the metaservers that it lists have left the
     /// cluster.
     pub fn outdated(&self) -> Option<String> {

@@ -55,6 +55,11 @@ impl ExtentCache {
         self.ahead
     }
 
+    /// Makes the next fetch cover little more than its read.
+    pub fn fetch_least(&mut self) {
+        self.ahead = BLOCK_LEN as u64;
+    }
+
     /// Returns the number of invalidations so far. Take it before a fetch.
     pub fn invalidations(&self) -> u64 {
         self.invalidations

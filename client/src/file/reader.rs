@@ -109,6 +109,12 @@ impl Reader {
         self
     }
 
+    /// Prepares for reading one range, so that the extents after it are not fetched.
+    pub(crate) fn for_one_range(self) -> Reader {
+        self.cache().fetch_least();
+        self
+    }
+
     /// Reads a whole file with its data version, if it is at most `most` bytes long.
     pub(super) async fn read_small(
         self: &Arc<Self>,

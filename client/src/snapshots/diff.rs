@@ -5,6 +5,7 @@
 //! inode that lost one name and gained another was renamed. Created and deleted directories are walked to find their
 //! contents.
 
+use super::side::{Name, Side, each, has_other_xattrs, is_gone, is_modified};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::meta::expect_reply;
@@ -12,17 +13,8 @@ use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId};
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::{
-    Attr, ExtentSource, FileKind, Read, ReadReply, Snapshot, Touched, View,
-};
+use quarry_common::wire::meta::{Attr, ExtentSource, FileKind, Read, ReadReply, Snapshot, Touched};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use tokio::task::JoinSet;
-
-/// Requests under way at a time.
-const AT_ONCE: usize = 64;
-
-/// Inodes in one request: as many as the metaserver tells the paths of.
-const PATHS_AT_ONCE: usize = 256;
 
 /// The kind of a [`Difference`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,155 +42,6 @@ pub struct Difference {
     pub old: Option<Attr>,
     /// The attributes in the newer state, unless the entry was deleted.
     pub new: Option<Attr>,
-}
-
-/// A name in a directory.
-type Name = (InodeId, Vec<u8>);
-
-/// One of the two that are compared.
-#[derive(Clone)]
-struct Side {
-    client: Client,
-    dir: InodeId,
-}
-
-impl Side {
-    /// The paths of those that are below the directory.
-    async fn paths(&self, inodes: Vec<InodeId>) -> Result<Paths> {
-        let some = inodes.chunks(PATHS_AT_ONCE).map(<[InodeId]>::to_vec);
-        let some: Vec<Vec<InodeId>> = some.collect();
-        let found = each(some, |some| {
-            let (client, dir) = (self.client.clone(), self.dir);
-            async move {
-                let paths = client.paths(dir, &some).await?;
-                Ok(some.into_iter().zip(paths).collect::<Vec<_>>())
-            }
-        });
-        let mut paths = Paths::new();
-        for (inode, path) in found.await?.into_iter().flatten() {
-            match path {
-                Ok(path) => drop(paths.insert(inode, path)),
-                Err(error) if is_gone(&error) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(paths)
-    }
-
-    /// What names lead to, of those whose directories are below the directory.
-    async fn look_up(&self, names: &BTreeSet<Name>, dirs: &Paths) -> Result<BTreeMap<Name, Attr>> {
-        let is_there = |name: &&Name| dirs.contains_key(&name.0);
-        let there: Vec<Name> = names.iter().filter(is_there).cloned().collect();
-        let found = each(there, |(dir, name)| {
-            let client = self.client.clone();
-            async move {
-                match client.lookup(dir, &name).await {
-                    Ok(attr) => Ok(Some(((dir, name), attr))),
-                    Err(error) if is_gone(&error) => Ok(None),
-                    Err(error) => Err(error),
-                }
-            }
-        });
-        Ok(found.await?.into_iter().flatten().collect())
-    }
-
-    async fn stat(&self, inodes: &[InodeId]) -> Result<HashMap<InodeId, Attr>> {
-        let some = inodes.chunks(PATHS_AT_ONCE).map(<[InodeId]>::to_vec);
-        let some: Vec<Vec<InodeId>> = some.collect();
-        let found = each(some, |some| {
-            let client = self.client.clone();
-            async move { client.stat_inodes(&some).await }
-        });
-        let found = found.await?.into_iter().flatten().flatten();
-        Ok(found.map(|attr| (attr.inode, attr)).collect())
-    }
-
-    /// Everything in a directory and below it that the caller may see; `enter` says what belongs to it.
-    async fn walk(
-        &self,
-        dir: InodeId,
-        path: &[u8],
-        mut enter: impl FnMut(&[u8], &Attr) -> bool,
-    ) -> Result<()> {
-        let mut stack = vec![(dir, path.to_vec())];
-        while let Some((dir, path)) = stack.pop() {
-            let mut entries = self.client.list(dir, true);
-            loop {
-                let entry = match entries.next().await {
-                    Ok(Some(entry)) => entry,
-                    Ok(None) => break,
-                    Err(error) if error.code == Code::AccessDenied => break,
-                    // Of the present a directory may go meanwhile.
-                    Err(error) if self.client.view() == View::Live && is_gone(&error) => break,
-                    Err(error) => return Err(error),
-                };
-                let Some(attr) = entry.attr else { continue };
-                let path = byte_path::join(&path, &entry.name);
-                if enter(&path, &attr) && attr.kind == FileKind::Directory {
-                    stack.push((attr.inode, path));
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Paths below the directory.
-type Paths = HashMap<InodeId, Vec<u8>>;
-
-fn is_gone(error: &Error) -> bool {
-    matches!(
-        error.code,
-        Code::Stale | Code::NotFound | Code::NotDirectory | Code::AccessDenied
-    )
-}
-
-/// Does something to each of several things, some at a time. The results come in any order.
-async fn each<T, R, F>(things: Vec<T>, work: impl Fn(T) -> F) -> Result<Vec<R>>
-where
-    R: Send + 'static,
-    F: Future<Output = Result<R>> + Send + 'static,
-{
-    let (mut running, mut done) = (JoinSet::new(), Vec::new());
-    let mut things = things.into_iter();
-    loop {
-        while running.len() < AT_ONCE
-            && let Some(thing) = things.next()
-        {
-            running.spawn(work(thing));
-        }
-        match running.join_next().await {
-            Some(Ok(result)) => done.push(result?),
-            Some(Err(failed)) => {
-                return Err(Error::bug("a snapshot diff task failed").with_source(failed));
-            }
-            None => return Ok(done),
-        }
-    }
-}
-
-/// Whether contents or attributes are others, as far as an inode itself tells: not the values of extended attributes.
-fn is_modified(old: &Attr, new: &Attr) -> bool {
-    let attributes = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.has_xattrs, attr.has_acl);
-    let contents = |attr: &Attr| (attr.data_version, attr.size, attr.mtime);
-    attributes(old) != attributes(new)
-        || new.kind != FileKind::Directory && contents(old) != contents(new)
-}
-
-/// Whether extended attributes are others. The time of the last change does not tell that: names that come and go change it too.
-async fn has_other_xattrs(
-    (was, old): (&Client, &Attr),
-    (is, new): (&Client, &Attr),
-) -> Result<bool> {
-    let differ = async {
-        let old = was.xattrs_inode(old, |_| true).await?;
-        Ok(old != is.xattrs_inode(new, |_| true).await?)
-    };
-    match differ.await {
-        // What the caller may not see is not told, and what has gone meanwhile is not there.
-        Err(error) if is_gone(&error) => Ok(false),
-        differ => differ,
-    }
 }
 
 /// Whether nobody could tell two inodes from each other by what they are and have.
@@ -317,6 +160,28 @@ impl Client {
         expect_reply!(reply, ReadReply::Touched { touched, next } => (touched, next), "a list of changes")
     }
 
+    /// Returns all pages of [`Client::touched`].
+    pub(crate) async fn all_touched(
+        &self,
+        older: &Snapshot,
+        newer: Option<&Snapshot>,
+    ) -> Result<(BTreeSet<InodeId>, BTreeSet<Name>)> {
+        let (mut inodes, mut names, mut after) = (BTreeSet::new(), BTreeSet::new(), None);
+        loop {
+            let (touched, next) = self.touched(older, newer, after).await?;
+            for one in touched {
+                match one {
+                    Touched::Inode(inode) => inodes.insert(inode),
+                    Touched::Name(dir, name) => names.insert((dir, name)),
+                };
+            }
+            if next.is_none() {
+                return Ok((inodes, names));
+            }
+            after = next;
+        }
+    }
+
     /// Returns the changes between `older` and `newer` (the live directory if `None`), sorted by path. A modified file
     /// with several hard links is reported under its first name.
     ///
@@ -360,21 +225,7 @@ impl Client {
                 );
                 return Err(Error::new(Code::Invalid, text));
             }
-            let (mut inodes, mut names) = (BTreeSet::new(), BTreeSet::new());
-            let mut after = None;
-            loop {
-                let (touched, next) = self.touched(older, newer, after).await?;
-                for one in touched {
-                    match one {
-                        Touched::Inode(inode) => drop(inodes.insert(inode)),
-                        Touched::Name(dir, name) => drop(names.insert((dir, name))),
-                    }
-                }
-                match next {
-                    Some(next) => after = Some(next),
-                    None => break,
-                }
-            }
+            let (inodes, names) = self.all_touched(older, newer).await?;
             let then = match newer {
                 Some(newer) => self.in_snapshot(newer, b"/"),
                 None => self.live(),

@@ -3,6 +3,7 @@
 mod diff;
 mod restore;
 mod schedules;
+pub(crate) mod side;
 
 pub use diff::{Change, Difference};
 pub use restore::Replaced;

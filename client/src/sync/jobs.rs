@@ -56,7 +56,7 @@ impl Jobs {
             rules: Rules {
                 checksum: options.checksum,
                 owners: transfer.options.owners,
-                copies_are_free: !trees.source.is_local() && !trees.target.is_local(),
+                copies_are_free: matches!((&trees.source, &trees.target), (Side::Cluster(one), Side::Cluster(other)) if one.has_cluster_of(other)),
             },
             long_files: LongFiles::new(transfer.rate_limit()),
             trees,
@@ -183,8 +183,12 @@ impl Jobs {
                 .await?
             }
             (Side::Cluster(client), Side::Cluster(writer)) => {
+                let reader = match client.has_cluster_of(writer) {
+                    true => writer.with_view_of(client),
+                    false => client.clone(),
+                };
                 Box::pin(copy_entry(
-                    &writer.with_view_of(client),
+                    (&reader, writer),
                     &from.path,
                     attr,
                     &place.path,

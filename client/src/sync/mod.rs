@@ -1,4 +1,4 @@
-//! Compares two trees, and makes one equal to the other. At least one of them is in the cluster.
+//! Compares two trees, and makes one equal to the other. At least one of them is in a cluster.
 //!
 //! `pairs` lists both trees side by side, `plan` decides what an entry needs, `schedule` runs the entries concurrently,
 //! and `jobs` changes the target. The `tree` module copies the files.
@@ -15,6 +15,7 @@ mod side;
 mod top;
 
 pub use check::{CheckEvent, CheckMismatch, CheckOptions, CheckReport, check};
+pub(crate) use contents::LongFiles;
 
 use crate::client::Client;
 use crate::tree::Transfer;
@@ -121,8 +122,7 @@ pub struct SyncReport {
 /// Only the client of `target` writes. Within a cluster, its user must also be allowed to read the source's files.
 ///
 /// # Errors
-/// Only if the sync cannot start: `source` does not exist, `target` cannot be created, one contains the other, or they
-/// are in different clusters (`CrossDevice`).
+/// Only if the sync cannot start: `source` does not exist, `target` cannot be created, or one contains the other.
 pub async fn sync(
     source: &Location,
     target: &Location,

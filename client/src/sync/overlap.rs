@@ -55,6 +55,8 @@ fn inodes(trees: &Trees, source: &Node, target: &Node) -> Option<(InodeId, Inode
 fn inode(trees: &Trees, side: &Side, node: &Node) -> Option<InodeId> {
     match side {
         Side::Local => trees.client.local_inode(node.place.local()),
-        Side::Cluster(client) => (client.view() == View::Live).then_some(node.attr.inode),
+        Side::Cluster(client) => (client.view() == View::Live
+            && client.has_cluster_of(&trees.client))
+        .then_some(node.attr.inode),
     }
 }

@@ -74,16 +74,6 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
         let text = format!("{}: snapshots are read-only", shown(&trees.target_path));
         return Err(Error::new(Code::ReadOnly, text));
     }
-    if let (Side::Cluster(source), Side::Cluster(target)) = (&trees.source, &trees.target)
-        && source.file().cluster != target.file().cluster
-    {
-        let text = format!(
-            "cannot sync from cluster {} to cluster {}: mount one of them and give its local path",
-            source.file().cluster,
-            target.file().cluster
-        );
-        return Err(Error::new(Code::CrossDevice, text));
-    }
     let mut top = resolve(trees).await?;
     for node in top.source.iter().chain(&top.target) {
         // Replacing an operand such as /dev/null is never what was meant.

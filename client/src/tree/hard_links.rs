@@ -9,7 +9,7 @@ use tokio::sync::OwnedMutexGuard;
 type Slot<V> = Arc<tokio::sync::Mutex<Option<V>>>;
 
 /// The copy `V` of each source file `K`.
-pub(super) struct HardLinks<K, V>(Mutex<HashMap<K, Slot<V>>>);
+pub(crate) struct HardLinks<K, V>(Mutex<HashMap<K, Slot<V>>>);
 
 impl<K, V> Default for HardLinks<K, V> {
     fn default() -> Self {
@@ -18,7 +18,7 @@ impl<K, V> Default for HardLinks<K, V> {
 }
 
 /// What to do with one name of a file.
-pub(super) enum Turn<V> {
+pub(crate) enum Turn<V> {
     /// Link to this copy.
     Link(V),
     /// Copy the file and store the copy in the guard. Other names wait until it is dropped; if it is still empty, the
@@ -28,7 +28,7 @@ pub(super) enum Turn<V> {
 
 impl<K: Hash + Eq, V: Clone> HardLinks<K, V> {
     /// Waits until no other name of the file is being copied.
-    pub(super) async fn turn(&self, key: K) -> Turn<V> {
+    pub(crate) async fn turn(&self, key: K) -> Turn<V> {
         let slot = {
             let mut slots = lock(&self.0);
             slots.entry(key).or_default().clone()

@@ -20,10 +20,12 @@ pub use upload::{put_file, put_stream, put_tree};
 
 pub(crate) use copy::{copy_entry, restore_tree};
 pub(crate) use download::download_entry;
+pub(crate) use hard_links::{HardLinks, Turn};
 pub(crate) use local::LocalFile;
 pub(crate) use local::new_file::is_unfinished;
 pub(crate) use naming::{reopen_directory, set_owner, set_xattrs};
 pub(crate) use slots::{Slot, Slots};
+pub(crate) use throttle::Throttled;
 pub(crate) use upload::upload_entry;
 
 use quarry_common::error::{Code, Error};

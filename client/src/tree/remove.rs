@@ -115,20 +115,51 @@ impl Client {
                 emptied: false,
                 unlisted: None,
             };
-            let is_superuser = match self.mutate(top.remove_tree(snapshots)).await {
-                Ok(_) => return Ok(1),
-                // The tree spans shards.
-                Err(error) if error.code == Code::NotSupported => true,
-                Err(error) if matches!(error.code, Code::NotPermitted | Code::AccessDenied) => {
-                    false
-                }
-                Err(error) => return Err(error.context(shown(path))),
-            };
-            let checked = self.check_snapshots(attr.inode, snapshots).await;
-            checked.map_err(|error| error.context(shown(path)))?;
-            let removed = self.remove_all(top, snapshots, is_superuser, failed).await;
-            removed.map_err(|error| error.context(shown(path)))
+            self.remove_directory(top, snapshots, failed).await
         })
+    }
+
+    /// Like [`Client::remove_tree`], for the directory `inode` with a name in `parent`.
+    pub(crate) async fn remove_tree_in(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        inode: InodeId,
+    ) -> Result<()> {
+        let top = PendingDir {
+            inode,
+            path: name.to_vec(),
+            parent,
+            name: name.to_vec(),
+            emptied: false,
+            unlisted: None,
+        };
+        let mut first = None;
+        self.remove_directory(top, false, &mut |error| {
+            first = first.take().or(Some(error))
+        })
+        .await?;
+        first.map_or(Ok(()), Err)
+    }
+
+    async fn remove_directory(
+        &self,
+        top: PendingDir,
+        snapshots: bool,
+        failed: &mut (dyn FnMut(Error) + Send),
+    ) -> Result<u64> {
+        let path = &top.path.clone();
+        let is_superuser = match self.mutate(top.remove_tree(snapshots)).await {
+            Ok(_) => return Ok(1),
+            // The tree spans shards.
+            Err(error) if error.code == Code::NotSupported => true,
+            Err(error) if matches!(error.code, Code::NotPermitted | Code::AccessDenied) => false,
+            Err(error) => return Err(error.context(shown(path))),
+        };
+        let checked = self.check_snapshots(top.inode, snapshots).await;
+        checked.map_err(|error| error.context(shown(path)))?;
+        let removed = self.remove_all(top, snapshots, is_superuser, failed).await;
+        removed.map_err(|error| error.context(shown(path)))
     }
 
     /// Removes a directory and everything in it, deepest first. A superuser descends only where the tree spans shards.

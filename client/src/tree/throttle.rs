@@ -52,14 +52,14 @@ impl Transfer {
 }
 
 /// A source that keeps to a transfer's limit. It passes data on in blocks, so that a chunk's stream never idles long.
-pub(super) struct Throttled<'a, S> {
+pub(crate) struct Throttled<'a, S> {
     source: S,
     transfer: &'a Transfer,
     rest: Bytes,
 }
 
 impl<'a, S> Throttled<'a, S> {
-    pub(super) fn new(source: S, transfer: &'a Transfer) -> Self {
+    pub(crate) fn new(source: S, transfer: &'a Transfer) -> Self {
         Throttled {
             source,
             transfer,

@@ -31,12 +31,16 @@ pub const JOIN_VALID: Duration = Duration::from_secs(3600);
 /// How long the authority's own certificate is valid.
 const AUTHORITY_VALID: Duration = DAY.saturating_mul(365 * 30);
 
+/// The certificate of a replacement authority has a DNS name of its creation time with this suffix.
+const REPLACED: &str = ".replaced.quarry.invalid";
+
 /// Signs the certificates of one cluster.
 pub struct Authority {
     cluster: ClusterId,
     /// The authority's certificate, PEM.
     certificate_pem: String,
     key: KeyPair,
+    replaced_at: Option<Nanos>,
 }
 
 impl Authority {
@@ -45,14 +49,54 @@ impl Authority {
     /// # Errors
     /// `Bug`: the key or the certificate could not be made.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Authority> {
+        Authority::generate(cluster, now, None)
+    }
+
+    /// A new authority for the same cluster, which shares no secret with this one.
+    ///
+    /// # Errors
+    /// As [`Authority::create`].
+    #[doc(hidden)]
+    pub fn replacement(&self, now: SystemTime) -> Result<Authority> {
+        let earliest = self.replaced_at.map_or(1, |at| at.0.saturating_add(1));
+        Authority::generate(
+            self.cluster,
+            now,
+            Some(Nanos::from(now).max(Nanos(earliest))),
+        )
+    }
+
+    /// When it was created, unless it is the cluster's first authority.
+    #[doc(hidden)]
+    pub fn replaced_at(&self) -> Option<Nanos> {
+        self.replaced_at
+    }
+
+    /// Whether an identity comes from this authority.
+    #[doc(hidden)]
+    pub fn has_issued(&self, identity: &Identity) -> bool {
+        CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
+            .is_ok_and(|own| own == *identity.authority())
+    }
+
+    fn generate(
+        cluster: ClusterId,
+        now: SystemTime,
+        replaced_at: Option<Nanos>,
+    ) -> Result<Authority> {
         let key = KeyPair::generate().map_err(can_not_make)?;
         let mut params = authority_params(cluster)?;
+        if let Some(Nanos(at)) = replaced_at {
+            let name = format!("{at}{REPLACED}").try_into().map_err(can_not_make)?;
+            params.subject_alt_names.push(SanType::DnsName(name));
+        }
         set_validity(&mut params, backdated(now), now, AUTHORITY_VALID)?;
         let certificate = params.self_signed(&key).map_err(can_not_make)?;
         Ok(Authority {
             cluster,
             certificate_pem: certificate.pem(),
             key,
+            replaced_at,
         })
     }
 
@@ -100,6 +144,7 @@ impl Authority {
             cluster,
             certificate_pem,
             key,
+            replaced_at: replacement_time(&certificate),
         };
         // A key of another authority would sign certificates that nobody accepts.
         authority
@@ -334,6 +379,14 @@ fn cluster_in(certificate: &CertificateDer<'_>) -> Result<ClusterId, String> {
     name.strip_prefix("quarry://")
         .and_then(|cluster| cluster.parse().ok())
         .ok_or_else(|| "its certificate names no cluster".to_owned())
+}
+
+fn replacement_time(certificate: &CertificateDer<'_>) -> Option<Nanos> {
+    let parsed = webpki::EndEntityCert::try_from(certificate).ok()?;
+    let time = parsed
+        .valid_dns_names()
+        .find_map(|name| name.strip_suffix(REPLACED))?;
+    time.parse().ok().map(Nanos)
 }
 
 fn backdated(now: SystemTime) -> SystemTime {

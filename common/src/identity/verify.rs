@@ -16,7 +16,7 @@ pub enum Refusal {
     Unreadable,
     /// Signed by something else than the cluster's authority.
     #[error(
-        "the certificate was not signed by the authority of cluster {0}: check the address and which identity is in use"
+        "the certificate was not signed by the authority of cluster {0}: check the address and which identity is in use, or get a new one if the CA was replaced"
     )]
     NotSigned(ClusterId),
     /// Another cluster's.

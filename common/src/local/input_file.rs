@@ -30,7 +30,11 @@ pub struct InputFile {
 /// that is the caller's, who knows what the file is for.
 pub fn read(path: &Path) -> Result<InputFile> {
     // Before it is opened: opening a device may do something, and a socket cannot be opened.
-    check_type(std::fs::metadata(path)?.file_type())?;
+    let found = std::fs::metadata(path).map_err(|error| match super::encryption::is_locked(path) {
+        true => Error::other("its directory is encrypted and locked"),
+        false => error,
+    });
+    check_type(found?.file_type())?;
     // What became a pipe since then must not hang either.
     let file = OpenOptions::new()
         .read(true)

@@ -291,6 +291,7 @@ impl Disk {
         Fingerprint {
             directory: Some(self.0.shared.root_id),
             has_identity: true,
+            is_locked: false,
         }
     }
 

@@ -3,6 +3,7 @@
 mod admission;
 mod certificate;
 pub mod dispatch;
+mod encryption;
 pub mod heartbeat;
 mod monitor;
 mod new_disks;
@@ -165,10 +166,16 @@ impl Dataserver {
             registration: registration(&config, address, Vec::new()),
             config: tokio::sync::watch::Sender::new(config.clone()),
             started: Default::default(),
+            encryption: Default::default(),
             stop: cancel.clone(),
             tasks: tasks.clone(),
         });
         slots.start(&config, late);
+        tasks.spawn(
+            cancel
+                .clone()
+                .run_until_cancelled_owned(encryption::report(Arc::clone(&slots))),
+        );
         let classes = reports::repeat_classes(Arc::clone(&node), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(classes));
         let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());
@@ -356,6 +363,10 @@ async fn disks(
     let (cluster, opening) = (name.cluster, config.clone());
     let (mut directories, late) =
         blocking(move || Directories::open_within(&opening, cluster, DISK_WAIT)).await?;
+    if encryption::is_required(metaservers).await? {
+        directories =
+            blocking(move || directories.screen_unencrypted().map(|()| directories)).await?;
+    }
     if directories.has_new() {
         let (since, from) = (Epoch::ZERO, None);
         let MetaReply::Map(map) = insist(metaservers, MetaBody::Map { since, from }).await? else {

@@ -8,12 +8,13 @@ mod opening;
 use super::startup::Opening;
 use super::{blocking, monitor, removal};
 use crate::config::DataserverConfig;
-use crate::disk::directory::mounts;
 use crate::disk::{Disk, Fingerprint, check_mounted};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::{gc, repair, scrub};
+use quarry_common::encryption::Encryption;
 use quarry_common::ids::ServerId;
+use quarry_common::mounts;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::Registration;
 use quarry_common::worker::Pace;
@@ -40,6 +41,8 @@ pub(super) struct Slots {
     pub config: watch::Sender<DataserverConfig>,
     /// The paths that have a task.
     pub started: Mutex<BTreeSet<PathBuf>>,
+    /// The latest finding about each configured directory.
+    pub encryption: Mutex<BTreeMap<PathBuf, Encryption>>,
     pub stop: CancellationToken,
     pub tasks: TaskTracker,
 }
@@ -159,13 +162,18 @@ impl Slot {
     async fn wait_until_gone(&mut self, opened: Fingerprint) -> Result<&'static str> {
         let path = self.path.clone();
         self.mount_point = blocking(move || Ok(mounts::mount_point(&path))).await?;
+        self.fingerprint().await?;
         loop {
             self.is_reloaded = false;
             self.pause().await;
             if !self.is_configured() {
                 return Ok("it is no longer in the dataserver's configuration");
             }
-            if self.fingerprint().await? != opened {
+            let found = self.fingerprint().await?;
+            if found.is_locked {
+                return Ok("its directory is locked");
+            }
+            if found != opened {
                 return Ok("its directory was unmounted, replaced or emptied, or is unreadable");
             }
         }
@@ -178,6 +186,7 @@ impl Slot {
         loop {
             if !self.is_configured() {
                 (_failure, self.mount_point, may_format) = (None, None, false);
+                lock(&self.all.encryption).remove(&self.path);
                 if let Some(late) = self.late.take() {
                     drop(blocking(move || late.wait().map(drop)).await);
                 }
@@ -224,8 +233,12 @@ impl Slot {
         config.disks.iter().any(|disk| disk.path == self.path)
     }
 
+    /// Examines the directory, and notes its encryption.
     async fn fingerprint(&self) -> Result<Fingerprint> {
         let path = self.path.clone();
-        blocking(move || Ok(Fingerprint::of(&path))).await
+        let (found, encryption) =
+            blocking(move || Ok((Fingerprint::of(&path), Encryption::of(&path)))).await?;
+        lock(&self.all.encryption).insert(self.path.clone(), encryption);
+        Ok(found)
     }
 }

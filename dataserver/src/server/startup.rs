@@ -7,15 +7,15 @@
 
 use super::new_disks::{EmptyDirectory, Inventory, RecordedDisk};
 use crate::config::DataserverConfig;
-use crate::disk::directory::mounts;
 use crate::disk::{
     Disk, DiskIdentity, DiskOptions, Space, State, check_mounted, nameless, replacing,
 };
 use crate::node::disks::{Disks, report_of, share_capacity};
 use quarry_common::ids::{ClusterId, DiskId, OpenNumber, ServerId};
 use quarry_common::map::Topology;
+use quarry_common::mounts;
 use quarry_common::wire::meta::DiskReport;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, encryption};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -143,6 +143,22 @@ impl Directories {
                 Ok(()) => {}
             }
         }
+        self.refuse(refused)
+    }
+
+    /// Like [`Directories::screen_new`], for the directories that are not encrypted.
+    pub(super) fn screen_unencrypted(&mut self) -> Result<()> {
+        let checked = self
+            .found
+            .iter()
+            .map(|found| encryption::check_encrypted(found.path()));
+        let refused = checked
+            .enumerate()
+            .filter_map(|(at, checked)| Some((at, checked.err()?)));
+        self.refuse(refused.collect())
+    }
+
+    fn refuse(&mut self, mut refused: BTreeMap<usize, Error>) -> Result<()> {
         let is_all = refused.len() == self.found.len();
         let fatal = is_all.then(|| refused.pop_first()).flatten();
         self.leave_out(refused);

@@ -62,6 +62,11 @@ impl Recovery<'_> {
     /// # Errors
     /// The files are damaged and there is no other metaserver, or the directory is not this metaserver's.
     pub(super) async fn run(mut self, cause: Cause, delay: Duration) -> Result<()> {
+        // Locked files look lost, and would be rebuilt.
+        quarry_common::encryption::check_unlocked(
+            &self.setup.config.dir,
+            quarry_common::Code::Configuration,
+        )?;
         let verified_len = match &cause {
             Cause::DiskFull(error) => {
                 self.wait_for_space(error, delay).await;

@@ -1,4 +1,4 @@
-//! Containers, Kubernetes, NFS, SMB and the disk cache. The tests are in `tests/platform`.
+//! Containers, Kubernetes, NFS, SMB, the disk cache, mirrors and stolen hardware. The tests are in `tests/platform`.
 
 use crate::s3::{NO_INSTANCE_METADATA, clients};
 use anyhow::{Context, Result};
@@ -49,8 +49,28 @@ fn the_disk_cache_suits_training_data() -> Result<()> {
     pytest(false, &["test_cache.py"])
 }
 
+#[test]
+fn a_mirror_equals_its_source() -> Result<()> {
+    pytest(false, &["test_mirror.py"])
+}
+
+#[test]
+fn the_runbooks_recover_from_a_lost_site_and_a_stolen_key() -> Result<()> {
+    pytest(false, &["test_runbooks.py"])
+}
+
 mod long {
     use super::*;
+
+    #[test]
+    fn a_mirror_works_at_a_distance_and_stops_on_a_full_standby() -> Result<()> {
+        pytest(false, &["test_mirror_limits.py"])
+    }
+
+    #[test]
+    fn encrypted_disks() -> Result<()> {
+        pytest(true, &["test_encryption.py"])
+    }
 
     #[test]
     fn csi_sanity() -> Result<()> {

@@ -8,6 +8,7 @@
 mod admin;
 mod faults;
 mod frontends;
+mod mirror;
 mod restore;
 mod rounds;
 mod shape;
@@ -29,6 +30,7 @@ use workers::Workers;
 /// A running test. The fields are dropped in this order, so that no worker waits for a mount when it is killed.
 struct Thrasher<'a> {
     frontends: Frontends,
+    standby: mirror::Standby,
     workers: Workers,
     drill: &'a mut Drill,
     shape: Shape,
@@ -56,6 +58,7 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
     let baseline = verdict::Stored::measure(drill)?;
     let mut thrasher = Thrasher {
         frontends: Frontends::start(drill)?,
+standby: mirror::Standby::start(drill)?,
         workers: Workers::start(drill, shape)?,
         drill,
         shape,
@@ -65,13 +68,19 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
     let mut deck = Vec::new();
     while Instant::now() < end {
         match deck.pop() {
-            Some(round) => thrasher.play(round)?,
+            Some(round) => {
+thrasher.standby.keep_running(thrasher.drill)?;
+thrasher.play(round)?;
+if deck.is_empty() { thrasher.fail_the_mirror()?; }
+}
             None => {
                 deck = Round::deck()?;
                 deck.shuffle(&mut thrasher.drill.random);
             }
         }
     }
+    thrasher.fail_the_mirror()?;
+    admin::run(thrasher.drill, "mirror forget /tree")?;
     thrasher.check_the_end(baseline)
 }
 

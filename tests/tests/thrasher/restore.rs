@@ -8,6 +8,7 @@ use std::{fs, io};
 
 impl Thrasher<'_> {
     pub fn restore(&mut self) -> Result<()> {
+        self.standby.verify(self.drill)?;
         // The users and access keys must be older than what a restore may lose.
         self.sleep(5.0..7.0);
         // An operation that spanned the restore would act on a tree that its worker does not know yet.
@@ -60,6 +61,7 @@ impl Thrasher<'_> {
         let ids: Vec<String> = members.iter().map(|member| member.id.to_string()).collect();
         (1..self.shape.shards).try_for_each(|shard| {
             admin::run(drill, &format!("shard move {shard} --on {}", ids.join(",")))
-        })
+        })?;
+self.standby.follow_restore(drill)
     }
 }

@@ -123,7 +123,7 @@ impl Thrasher<'_> {
         self.drill.heal(fault, injected)
     }
 
-    fn inject_for(&mut self, fault: &Fault, seconds: Range<f64>) -> Result<()> {
+    pub fn inject_for(&mut self, fault: &Fault, seconds: Range<f64>) -> Result<()> {
         self.during(fault, |this| {
             this.sleep(seconds);
             Ok(())

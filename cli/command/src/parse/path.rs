@@ -37,7 +37,7 @@ impl RemotePath {
                 b"" => format!("{shown}: missing path: the root directory is quarry:///"),
                 path @ [b'/', ..] => return RemotePath::from_bytes(path.to_vec()),
                 path => format!(
-                    "{shown}: only backups can name a cluster in a URL: for a path in this cluster \
+                    "{shown}: only backup, sync and check take another cluster: for a path in this one \
                      write quarry:///{}, and for another cluster use --cluster FILE",
                     escaped(path)
                 ),

@@ -45,6 +45,11 @@ impl Setting {
                 "new buckets are private\n",
                 "new buckets can be read by every user\n",
             ),
+            Switch::RequireEncryption => (
+                "require_encryption",
+                "servers refuse directories that are not encrypted\n",
+                "servers accept directories that are not encrypted\n",
+            ),
         };
         match context.json {
             true => context.print_json(&json!({ key: on })),

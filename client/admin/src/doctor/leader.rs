@@ -35,6 +35,7 @@ pub struct View {
     outdated: Option<String>,
     checkpoints: Vec<Finding>,
     buckets: Option<Finding>,
+    encryption: Option<Finding>,
 }
 
 impl View {
@@ -56,6 +57,7 @@ impl View {
                 schedules: Box::pin(client.schedules(None)).await,
                 checkpoints: Box::pin(super::checkpoints::check(&client)).await,
                 buckets: Box::pin(super::buckets::check(&client)).await,
+                encryption: Box::pin(super::encryption::check(&client)).await,
                 file: client.renewed_file(),
                 renewal: client.renewal_status(),
                 outdated: client.outdated(),
@@ -119,6 +121,7 @@ impl View {
             .chain(outdated)
             .chain(self.checkpoints.clone())
             .chain(self.buckets.clone())
+            .chain(self.encryption.clone())
             .collect()
     }
 }

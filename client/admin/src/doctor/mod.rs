@@ -7,6 +7,7 @@ mod buckets;
 mod certificates;
 mod checkpoints;
 mod clocks;
+mod encryption;
 mod leader;
 mod limits;
 mod network;

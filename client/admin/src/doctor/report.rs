@@ -30,6 +30,7 @@ pub enum Check {
     Checkpoints,
     Backups,
     Buckets,
+    Encryption,
 }
 
 impl Check {
@@ -48,6 +49,7 @@ impl Check {
             Check::Checkpoints => "checkpoints",
             Check::Backups => "backups",
             Check::Buckets => "buckets",
+            Check::Encryption => "encryption",
         }
     }
 }

@@ -14,7 +14,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::balance::BalanceLimit;
 use quarry_common::wire::meta::retirement::Maintenance;
 use quarry_common::wire::meta::servers::ServerRole;
-use quarry_common::wire::meta::workers::SlowDisk;
+use quarry_common::wire::meta::workers::{ServerDirectory, SlowDisk};
 use std::fmt;
 use std::time::Duration;
 
@@ -120,6 +120,13 @@ pub enum Condition {
         lag: Duration,
         cause: String,
     },
+    MirrorBehind {
+        path: String,
+        lag: Duration,
+        cause: String,
+    },
+    Locked(ServerDirectory),
+    Unencrypted(ServerDirectory),
     RestoreUnconfirmed,
     Draining {
         disk: DiskId,
@@ -215,6 +222,9 @@ impl Condition {
             Condition::CheckpointOverdue { .. } => ("checkpoint_overdue", Verdict::Problem),
             Condition::CheckpointPredatesConversion { .. } => ("checkpoint_old", Verdict::Problem),
             Condition::ArchiveBehind { .. } => ("archive_behind", Verdict::Problem),
+            Condition::MirrorBehind { .. } => ("mirror_behind", Verdict::Problem),
+            Condition::Locked(_) => ("directory_locked", Verdict::Problem),
+            Condition::Unencrypted(_) => ("unencrypted", Verdict::Problem),
             Condition::RestoreUnconfirmed => ("restore_unconfirmed", Verdict::Problem),
             Condition::DrainBlocked { .. } => ("drain_blocked", Verdict::Problem),
             Condition::BadReplicas { .. } => ("bad_replicas", Verdict::Problem),
@@ -341,6 +351,15 @@ impl Condition {
             Condition::ArchiveBehind { lag, cause } => format!(
                 "the metadata archive is {} behind, so a restore would lose those changes: {cause}",
                 rounded(*lag)
+            ),
+            Condition::MirrorBehind { path, lag, cause } => {
+                format!("the mirror of {path} is {} behind: {cause}", rounded(*lag))
+            }
+            Condition::Locked(directory) => {
+                format!("{directory} is locked: unlock it with fscrypt, or open and mount its LUKS volume")
+            }
+            Condition::Unencrypted(directory) => format!(
+                "{directory} is not encrypted although the cluster requires it: replace it before the server restarts"
             ),
             Condition::RestoreUnconfirmed => RESTORE_UNCONFIRMED.to_owned(),
             Condition::Draining { progress, .. } => progress.clone(),

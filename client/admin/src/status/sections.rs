@@ -3,8 +3,8 @@
 use crate::future::LocalFuture;
 use crate::health::Condition;
 use crate::subsystems::{
-    Section, balance, conversion, drains, read_encryption, recovery, scrub, shards, slow_disks,
-    space, workers,
+    Section, balance, conversion, drains, encryption, mirrors, read_encryption, recovery, scrub,
+    shards, slow_disks, space, workers,
 };
 use quarry_client::Client;
 use quarry_common::{Code, Result};
@@ -20,6 +20,8 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
         fetch("slow disks", Box::pin(slow_disks::status_section(client))),
         fetch("the shards", Box::pin(shards::status_section(client))),
         fetch("checkpoints", Box::pin(recovery::status_section(client))),
+        fetch("mirrors", Box::pin(mirrors::status_section(client))),
+        fetch("encryption", Box::pin(encryption::status_section(client))),
         fetch("the drains", Box::pin(drains::status_section(client))),
         fetch("balancing", Box::pin(balance::status_section(client))),
         fetch("conversion", Box::pin(conversion::status_section(client))),
@@ -30,7 +32,7 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
             Box::pin(read_encryption::status_section(client))
         ),
     );
-    <[Section; 10]>::from(sections).into()
+    <[Section; 12]>::from(sections).into()
 }
 
 /// Fetches one section. It is empty if the cluster is too old to have it, and a note if the request fails.

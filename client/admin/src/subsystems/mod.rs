@@ -3,6 +3,8 @@
 pub mod balance;
 pub(crate) mod conversion;
 pub mod drains;
+pub mod encryption;
+pub mod mirrors;
 pub mod protection;
 pub(crate) mod read_encryption;
 pub mod recovery;

@@ -3,11 +3,16 @@
 use super::publish::EXTENTS_AT_ONCE;
 use crate::client::Client;
 use crate::data::assembler::Assembler;
+use crate::file::source::BoxedSource;
 use crate::file::{Piece, Reader, SequentialReader};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::task::BoxFuture;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often a long copy commits its complete chunks.
+const COMMIT_EVERY: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Copies up to `len` bytes into a range that holds no data yet, normally of an unnamed file. `from` and `to` are pairs
@@ -43,9 +48,24 @@ impl Client {
             if end <= from_offset {
                 return Ok(0);
             }
-            let mut pieces = SequentialReader::new(Arc::new(reader), from_offset..end);
+            let pieces = SequentialReader::new(Arc::new(reader), from_offset..end);
+            self.write_pieces(to, to_offset, BoxedSource::new(pieces))
+                .await
+        })
+    }
+
+    /// Writes data to a file from `to_offset` on, skipping runs of zeros, and returns the length of both. The commits are
+    /// in order, so an interruption leaves a prefix.
+    #[inline(never)]
+    pub(crate) fn write_pieces<'a>(
+        &'a self,
+        to: InodeId,
+        to_offset: u64,
+        mut pieces: BoxedSource<'a>,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
             let mut assembler = Assembler::new(self.context.shared.data.clone(), to.shard());
-            let (live, mut at) = (self.live(), to_offset);
+            let (live, mut at, mut committed) = (self.live(), to_offset, Instant::now());
             while let Some(piece) = pieces.next().await? {
                 let len = match piece {
                     Piece::Data(bytes) => {
@@ -56,7 +76,9 @@ impl Client {
                     Piece::Zeros(len) => len,
                 };
                 at = at.saturating_add(len);
-                if assembler.done_count() >= EXTENTS_AT_ONCE {
+                if assembler.done_count() >= EXTENTS_AT_ONCE || committed.elapsed() >= COMMIT_EVERY
+                {
+                    committed = Instant::now();
                     live.commit_invisible(to, &assembler.take_done(), None)
                         .await?;
                 }

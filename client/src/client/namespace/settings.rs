@@ -166,6 +166,55 @@ impl Client {
         })
     }
 
+    /// Changes the settings of a directory from `present` to `wanted`, with warnings as in [`Client::add_settings`].
+    pub(crate) async fn replace_settings(
+        &self,
+        dir: InodeId,
+        present: &DirectorySettings,
+        wanted: DirectorySettings,
+    ) -> Result<Vec<String>> {
+        let DirectorySettings {
+            quota,
+            undelete,
+            redundancy,
+            schedules,
+            spreads: _,
+        } = &wanted;
+        if *quota != present.quota {
+            let change = QuotaChange {
+                bytes: LimitChange::Remove,
+                files: LimitChange::Remove,
+            };
+            self.mutate(Op::SetQuota { dir, change }).await?;
+        }
+        if *undelete != present.undelete {
+            self.mutate(Op::SetUndelete {
+                dir,
+                seconds: *undelete,
+            })
+            .await?;
+        }
+        if present.redundancy.is_some() && *redundancy != present.redundancy {
+            self.admin(AdminOp::Convert(ConvertOp::SetPolicy { dir, policy: None }))
+                .await?;
+        }
+        let reply = self.read(Read::Schedules { dir: Some(dir) }).await?;
+        for schedule in expect_reply!(reply, ReadReply::Schedules(all) => all, "schedules")? {
+            let change = match schedules.iter().find(|(plan, _)| *plan == schedule.plan) {
+                Some((_, paused)) if *paused == schedule.paused => continue,
+                Some((_, paused)) => ScheduleChange::Pause(*paused),
+                None => ScheduleChange::Remove,
+            };
+            self.mutate(Op::ChangeSchedule {
+                dir,
+                number: schedule.number,
+                change,
+            })
+            .await?;
+        }
+        self.add_settings(dir, wanted).await
+    }
+
     async fn add_plan(&self, dir: InodeId, plan: Plan, paused: bool) -> Result<()> {
         let reply = self.mutate(Op::AddSchedule { dir, plan }).await?;
         let number = expect_reply!(reply, OpReply::Schedule(added) => added.number, "a schedule")?;

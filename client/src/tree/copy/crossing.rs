@@ -1,24 +1,25 @@
-//! Copies and moves of files between shards, whose files can share neither chunks nor inodes.
+//! Copies and moves of files between shards or clusters, whose files can share neither chunks nor inodes.
 
 use super::making::Planned;
 use super::{Context, Entry, copy_entry};
 use crate::client::Client;
 use crate::client::namespace::{not_found, shown};
-use crate::tree::Transfer;
+use crate::file::source::BoxedSource;
+use crate::file::{Reader, SequentialReader};
+use crate::tree::{Throttled, Transfer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Expectation, FileKind, Op, View};
 use std::sync::Arc;
 
-impl Entry {
-    /// Whether the copy goes to another shard than its source is in.
-    pub(super) fn crosses_shards(&self) -> bool {
-        self.attr.inode.shard() != self.parent.shard()
-    }
-}
-
 impl Context {
+    /// Whether the copy goes to another shard or cluster than its source is in.
+    pub(super) fn moves_data(&self, entry: &Entry) -> bool {
+        entry.attr.inode.shard() != entry.parent.shard()
+            || !self.source.has_cluster_of(&self.client)
+    }
+
     /// Reads a file and writes it to the empty file `copy`.
     ///
     /// # Errors
@@ -27,7 +28,15 @@ impl Context {
         let (inode, len) = (file.entry.attr.inode, file.entry.attr.size);
         let unchanged_since = file.entry.attr.data_version;
         let held = self.transfer.hold(len).await?;
-        let copied = self.source.copy_range((inode, 0), (copy, 0), len).await?;
+        let reader = Reader::new(self.source.clone(), inode, format!("inode {inode}"))?;
+        let pieces = Throttled::new(
+            SequentialReader::new(Arc::new(reader), 0..len),
+            &self.transfer,
+        );
+        let copied = self
+            .client
+            .write_pieces(copy, 0, BoxedSource::new(pieces))
+            .await?;
         drop(held);
         if self.source.view() != View::Live {
             return Ok(());
@@ -50,7 +59,7 @@ impl Context {
             expectations: vec![untouched],
             ops: Vec::new(),
         };
-        match self.client.mutate(check).await {
+        match self.source.mutate(check).await {
             Err(error) if error.code == Code::TooBig => Err(changed()),
             checked => checked.map(drop),
         }
@@ -91,7 +100,7 @@ fn move_by_copy_boxed<'a>(
         }
         let there = client.resolve_parent(to).await?;
         copy_entry(
-            client,
+            (client, client),
             from,
             &attr,
             to,

@@ -36,12 +36,13 @@ pub(super) struct Planned {
     xattrs: Xattrs,
     /// The attributes that only an admin can set. They come last, because a change of owner removes capabilities.
     late: Xattrs,
+    moves_data: bool,
 }
 
 impl Planned {
     /// Whether one command can share all chunks and publish the copy.
     pub(super) fn fits_one_step(&self) -> bool {
-        self.entry.attr.size <= STEP_LEN && self.early.is_empty() && !self.entry.crosses_shards()
+        self.entry.attr.size <= STEP_LEN && self.early.is_empty() && !self.moves_data
     }
 
     /// Lets a copy share the chunks of a range.
@@ -78,7 +79,9 @@ impl Context {
 
     /// Whether what is copied has that inode. What a snapshot shows is another thing, though it may have the same number.
     pub(super) fn is_itself(&self, attr: &Attr, inode: InodeId) -> bool {
-        self.source.view() == View::Live && attr.inode == inode
+        self.source.view() == View::Live
+            && attr.inode == inode
+            && self.source.has_cluster_of(&self.client)
     }
 
     /// Reserves the destination of an entry, and returns whether the rules want it copied.
@@ -310,6 +313,7 @@ impl Context {
             (rest.into_iter()).partition(|(name, _)| is_read_only && is_user(name));
         xattrs.sort_by_key(|(name, _)| is_acl(name));
         Ok(Planned {
+            moves_data: self.moves_data(&entry),
             entry,
             mode,
             early,
@@ -392,7 +396,7 @@ impl Context {
         let mut tries = 1;
         loop {
             self.look_again(&mut file.entry.attr).await?;
-            let filled = match file.entry.crosses_shards() {
+            let filled = match file.moves_data {
                 true => Box::pin(self.copy_data(file, copy)).await,
                 false => self.share_all(file, copy).await,
             };

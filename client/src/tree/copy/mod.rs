@@ -138,7 +138,7 @@ fn copy_file_boxed<'a>(
 
 /// Copies one entry that is not a directory, with all its attributes, to `name` in the directory `parent`.
 pub(crate) async fn copy_entry(
-    source: &Client,
+    (source, target): (&Client, &Client),
     from: &[u8],
     attr: &Attr,
     to: &[u8],
@@ -147,7 +147,7 @@ pub(crate) async fn copy_entry(
     transfer: &Arc<Transfer>,
 ) -> Result<()> {
     let context = Context {
-        client: source.live(),
+        client: target.live(),
         source: source.clone(),
         transfer: transfer.clone(),
         keep: Keep::All,

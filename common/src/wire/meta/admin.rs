@@ -108,6 +108,12 @@ pub enum AdminOp {
     /// A request about the protection of checkpoints. → `Protection`
     #[doc(hidden)]
     Protection(super::protection::ProtectionOp),
+    /// Lists the mirrors. Open to all users. → `Mirrors`
+    #[doc(hidden)]
+    Mirrors,
+    /// Changes the record of a mirror in all shards. → `Done`
+    #[doc(hidden)]
+    ChangeMirror(Box<super::mirror::MirrorChange>),
 }
 
 impl AdminOp {
@@ -117,7 +123,12 @@ impl AdminOp {
             AdminOp::Shards(super::shards::ShardsOp::Cancel(_)) => Revision::V3,
             AdminOp::Recovery(super::recovery::RecoveryOp::Archive) => Revision::V3,
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
-            AdminOp::Workers(WorkersOp::SyncTimes(_) | WorkersOp::SlowDisks) => Revision::V3,
+            AdminOp::Workers(
+                WorkersOp::SyncTimes(_)
+                | WorkersOp::SlowDisks
+                | WorkersOp::Directories(_)
+                | WorkersOp::Encryption,
+            ) => Revision::V3,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
             AdminOp::Account(
                 AccountOp::Page { .. }
@@ -159,7 +170,7 @@ impl AdminOp {
             | AdminOp::InDoubt
             | AdminOp::Join(_) => Revision::V2,
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
-            AdminOp::Protection(_) => Revision::V3,
+            AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
             _ => Revision::V1,
         }
     }
@@ -243,6 +254,9 @@ pub enum AdminReply {
     /// To `Protection`.
     #[doc(hidden)]
     Protection(super::protection::Protection),
+    /// To `Mirrors`.
+    #[doc(hidden)]
+    Mirrors(super::mirror::Mirrors),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

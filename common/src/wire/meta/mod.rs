@@ -15,6 +15,8 @@ mod storage;
 #[doc(hidden)]
 pub use cluster::protection;
 pub use cluster::{recovery, servers, upgrade, workers};
+#[doc(hidden)]
+pub use history::mirror;
 pub use history::snapshot;
 #[doc(hidden)]
 pub use namespace::settings;
@@ -202,7 +204,9 @@ impl MetaBody {
                 Revision::V2
             }
             MetaBody::Read(Read::Quotas { .. } | Read::AllQuotas { .. }) => Revision::V2,
-            MetaBody::Read(Read::Settings { .. } | Read::Redundancies) => Revision::V3,
+            MetaBody::Read(
+                Read::Settings { .. } | Read::Redundancies | Read::ChangedRanges { .. },
+            ) => Revision::V3,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }

@@ -155,6 +155,14 @@ pub enum Read {
     /// All redundancy policies, which shard 0 stores. → `Redundancies`
     #[doc(hidden)]
     Redundancies,
+    /// Compares a file, from `offset` on, with its state in the snapshot `other` of the same directory. → `ChangedRanges`
+    #[doc(hidden)]
+    ChangedRanges {
+        view: View,
+        other: Version,
+        inode: InodeId,
+        offset: FileOffset,
+    },
 }
 
 impl Read {
@@ -177,6 +185,7 @@ impl Read {
             | Read::Files { view, .. }
             | Read::Border { view, .. }
             | Read::Settings { view, .. }
+            | Read::ChangedRanges { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -266,6 +275,8 @@ pub enum ReadReply {
     /// Redundancy policies.
     #[doc(hidden)]
     Redundancies(Vec<super::convert::DirectoryPolicy>),
+    #[doc(hidden)]
+    ChangedRanges(super::mirror::ChangedRanges),
 }
 
 /// The result of resolving a path.

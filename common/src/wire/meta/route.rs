@@ -15,6 +15,7 @@ impl Read {
             | Read::List { dir: inode, .. }
             | Read::ReadLink { inode, .. }
             | Read::Extents { inode, .. }
+            | Read::ChangedRanges { inode, .. }
             | Read::GetXattr { inode, .. }
             | Read::ListXattr { inode, .. }
             | Read::Usage { dir: inode, .. }

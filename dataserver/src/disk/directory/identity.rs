@@ -2,6 +2,7 @@
 
 use super::health::io_error;
 use crate::disk::format::frame::{self, Kind};
+use quarry_common::encryption;
 use quarry_common::ids::{ClusterId, DiskId, OpenNumber};
 use quarry_common::{Code, Error, Result, durable};
 use rustix::fs::{FlockOperation, flock};
@@ -111,6 +112,7 @@ pub enum State {
 /// Errors: `NotDirectory` for a file, `AccessDenied`, `TooNew` for a newer format (with both numbers),
 /// `ChecksumMismatch` for a damaged identity; each text names the remedy.
 pub fn inspect(path: &Path) -> Result<State> {
+    encryption::check_unlocked(path, Code::Io)?;
     let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Missing),
         found => found.map_err(|error| io_error("inspect", path, error))?,
@@ -318,12 +320,13 @@ pub fn directory_id(path: &Path) -> Result<(u64, u64)> {
     Ok((metadata.dev(), metadata.ino()))
 }
 
-/// Changes when a data directory is mounted, unmounted, replaced or emptied.
+/// Changes when a data directory is mounted, unmounted, replaced, emptied or locked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint {
     /// The [`directory_id`] of the path, or of its nearest ancestor that exists.
     pub(in crate::disk) directory: Option<(u64, u64)>,
     pub(in crate::disk) has_identity: bool,
+    pub(crate) is_locked: bool,
 }
 
 impl Fingerprint {
@@ -332,6 +335,7 @@ impl Fingerprint {
         Fingerprint {
             directory: path.ancestors().find_map(|path| directory_id(path).ok()),
             has_identity: path.join(IDENTITY_FILE).exists(),
+            is_locked: encryption::is_locked(path),
         }
     }
 }

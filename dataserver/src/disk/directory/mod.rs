@@ -1,10 +1,9 @@
-//! A data directory and the storage under it: identity, mounts, space, health and file IO.
+//! A data directory and the storage under it: identity, space, health and file IO.
 
 pub mod contacts;
 pub(super) mod data_file;
 pub(super) mod health;
 pub(super) mod identity;
-pub(crate) mod mounts;
 pub(super) mod new_directory;
 pub(super) mod space;
 pub(crate) mod volume;

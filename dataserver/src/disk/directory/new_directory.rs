@@ -2,7 +2,7 @@
 
 use super::health::io_error;
 use super::identity;
-use super::mounts;
+use quarry_common::mounts;
 use quarry_common::{Code, Error, Result};
 use rustix::fs::Access;
 use std::path::Path;

@@ -6,8 +6,8 @@
 //! | Subvolumes of one btrfs | The whole file system | The superblock's device in mountinfo |
 //! | Datasets of one ZFS pool | Free: the pool's, or the rest of a quota. Total: that plus the dataset's own data. | The source in mountinfo |
 
-use super::mounts::{self, Mount};
 use super::space::Space;
+use quarry_common::mounts::{self, Mount};
 use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

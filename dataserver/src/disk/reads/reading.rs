@@ -318,6 +318,12 @@ pub fn unreadable(name: impl Display, error: io::Error) -> Error {
         io::ErrorKind::OutOfMemory => {
             Error::new(Code::Overloaded, format!("cannot read {name}: {error}"))
         }
+        _ if rustix::io::Errno::from_io_error(&error) == Some(rustix::io::Errno::NOKEY) => {
+            Error::new(
+                Code::DiskFailed,
+                format!("cannot read {name}: its directory is locked"),
+            )
+        }
         _ if crate::disk::directory::health::is_out_of_files(&error) => Error::new(
             Code::Overloaded,
             format!("cannot open {name}: {error}; raise the open-file limit (ulimit -n)"),

@@ -1,14 +1,15 @@
 //! Opens or formats the directory of a vacant slot, and registers it next to the disks that serve.
 
 use super::Slot;
-use crate::disk::directory::mounts;
 use crate::disk::directory::volume::Volume;
 use crate::disk::{Disk, DiskIdentity, Fingerprint, check_new_directory};
 use crate::node::disks::probe_disk;
 use crate::server::new_disks::Inventory;
 use crate::server::startup::{self, Found, Opening};
-use crate::server::{REGISTER_EVERY, REGISTER_WAIT, blocking, reports};
+use crate::server::{REGISTER_EVERY, REGISTER_WAIT, blocking, encryption, reports};
+use quarry_common::encryption::check_encrypted;
 use quarry_common::ids::DiskId;
+use quarry_common::mounts;
 use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registration};
 use quarry_common::{Code, Error, Kind, Result};
 use std::path::PathBuf;
@@ -20,6 +21,10 @@ impl Slot {
         found: Fingerprint,
         may_format: bool,
     ) -> Result<Option<Disk>> {
+        if encryption::is_required(&self.all.metaservers).await? {
+            let path = self.path.clone();
+            blocking(move || check_encrypted(&path)).await?;
+        }
         let (cluster, options) = (self.all.node.cluster, self.config.borrow().disk_options());
         let opening = match self.late.take() {
             Some(late) => late,

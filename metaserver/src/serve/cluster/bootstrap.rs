@@ -6,7 +6,8 @@ use crate::serve::leadership::BootstrapOptions;
 use quarry_common::Result;
 use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::token::Key;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::{Feature, FeatureLevel};
+use quarry_metaserver_state::cluster::authority;
 use quarry_metaserver_state::cluster::map_state::bootstrap::Bootstrap;
 use quarry_metaserver_state::machine::command::Action;
 
@@ -28,8 +29,27 @@ impl ClusterService {
             }
             _ => self.invalidations.table().handle_lead(),
         }
+        self.adopt_authority().await?;
         self.follow_members().await?;
         self.load_map()
+    }
+
+    /// Discards the old secrets if this metaserver has a newer certificate authority than the state.
+    pub(super) async fn adopt_authority(&self) -> Result<()> {
+        let adopted = authority::replaced_at(&*self.kv)?;
+        if let Some(at) = self
+            .authority
+            .replaced_at()
+            .filter(|at| Some(*at) > adopted)
+            && self.offers(Feature::AuthorityReplacement)?
+        {
+            self.change_map(Action::AdoptAuthority(at, rand::random()))
+                .await?;
+            tracing::warn!(
+                "the CA was replaced: all earlier certificates, keys and tokens are invalid"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -88,6 +88,10 @@ fn admin_change(op: &AdminOp) -> Option<(&'static str, String)> {
         | AdminOp::Convert(
             ConvertOp::SetPolicy { .. } | ConvertOp::ToReplicas(_) | ConvertOp::SetPace(_),
         ) => ("storage", op),
+        // The other changes record the progress of rounds.
+        AdminOp::ChangeMirror(change) if change.expected.is_none() || change.record.is_none() => {
+            ("recovery", op)
+        }
         AdminOp::Protection(_)
         | AdminOp::Fsck(FsckOp::CorrectCounts(_))
         | AdminOp::Recovery(

@@ -226,6 +226,7 @@ impl ShardService {
             let is_granted = |claim: &Claim| match claim {
                 Claim::SuperuserOf(dir) => account.roles.subtrees(other.uid).contains(dir),
                 Claim::RealUser(_) | Claim::HdfsRules => true,
+                Claim::Mirror(_) => user.admin,
                 Claim::CreatesAs(..) => false,
             };
             let claims: Vec<_> = other

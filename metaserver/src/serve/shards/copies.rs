@@ -161,8 +161,9 @@ impl ClusterService {
         self.announce(None).await;
     }
 
-    /// Like [`ClusterService::announce_copies`]. The shards also end the sessions of the user `revoked`.
-    pub(in crate::serve) async fn announce(&self, revoked: Option<&str>) {
+    /// Like [`ClusterService::announce_copies`]. The shards also end the sessions of the user `revoked`. Returns
+    /// whether all have confirmed.
+    pub(in crate::serve) async fn announce(&self, revoked: Option<&str>) -> bool {
         let count = shard_table::count(&*self.kv).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the shard table");
             1
@@ -173,10 +174,13 @@ impl ClusterService {
             let call = map_copy::call::<()>(&*self.shard, shard, Request::CatchUp { revoked });
             calls.push(timeout(&*self.shard, ANNOUNCE_WITHIN, call));
         }
+        let mut is_complete = true;
         for (shard, outcome) in (1..count).zip(join_all(calls).await) {
             if !matches!(outcome, Some(Ok(()))) {
                 tracing::warn!("shard {shard} has not copied the latest change of shard 0 yet");
+                is_complete = false;
             }
         }
+        is_complete
     }
 }

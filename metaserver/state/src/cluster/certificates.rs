@@ -124,6 +124,10 @@ fn updated(
     Ok((new != old).then_some(new))
 }
 
+pub(super) fn forget_all(txn: &mut Txn<'_>) -> OpResult<()> {
+    super::copies::clear(txn, Family::Servers, b"certificate/")
+}
+
 /// Applies a change.
 pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     let Change::Record {

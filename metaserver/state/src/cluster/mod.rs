@@ -2,10 +2,14 @@
 //! shards keep [`copies`].
 
 pub mod accounts;
+#[doc(hidden)]
+pub mod authority;
 pub mod certificates;
 pub mod copies;
 pub mod join;
 pub mod map_state;
+#[doc(hidden)]
+pub mod mirrors;
 #[doc(hidden)]
 pub mod protection;
 pub mod recovery;

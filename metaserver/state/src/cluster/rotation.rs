@@ -156,6 +156,34 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     Ok(())
 }
 
+/// Replaces all keys at once, so that nothing signed with an earlier one is valid.
+pub(super) fn replace_all(txn: &mut Txn<'_>, seed: [u8; 32]) -> OpResult<()> {
+    let mut record = load(txn.state()).map_err(OpError::Broken)?;
+    let number = KeyNumber(record.newest.0.saturating_add(1));
+    let seed = Key {
+        number,
+        secret: seed,
+    };
+    let topology = map_state::topology(txn)?;
+    let receipts = topology
+        .servers
+        .keys()
+        .map(|id| (*id, seed.derive(&id.0.to_be_bytes())));
+    let secret = seed.derive(b"capability");
+    super::copies::clear(txn, Family::Secrets, b"")?;
+    record.signing = record.newest;
+    add(
+        txn,
+        &mut record,
+        Key { number, secret },
+        &receipts.collect(),
+    )?;
+    activate(&mut record, number, txn.time());
+    record.retired.clear();
+    txn.put(Family::System, keys::system(SystemKey::Rotation), &record);
+    Ok(())
+}
+
 fn add(
     txn: &mut Txn<'_>,
     record: &mut RotationRecord,

@@ -13,6 +13,7 @@ use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::format::place::Place;
+use crate::namespace::fences;
 use crate::ops::entries::{
     create, link, make_node, mkdir, remove_tree, rename, rmdir, symlink, unlink,
 };
@@ -25,10 +26,10 @@ use quarry_common::wire::meta::{LeaseOp, Op, OpReply, SnapshotChange};
 
 /// Runs one operation.
 pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
-    match txn.is_planning() {
+    fences::enforce(txn, actor.caller, op, |txn| match txn.is_planning() {
         true => planning::run(txn, actor, op),
         false => dispatch(txn, actor, op),
-    }
+    })
 }
 
 /// Runs one operation without recording it in the plan of a transaction across shards.

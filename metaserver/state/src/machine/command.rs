@@ -251,6 +251,12 @@ pub enum Action {
     /// Adds a record to the audit log, and changes nothing. → `Nothing`
     #[doc(hidden)]
     Audit(crate::engine::audit::Event),
+    /// Changes the record of a mirror. → `Nothing`
+    #[doc(hidden)]
+    Mirror(Box<quarry_common::wire::meta::mirror::MirrorChange>),
+    /// Adopts the certificate authority that was created at this time, with a random seed for new keys. → `Nothing`
+    #[doc(hidden)]
+    AdoptAuthority(Nanos, [u8; 32]),
 }
 
 impl Action {
@@ -259,7 +265,10 @@ impl Action {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Action::Account(accounts::Change::Request { change, .. }) => change.level(),
-            Action::Token(..) | Action::Audit(_) => FeatureLevel::V3,
+            Action::Token(..)
+            | Action::Audit(_)
+            | Action::Mirror(_)
+            | Action::AdoptAuthority(..) => FeatureLevel::V3,
             Action::Account(_) | Action::Certificate(_) | Action::Join(_) | Action::Rotate(_) => {
                 FeatureLevel::V2
             }

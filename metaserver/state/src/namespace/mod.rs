@@ -4,6 +4,7 @@ pub mod access;
 pub mod acls;
 pub mod atimes;
 pub(crate) mod depth;
+pub(crate) mod fences;
 pub mod hidden_directories;
 pub mod names;
 pub mod placement;

@@ -3,6 +3,7 @@
 mod border;
 #[doc(hidden)]
 pub mod census;
+mod changed_ranges;
 mod directory;
 pub mod extents;
 mod files;
@@ -203,6 +204,12 @@ impl Reader<'_> {
                 self.part(read)
             }
             Read::Settings { dirs, .. } => self.settings(dirs),
+            Read::ChangedRanges {
+                other,
+                inode,
+                offset,
+                ..
+            } => self.changed_ranges(*other, *inode, offset.0),
             Read::Redundancies => self.redundancies(),
             Read::Policy { dir } => self.policy(*dir),
             Read::Quotas { dir } => self.quotas(*dir),

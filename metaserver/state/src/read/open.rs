@@ -3,6 +3,7 @@
 use super::Reader;
 use crate::format::access_mask::AccessMask;
 use crate::namespace::access::shown;
+use crate::namespace::fences;
 use quarry_common::ids::InodeId;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, ReadReply};
@@ -18,6 +19,9 @@ impl Reader<'_> {
         if self.snapshot.is_some() && want & OpenFileToken::WRITE != 0 {
             let text = format!("{} is in a snapshot, which is read-only", shown(&record));
             return Err(Error::new(Code::ReadOnly, text));
+        }
+        if want & OpenFileToken::WRITE != 0 && fences::is_mirrored(self.state, inode)? {
+            return Err(fences::read_only());
         }
         if !self.caller.has_open(inode, want) {
             self.check(inode, &record, AccessMask(want.into()))?;

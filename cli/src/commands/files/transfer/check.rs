@@ -5,7 +5,7 @@ use crate::error::{Reported, report_one};
 use crate::output::format::{counted, grouped, kind_word};
 use crate::parse::at::At;
 use crate::parse::exclude::Excludes;
-use crate::parse::location::Operand;
+use crate::parse::location::{Operand, with_clients};
 use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use quarry_client::{CheckEvent, CheckMismatch, CheckOptions, CheckReport};
@@ -48,7 +48,7 @@ impl Check {
     /// The trees differ, or they could not be compared completely.
     pub async fn run(self, context: &Context) -> Result<()> {
         let first = Operand::parse(&self.local)?;
-        let second = match first.is_local() {
+        let second = match first.is_local() && !RemotePath::is_url(&self.remote) {
             true => Operand::Remote(RemotePath::parse(&self.remote)?),
             false => Operand::parse(&self.remote)?,
         };
@@ -66,13 +66,13 @@ impl Check {
             listed: 0,
             failure: None,
         };
-        let done = context.with_transfer_client(async |client| {
+        let done = with_clients(context, [&first, &second], async |client, other| {
             // The snapshot is that of the first path in the cluster.
             let live = At::default();
             let second_at = if first.is_local() { &self.at } else { &live };
             let (first, second) = (
                 first.locate(client, &self.at).await?,
-                second.locate(client, second_at).await?,
+                second.locate(other, second_at).await?,
             );
             let found = |event: CheckEvent<'_>| output.handle(event);
             Ok(quarry_client::check(&first, &second, &options, found).await?)

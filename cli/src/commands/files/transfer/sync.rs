@@ -6,7 +6,7 @@ use crate::output::format::{counted, grouped, human, kind_word};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::at::At;
 use crate::parse::exclude::Excludes;
-use crate::parse::location::Operand;
+use crate::parse::location::{Operand, with_clients};
 use crate::parse::path::{escaped, json_object};
 use crate::parse::value;
 use anyhow::Result;
@@ -30,7 +30,8 @@ const DELETE_LIMIT_REACHED: u8 = 25;
 /// Make a directory equal to another one, copying only the differences
 ///
 /// Write a path in the cluster as a URL, such as quarry:///data. One side or both
-/// are in the cluster.
+/// are in a cluster. quarry://NAME/data is in the cluster whose client file is
+/// ~/.config/quarry/NAME.toml.
 ///
 /// DST becomes a copy of SRC's contents. Unlike in rsync, a trailing slash makes no
 /// difference: 'quarry sync photos quarry:///p' stores photos/a.jpg as /p/a.jpg.
@@ -104,7 +105,7 @@ fn deletion_limit(typed: &str) -> Result<u64, &'static str> {
 }
 
 /// Parses `--bwlimit` into bytes per second, where 0 means no limit.
-fn bandwidth(typed: &str) -> Result<u64, String> {
+pub fn bandwidth(typed: &str) -> Result<u64, String> {
     let typed = typed.trim();
     if typed.eq_ignore_ascii_case("off") {
         return Ok(0);
@@ -154,7 +155,7 @@ impl Sync {
             failure: None,
         };
         let started = Instant::now();
-        let done = context.with_transfer_client(async |client| {
+        let done = with_clients(context, [&source, &target], async |reader, client| {
             // Copies within the cluster keep the owners of files if they may, so directories do the same.
             let wants_owners = self.archive || !source.is_local() && !target.is_local();
             let owners = self.owners || wants_owners && may_set_owners(client, &target).await?;
@@ -170,7 +171,7 @@ impl Sync {
             if self.archive && !self.owners {
                 transfer = transfer.with_refusals_as_warnings();
             }
-            let source = source.locate(client, &self.at).await?;
+            let source = source.locate(reader, &self.at).await?;
             let target = target.locate(client, &At::default()).await?;
             let transfer = Arc::new(transfer);
             let changed = |change: SyncChange<'_>| output.change(&change);
@@ -280,7 +281,8 @@ async fn may_set_owners(client: &Client, target: &Operand) -> Result<bool> {
         .is_some_and(|user| user.admin))
 }
 
-fn report_event(command: &str, event: TransferEvent<'_>) {
+/// Prints a failure or a warning of a transfer.
+pub fn report_event(command: &str, event: TransferEvent<'_>) {
     let escape = |path: &Path| escaped(path.as_os_str().as_bytes());
     match event {
         TransferEvent::Failed(path, error) => {

@@ -3,8 +3,8 @@
 pub use super::password::Password;
 use crate::context::{Context, connect, interruptible};
 use crate::error::UsageError;
-use crate::parse::local;
 use crate::parse::path::{escaped, join};
+use crate::parse::{local, location};
 use anyhow::{Context as _, Result, anyhow};
 use quarry_backup::format::ids::{BackupId, is_id_prefix};
 use quarry_backup::format::manifest::Manifest;
@@ -300,12 +300,7 @@ fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>
     let (name, path) = rest.split_at(slash);
     let found = match name {
         b"" => ClientFile::find(context.cluster.as_deref())?,
-        name => {
-            let mut file = OsStr::from_bytes(name).to_owned();
-            file.push(".toml");
-            let path = ClientFile::default_path()?.with_file_name(file);
-            ClientFile::find(Some(&path))?
-        }
+        name => ClientFile::find(Some(&location::client_file_of(name)?))?,
     };
     Ok(Some((found, path.to_vec())))
 }

@@ -102,6 +102,12 @@ enum Action {
     /// It is on in new clusters, and off in those that began with release 0.2.0 or earlier.
     #[command(verbatim_doc_comment)]
     PrivateBuckets(Setting),
+    /// Show or change whether servers refuse directories that are not encrypted
+    ///
+    /// A directory is encrypted if it uses fscrypt or is on LUKS. The setting can be
+    /// turned on only when all directories in use are encrypted.
+    #[command(verbatim_doc_comment)]
+    RequireEncryption(Setting),
 }
 
 #[derive(Debug, clap::Args)]
@@ -164,6 +170,9 @@ impl Cluster {
             Action::Install(install) => install.run(context),
             Action::JoinToken(token) => run_client(token.run(context)),
             Action::ReadEncryption(setting) => run_client(setting.read_encryption(context)),
+            Action::RequireEncryption(setting) => {
+                run_client(setting.switch(Switch::RequireEncryption, context))
+            }
             Action::PrivateBuckets(setting) => {
                 run_client(setting.switch(Switch::PrivateBuckets, context))
             }

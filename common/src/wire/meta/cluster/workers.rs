@@ -1,6 +1,7 @@
 //! Reports on background work and load, which every server sends to the leader for `quarry status`.
 
 use super::servers::ServerRole;
+use crate::encryption::Encryption;
 use crate::ids::{DiskId, ServerId};
 use crate::wire::bounds;
 use crate::wire::meta::balance::MovePace;
@@ -38,6 +39,14 @@ pub enum WorkersOp {
     /// Lists the disks that are much slower than the others. Open to all users. → `SlowDisks`
     #[doc(hidden)]
     SlowDisks,
+    /// From a dataserver or a follower: the encryption of its directories. → `Noted`
+    #[doc(hidden)]
+    Directories(
+        #[serde(deserialize_with = "bounds::at_most::<_, _, DISKS_MAX>")] Vec<(String, Encryption)>,
+    ),
+    /// Lists the encryption of all directories. Open to all users. → `Encryption`
+    #[doc(hidden)]
+    Encryption,
 }
 
 /// The reply to a [`WorkersOp`].
@@ -55,6 +64,40 @@ pub enum WorkersReply {
     /// The slow disks, ordered by id.
     #[doc(hidden)]
     SlowDisks(Vec<SlowDisk>),
+    #[doc(hidden)]
+    Encryption(EncryptionStatus),
+}
+
+/// The encryption at rest in a cluster.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncryptionStatus {
+    pub is_required: bool,
+    pub directories: Vec<ServerDirectory>,
+    /// The servers that have not reported to this leader.
+    pub unknown: Vec<(ServerRole, ServerId)>,
+}
+
+/// A directory in which a server stores data.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerDirectory {
+    pub role: ServerRole,
+    pub server: ServerId,
+    pub path: String,
+    pub encryption: Encryption,
+}
+
+impl std::fmt::Display for ServerDirectory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} of {} {}",
+            self.path.escape_debug(),
+            self.role,
+            self.server
+        )
+    }
 }
 
 /// How long the latest small syncs on a disk took.

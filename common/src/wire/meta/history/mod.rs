@@ -1,5 +1,6 @@
-//! Messages about snapshots, their schedules and deleted entries.
+//! Messages about snapshots, their schedules, mirrors and deleted entries.
 
+pub mod mirror;
 pub(super) mod removed;
 pub(super) mod schedule;
 pub mod snapshot;

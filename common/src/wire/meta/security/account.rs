@@ -66,6 +66,8 @@ pub enum AccountOp {
 pub enum Switch {
     /// New buckets are closed to other users.
     PrivateBuckets,
+    /// Servers refuse directories that are not encrypted.
+    RequireEncryption,
 }
 
 /// The restrictions of an access key, in addition to the permissions of its user.
@@ -177,6 +179,14 @@ pub enum AccountChange {
     /// Turns a setting on or off.
     #[doc(hidden)]
     SetSwitch { switch: Switch, on: bool },
+    /// Adds a key of another cluster. The leader masks the secret before it enters the log.
+    #[doc(hidden)]
+    ImportKey {
+        user: String,
+        id: String,
+        limits: KeyLimits,
+        secret: SecretKey,
+    },
 }
 
 impl AccountChange {
@@ -188,6 +198,7 @@ impl AccountChange {
             | Self::SetProxy { .. }
             | Self::Import { .. }
             | Self::AddLimitedKey { .. }
+            | Self::ImportKey { .. }
             | Self::SetSwitch { .. } => FeatureLevel::V3,
             _ => FeatureLevel::V2,
         }

@@ -69,9 +69,12 @@ pub enum Claim {
     HdfsRules,
     /// Gives this owner and group to the inodes that it creates in its subtrees.
     CreatesAs(Uid, Gid),
+    /// May change the target of the mirror with this fencing token.
+    Mirror(u64),
 }
 
 // The layout of `Caller` is released, so a claim is an entry of `opened` with one of these bits, which no open file has.
+const MIRROR: u8 = 0x08;
 const SUPERUSER_OF: u8 = 0x10;
 const REAL_USER: u8 = 0x20;
 const HDFS_RULES: u8 = 0x40;
@@ -81,6 +84,7 @@ fn claim_of((inode, bits): &(InodeId, u8)) -> Option<Claim> {
     match *bits {
         SUPERUSER_OF => Some(Claim::SuperuserOf(*inode)),
         REAL_USER => Some(Claim::RealUser(Uid(inode.0.try_into().ok()?))),
+        MIRROR => Some(Claim::Mirror(inode.0)),
         HDFS_RULES => Some(Claim::HdfsRules),
         CREATES_AS => Some(Claim::CreatesAs(
             Uid((inode.0 >> 32) as u32),
@@ -101,6 +105,7 @@ impl Caller {
         self.opened.push(match claim {
             Claim::SuperuserOf(dir) => (dir, SUPERUSER_OF),
             Claim::RealUser(uid) => (InodeId(uid.0.into()), REAL_USER),
+            Claim::Mirror(token) => (InodeId(token), MIRROR),
             Claim::HdfsRules => (InodeId(0), HDFS_RULES),
             Claim::CreatesAs(uid, gid) => (
                 InodeId(u64::from(uid.0) << 32 | u64::from(gid.0)),

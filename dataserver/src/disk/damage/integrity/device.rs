@@ -2,7 +2,7 @@
 
 use crate::disk::format::layout::{SECTOR_LEN, sector_end};
 use crate::disk::reads::reading::unreadable;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, encryption};
 use rustix::fs::{Advice, OFlags};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -47,6 +47,8 @@ impl<'a> DeviceReader<'a> {
         what: String,
     ) -> Result<Window<'_>> {
         let (mut options, resumed_at) = (OpenOptions::new(), Instant::now());
+        // Without inline encryption, fscrypt accepts direct IO but reads through the page cache.
+        let direct_io = direct_io && !encryption::uses_fscrypt(path);
         if direct_io {
             options.custom_flags(OFlags::DIRECT.bits() as i32);
         }

@@ -4,9 +4,11 @@ mod accounts;
 mod certificates;
 mod clocks;
 pub(in crate::serve) mod dashboard;
+mod encryption;
 pub(super) mod gateways;
 mod join;
 mod metaservers;
+mod mirrors;
 mod policies;
 mod pools;
 mod protection;
@@ -49,6 +51,8 @@ impl ClusterService {
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
             AdminOp::Protection(op) => self.protection(peer, op).await.map(AdminReply::Protection),
+            AdminOp::Mirrors => self.mirrors(peer).await,
+            AdminOp::ChangeMirror(change) => Box::pin(self.change_mirror(peer, change)).await,
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),

@@ -3,8 +3,10 @@
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
+use quarry_common::encryption::Encryption;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
+use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::net::MetaCall;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::servers::ServerRole;
@@ -13,10 +15,12 @@ use quarry_common::wire::meta::workers::{
     WorkerReport, WorkersOp, WorkersReply, millis,
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody};
-use quarry_common::{Error, Result};
+use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state::balance;
+use quarry_metaserver_store::blocking;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -35,6 +39,7 @@ type Key = (ServerRole, ServerId);
 #[derive(Default)]
 pub(in crate::serve::cluster) struct Reports {
     servers: BTreeMap<Key, (Instant, ServerReport)>,
+    directories: BTreeMap<Key, Vec<(String, Encryption)>>,
     /// Computed once per interval, because it visits every disk.
     activity: ClusterActivity,
 }
@@ -67,21 +72,30 @@ impl Reports {
 }
 
 /// Sends this metaserver's report to the leader, or tidies the reports if it leads. Runs until it is dropped.
-pub(crate) async fn report_workers(service: Arc<ShardService>) {
+pub(crate) async fn report_workers(service: Arc<ShardService>, paths: Vec<PathBuf>) {
     let Some(service) = service.cluster() else {
         return;
     };
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
+        let examine = |path: &PathBuf| (path.display().to_string(), Encryption::of(path));
+        let directories = blocking(|| paths.iter().map(examine).collect());
         if service.is_serving() {
+            let own = key_of(service.identity.name()).map(|key| (key, directories));
+            service.reports().directories.extend(own);
             service.refresh_reports();
             let traffic = service.reports().current_traffic();
             service.sample_load(&traffic);
         } else {
             service.forget_load();
             *service.reports() = Reports::default();
-            if let Err(error) = service.report_to_leader().await {
-                tracing::debug!(%error, "cannot report the workers to the leader");
+            for op in [
+                WorkersOp::Report(service.own_report()),
+                WorkersOp::Directories(directories),
+            ] {
+                if let Err(error) = service.report_to_leader(op).await {
+                    tracing::debug!(%error, "cannot report to the leader");
+                }
             }
         }
     }
@@ -108,14 +122,14 @@ impl ClusterService {
         }
     }
 
-    async fn report_to_leader(&self) -> Result<()> {
+    async fn report_to_leader(&self, op: WorkersOp) -> Result<()> {
         let own = self.identity.name().server_id()?;
         let Some(leader) = self.consensus.leader().filter(|leader| leader.id != own) else {
             return Ok(());
         };
         let name = PeerName::metaserver(self.identity.name().cluster, leader.id);
         let peer = self.dial.get(&name, &leader.address).await?;
-        let op = AdminOp::Workers(WorkersOp::Report(self.own_report()));
+        let op = AdminOp::Workers(op);
         let call = MetaCall::of(MetaBody::Admin(op));
         call.send(&peer, REPORT_EVERY).await?.result.map(drop)
     }
@@ -147,6 +161,14 @@ impl ClusterService {
         reports.activity = ClusterActivity { busy, down, pace };
     }
 
+    /// The directories that a server has reported.
+    pub(in crate::serve::cluster) fn directories_of(
+        &self,
+        server: Key,
+    ) -> Option<Vec<(String, Encryption)>> {
+        self.reports().directories.get(&server).cloned()
+    }
+
     /// Answers a request about background work.
     pub(in crate::serve::cluster) fn workers_op(
         &self,
@@ -156,10 +178,7 @@ impl ClusterService {
         let now = Instant::now();
         match op {
             WorkersOp::Report(report) => {
-                let key = match peer.name.role {
-                    Role::Metaserver => (ServerRole::Metaserver, peer.name.server_id()?),
-                    _ => (ServerRole::Dataserver, peer.dataserver()?),
-                };
+                let key = key_of(&peer.name)?;
                 if report.workers.iter().any(has_long_text) {
                     let text = format!("a worker's name or error exceeds {TEXT_LEN_MAX} bytes");
                     return Err(Error::malformed(text));
@@ -172,6 +191,21 @@ impl ClusterService {
                 let (server, map) = (peer.dataserver()?, self.map());
                 self.health().handle_sync_times(&map, server, &times);
                 Ok(WorkersReply::Noted(self.reports().activity.clone()))
+            }
+            WorkersOp::Directories(directories) => {
+                if directories
+                    .iter()
+                    .any(|(path, _)| path.len() > PATH_LEN_MAX)
+                {
+                    return Err(Error::malformed("the path of a directory is too long"));
+                }
+                let mut reports = self.reports();
+                reports.directories.insert(key_of(&peer.name)?, directories);
+                Ok(WorkersReply::Noted(reports.activity.clone()))
+            }
+            WorkersOp::Encryption => {
+                peer.user()?;
+                self.encryption().map(WorkersReply::Encryption)
             }
             WorkersOp::SlowDisks => {
                 peer.user()?;
@@ -186,6 +220,17 @@ impl ClusterService {
                 Ok(reports.page(after, now))
             }
         }
+    }
+}
+
+fn key_of(name: &PeerName) -> Result<Key> {
+    match name.role {
+        Role::Metaserver => Ok((ServerRole::Metaserver, name.server_id()?)),
+        Role::Dataserver => Ok((ServerRole::Dataserver, name.server_id()?)),
+        Role::User | Role::Join => Err(Error::new(
+            Code::WrongRole,
+            format!("{name} may not act as a server"),
+        )),
     }
 }
 

@@ -39,6 +39,8 @@ async fn pass(service: &ClusterService) -> Result<()> {
     if !service.offers(Feature::KeyRotation)? {
         return Ok(());
     }
+    // The authority may have been replaced before an upgrade was finalized.
+    service.adopt_authority().await?;
     let record = rotation::load(&*service.kv.view())?;
     let steady = service.clock.steady();
     let change = if record.newest != record.signing {

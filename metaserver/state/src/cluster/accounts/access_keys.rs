@@ -2,20 +2,23 @@
 //!
 //! A key is the record `accounts/key/ID` in the family `system`. Its secret is not stored: the leader derives it from the
 //! record and the key of the certificate authority. Its limits, if any, are the record `accounts/limits/ID`.
+//! An imported key also has `accounts/masked/ID`: its secret, masked with the key of the authority.
 
 use super::users;
-use crate::engine::txn::Txn;
+use crate::engine::txn::{Txn, load};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
 use quarry_common::ids::Version;
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::{
-    ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey, KeyLimits, LimitsByKey,
+    ACCESS_KEY_ID_LEN, ACCESS_KEYS_MAX, AccessKey, KeyLimits, LimitsByKey, SecretKey,
 };
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &[u8] = b"accounts/key/";
+const MASKED_PREFIX: &[u8] = b"accounts/masked/";
 const LIMITS_PREFIX: &[u8] = b"accounts/limits/";
 
 /// The bytes of the prefixes of all keys, which must fit into one keyring.
@@ -113,15 +116,51 @@ pub(super) fn add_limited(
     Ok(())
 }
 
+impl Record for SecretKey {
+    const WHAT: &'static str = "the masked secret of an access key";
+}
+
+fn masked_key(id: &str) -> Vec<u8> {
+    [MASKED_PREFIX, id.as_bytes()].concat()
+}
+
+/// The masked secret of a key, if it was imported.
+pub fn masked_secret(state: &dyn KvRead, id: &str) -> Result<Option<SecretKey>> {
+    load(state, Family::System, &masked_key(id))
+}
+
+pub(super) fn import(
+    txn: &mut Txn<'_>,
+    user: String,
+    id: String,
+    limits: &KeyLimits,
+    masked: &SecretKey,
+) -> OpResult<()> {
+    let key = masked_key(&id);
+    match *limits == KeyLimits::default() {
+        true => add(txn, user, id)?,
+        false => add_limited(txn, user, id, limits)?,
+    }
+    txn.put(Family::System, key, masked);
+    Ok(())
+}
+
 fn delete(txn: &mut Txn<'_>, id: &str) -> OpResult<()> {
-    if txn
-        .get::<KeyLimits>(Family::System, &limits_key(id))?
-        .is_some()
-    {
-        txn.delete(Family::System, limits_key(id));
+    for key in [limits_key(id), masked_key(id)] {
+        if txn.get_bytes(Family::System, &key)?.is_some() {
+            txn.delete(Family::System, key);
+        }
     }
     txn.delete(Family::System, state_key(id));
     Ok(())
+}
+
+pub(crate) fn remove_keys_before(txn: &mut Txn<'_>, time: Nanos) -> OpResult<()> {
+    let records = access_keys(txn.state()).map_err(OpError::Broken)?;
+    for record in records.iter().filter(|record| record.key.created < time) {
+        delete(txn, &record.key.id)?;
+    }
+    super::records::count_change(txn)
 }
 
 pub(super) fn remove(txn: &mut Txn<'_>, user: &str, id: &str) -> OpResult<()> {

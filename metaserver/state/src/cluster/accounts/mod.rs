@@ -14,6 +14,7 @@ mod switches;
 mod tests;
 mod users;
 
+pub(crate) use access_keys::remove_keys_before;
 pub use access_keys::{AccessKeyRecord, access_keys};
 pub use read_encryption::encrypts_reads;
 pub(crate) use records::count_changes;
@@ -24,7 +25,10 @@ pub use records::{
 pub(crate) use switches::set_switch;
 pub(crate) use users::claim_uid;
 #[doc(hidden)]
-pub use {access_keys::key_limits, import::imported, roles::roles, switches::is_on};
+pub use {
+    access_keys::key_limits, access_keys::masked_secret, import::imported, roles::roles,
+    switches::is_on,
+};
 
 use super::{certificates, rotation};
 use crate::engine::txn::Txn;
@@ -102,6 +106,12 @@ fn change_account(
         AccountChange::AddLimitedKey { user, id, limits } => {
             access_keys::add_limited(txn, user, id, &limits)?
         }
+        AccountChange::ImportKey {
+            user,
+            id,
+            limits,
+            secret,
+        } => access_keys::import(txn, user, id, &limits, &secret)?,
         AccountChange::SetSwitch { switch, on } => set_switch(txn, switch, on),
         AccountChange::RemoveAccessKey { user, id } => access_keys::remove(txn, &user, &id)?,
         AccountChange::SetSuperuser { user, dirs } => roles::set_superuser(txn, &user, dirs)?,

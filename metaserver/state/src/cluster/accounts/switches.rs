@@ -9,6 +9,7 @@ use quarry_metaserver_store::{Family, KvRead};
 fn key(switch: Switch) -> &'static [u8] {
     match switch {
         Switch::PrivateBuckets => b"accounts/switch/private_buckets",
+        Switch::RequireEncryption => b"accounts/switch/require_encryption",
     }
 }
 

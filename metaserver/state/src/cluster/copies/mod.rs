@@ -147,6 +147,7 @@ fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
     edit(txn, page.edits)?;
     clear(txn, Family::System, STAGED)?;
     txn.topology = None;
+    txn.shard_state.has_mirrors = None;
     level::raise(txn, FeatureLevel(to.level))?;
     txn.load_level()?;
     if txn.level() >= FeatureLevel::V3 {
@@ -184,7 +185,7 @@ fn edit(txn: &mut Txn<'_>, edits: Vec<Edit>) -> OpResult<()> {
     Ok(())
 }
 
-fn clear(txn: &mut Txn<'_>, family: Family, prefix: &[u8]) -> OpResult<()> {
+pub(super) fn clear(txn: &mut Txn<'_>, family: Family, prefix: &[u8]) -> OpResult<()> {
     let keys = read_all(txn.state(), family, prefix, |key, _| Ok(key.to_vec()));
     for key in keys.map_err(OpError::Broken)? {
         txn.delete(family, key);

@@ -6,6 +6,7 @@ use crate::engine::sharding::shard_table;
 use crate::format::data_records::{RowRecord, TopologyRecord};
 use crate::format::keys::{self, MapKey, SystemKey};
 use crate::format::records::Record;
+use crate::namespace::fences;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::Epoch;
@@ -48,7 +49,11 @@ fn sections() -> [Section; 3] {
             prefixes: &[(Family::Secrets, b"")],
         },
         Section {
-            indicators: vec![b"recovery/restore".to_vec(), shard_table::KEY.to_vec()],
+            indicators: vec![
+                b"recovery/restore".to_vec(),
+                shard_table::KEY.to_vec(),
+                fences::KEY.to_vec(),
+            ],
             prefixes: &[],
         },
     ]
@@ -64,7 +69,7 @@ pub struct Stamp {
     pub epoch: Epoch,
     /// The feature level.
     pub level: u32,
-    /// Digests for the accounts, the keys, and the shard table with the last restore.
+    /// Digests for the accounts, the keys, and the shard table with the last restore and the mirrors' fences.
     pub digests: [u64; 3],
 }
 

@@ -2,10 +2,10 @@
 
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::Txn;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place;
 use crate::format::records::InodeRecord;
-use crate::namespace::{hidden_directories, names, undelete};
+use crate::namespace::{fences, hidden_directories, names, undelete};
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid};
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error};
@@ -32,6 +32,13 @@ fn home(txn: &mut Txn<'_>) -> OpResult<InodeId> {
 /// `/home/NAME`, made if it is missing. `Exists` if something else is there. A directory that an admin has placed in
 /// another shard is accepted as it is.
 pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<()> {
+    // Home directories in a mirror come from its source.
+    let parent = txn
+        .dentry(InodeId::ROOT, HOME)?
+        .map_or(InodeId::ROOT, |home| home.inode);
+    if fences::is_mirrored(txn.state(), parent).map_err(OpError::Broken)? {
+        return Ok(());
+    }
     let home = home(txn)?;
     if home.shard() != ShardId::FIRST {
         let text = format!(

@@ -360,6 +360,11 @@ impl<'a> Txn<'a> {
         touched
     }
 
+    /// The inodes and names that the present command has written so far, in order.
+    pub(crate) fn touched(&self) -> &[Touched] {
+        &self.touched
+    }
+
     /// Who may do what with an inode is changed.
     pub fn touch_rights(&mut self, inode: InodeId, record: &InodeRecord) {
         if record.is_directory() {

@@ -28,6 +28,8 @@ pub(crate) struct ShardState {
     has_prepared: bool,
     /// Whether any directory has a quota. `None` until the next mutation has found out.
     pub has_quotas: Option<bool>,
+    /// Likewise, whether any directory is the target of a mirror.
+    pub has_mirrors: Option<bool>,
 }
 
 impl Txn<'_> {

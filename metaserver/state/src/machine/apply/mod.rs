@@ -363,6 +363,12 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::RaiseFeatureLevel(level) => map_state::raise_feature_level(txn, level),
         Action::NumberMetaserver => map_state::number_metaserver(txn),
         Action::Recovery(change) => recovery::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Mirror(change) => {
+            crate::cluster::mirrors::apply(txn, *change).map(|()| Reply::Nothing)
+        }
+        Action::AdoptAuthority(at, seed) => {
+            crate::cluster::authority::adopt(txn, at, seed).map(|()| Reply::Nothing)
+        }
         Action::Protection(change) => {
             crate::cluster::protection::apply(txn, change).map(|()| Reply::Nothing)
         }

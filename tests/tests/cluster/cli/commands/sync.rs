@@ -310,11 +310,8 @@ fn two_clients(world: &World<'_>) -> Result<()> {
             let transfer = Arc::new(Transfer::new(options, Arc::default()));
             quarry_client::sync(&source, &target, &SyncOptions::default(), &transfer, |_| {}).await
         };
-        let refused = sync(&foreign, "/a/b").await;
-        ensure!(
-            matches!(&refused, Err(error) if error.code == Code::CrossDevice),
-            "{refused:?}"
-        );
+        let report = sync(&foreign, "/a/b").await?;
+        ensure!((report.files, report.failed) == (1, 0), "{report:?}");
         let report = sync(&user, "/closed").await?;
         ensure!((report.files, report.failed) == (0, 1), "{report:?}");
         let report = sync(&user, "/open").await?;
@@ -324,7 +321,7 @@ fn two_clients(world: &World<'_>) -> Result<()> {
         anyhow::Ok(admin.close().await?)
     })?;
     ensure!(world.ok("find / -type f")? == "/open/f\n/s/f\n");
-    World::of(&other).fails("stat /a", 1)?;
+    ensure!(World::of(&other).ok("cat /a/b/f")? == "x\n");
     other.end()
 }
 

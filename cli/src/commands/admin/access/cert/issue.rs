@@ -258,7 +258,7 @@ impl Issue {
 }
 
 /// Writes a new file with mode 0600, and its missing parent directories.
-fn create(path: &Path, text: &str) -> std::io::Result<()> {
+pub(super) fn create(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(folder) = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty())

@@ -1,14 +1,15 @@
-//! `quarry cert`: lists expiry dates, and issues certificates offline.
+//! `quarry cert`: lists expiry dates, and issues certificates and replaces the CA offline.
 
 mod addresses;
 mod issue;
+mod replace;
 mod status;
 
 use crate::context::Context;
 use anyhow::Result;
 use clap::Subcommand;
 
-/// Show when certificates expire, or issue one offline
+/// Show when certificates expire, issue one offline, or replace the CA
 #[derive(Debug, clap::Args)]
 pub struct Cert {
     #[command(subcommand)]
@@ -38,6 +39,14 @@ enum Action {
     ///   quarry cert issue --config metaserver.toml --user anna --out client.toml
     #[command(verbatim_doc_comment)]
     Issue(issue::Issue),
+    /// Create a new CA for a cluster whose CA key was stolen
+    ///
+    /// This only writes a file. Stop all servers, install it as authority.pem on every
+    /// metaserver, and issue all identities again. When the cluster starts, it refuses
+    /// all earlier certificates, access keys and tokens. Follow the runbook
+    /// docs/runbooks/stolen-key.md.
+    #[command(verbatim_doc_comment)]
+    ReplaceCa(replace::ReplaceCa),
 }
 
 impl Cert {
@@ -49,6 +58,7 @@ impl Cert {
         match self.action {
             Action::Status => Box::pin(status::run(context)).await,
             Action::Issue(issue) => issue.run(context),
+            Action::ReplaceCa(replace) => replace.run(context),
         }
     }
 }

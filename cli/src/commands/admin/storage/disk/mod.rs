@@ -10,12 +10,16 @@ use crate::parse::path::escaped;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_admin::subsystems::drains::{self, DrainProgress};
+use quarry_admin::subsystems::encryption;
 use quarry_common::Code;
+use quarry_common::encryption::Encryption;
 use quarry_common::ids::DiskId;
 use quarry_common::map::DiskState;
 use quarry_common::wire::health::{disks, is_replaced, used, used_percent};
 use quarry_common::wire::meta::pools::Classes;
 use quarry_common::wire::meta::retirement::{Device, Retirements};
+use quarry_common::wire::meta::servers::ServerRole;
+use quarry_common::wire::meta::workers::EncryptionStatus;
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde_json::{Value, json};
 
@@ -90,12 +94,17 @@ impl Disk {
                         Err(error) if error.code == Code::NotSupported => Retirements::default(),
                         drains => drains?,
                     };
-                    Ok((status, drains, client.device_classes().await?))
+                    Ok((
+                        status,
+                        drains,
+                        client.device_classes().await?,
+                        encryption::status(client).await?,
+                    ))
                 };
-                let (status, drains, classes) = Box::pin(context.ask(ask)).await?;
+                let (status, drains, classes, at_rest) = Box::pin(context.ask(ask)).await?;
                 match context.json {
-                    true => context.print_json(&json(&status, &drains, &classes)),
-                    false => context.print(&text(&status, &drains, &classes)),
+                    true => context.print_json(&json(&status, &drains, &classes, &at_rest)),
+                    false => context.print(&text(&status, &drains, &classes, &at_rest)),
                 }
             }
             Action::Drain { id, wait } => retire::drain(context, Device::Disk(id), wait).await,
@@ -126,7 +135,25 @@ fn state(server: &ServerStatus, disk: &DiskStatus) -> String {
     }
 }
 
-fn text(status: &Status, drains: &Retirements, classes: &Classes) -> String {
+fn encryption_of(
+    at_rest: &EncryptionStatus,
+    server: &ServerStatus,
+    disk: &DiskStatus,
+) -> Option<&'static str> {
+    let wanted = (ServerRole::Dataserver, server.server, &disk.report.path);
+    let found = at_rest
+        .directories
+        .iter()
+        .find(|one| (one.role, one.server, &one.path) == wanted);
+    found.map(|one| one.encryption.name())
+}
+
+fn text(
+    status: &Status,
+    drains: &Retirements,
+    classes: &Classes,
+    at_rest: &EncryptionStatus,
+) -> String {
     let mut head = vec![
         "disk",
         "state",
@@ -141,6 +168,11 @@ fn text(status: &Status, drains: &Retirements, classes: &Classes) -> String {
     ];
     let has_classes = !classes.disks.is_empty();
     head.extend(has_classes.then_some("class"));
+    let has_encryption = at_rest
+        .directories
+        .iter()
+        .any(|one| one.encryption != Encryption::None);
+    head.extend(has_encryption.then_some("encryption"));
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
     for (server, disk) in disks(status) {
         let (bytes, share) = (used(disk), used_percent(disk));
@@ -165,6 +197,11 @@ fn text(status: &Status, drains: &Retirements, classes: &Classes) -> String {
                     .to_owned(),
             );
         }
+        row.extend(has_encryption.then(|| {
+            encryption_of(at_rest, server, disk)
+                .unwrap_or("-")
+                .to_owned()
+        }));
         table.row(row);
     }
     let mut text = table.text();
@@ -180,7 +217,12 @@ fn text(status: &Status, drains: &Retirements, classes: &Classes) -> String {
     text
 }
 
-fn json(status: &Status, drains: &Retirements, classes: &Classes) -> Value {
+fn json(
+    status: &Status,
+    drains: &Retirements,
+    classes: &Classes,
+    at_rest: &EncryptionStatus,
+) -> Value {
     let disk = |(server, disk): (&ServerStatus, &DiskStatus)| {
         let drain = DrainProgress::of(drains, Device::Disk(disk.disk));
         json!({
@@ -198,6 +240,7 @@ fn json(status: &Status, drains: &Retirements, classes: &Classes) -> Value {
             "chunks": disk.report.chunks,
             "groups": disk.groups,
             "class": classes.disks.get(&disk.disk),
+            "encryption": encryption_of(at_rest, server, disk),
             "path": disk.report.path,
             "drain": (drain.disks() > 0).then(|| drain.json()),
         })

@@ -9,7 +9,7 @@ use quarry_common::token::Key;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::account::{AccessKey, KeyLimits, Keyring, LimitsByKey, SecretKey};
 use quarry_common::wire::meta::{Caller, User};
-use quarry_common::{Result, codec};
+use quarry_common::{Code, Error, Result, codec};
 use quarry_metaserver_state::cluster::accounts::{self, AccessKeyRecord};
 use quarry_metaserver_state::cluster::map_state::users;
 use quarry_metaserver_state::engine::callers;
@@ -46,6 +46,33 @@ impl ClusterService {
         Ok(with_limits.collect())
     }
 
+    /// Masks or unmasks the secret of an imported key, so that the state alone reveals no secret.
+    pub(super) fn toggle_mask(&self, id: &str, secret: &SecretKey) -> Result<SecretKey> {
+        let master = Key {
+            number: KeyNumber(0),
+            secret: self.authority.secret("imported access keys"),
+        };
+        let mask = master
+            .derive(id.as_bytes())
+            .into_iter()
+            .flat_map(|byte| [byte >> 4, byte & 0xf]);
+        let toggle =
+            |(digit, mask): (char, u8)| char::from_digit(digit.to_digit(16)? ^ u32::from(mask), 16);
+        match secret
+            .0
+            .chars()
+            .zip(mask)
+            .map(toggle)
+            .collect::<Option<String>>()
+        {
+            Some(digits) if digits.len() == 2 * SECRET_LEN => Ok(SecretKey(digits)),
+            _ => Err(Error::new(
+                Code::Invalid,
+                "invalid secret key: expected 40 hexadecimal digits",
+            )),
+        }
+    }
+
     /// The keyring for a gateway or an admin, unless it is the one that the peer knows.
     pub(super) fn keyring(
         &self,
@@ -73,8 +100,11 @@ impl ClusterService {
         let mut keys = Vec::new();
         for record in accounts::access_keys(&*view)? {
             let is_served = served.contains(record.key.user.as_str());
-            let secret = is_served.then(|| derive_secret(&master, &record));
-            keys.push((record.key, secret));
+            let secret = match accounts::masked_secret(&*view, &record.key.id)? {
+                Some(masked) => self.toggle_mask(&record.key.id, &masked)?,
+                None => derive_secret(&master, &record),
+            };
+            keys.push((record.key, is_served.then_some(secret)));
         }
         let holders: HashSet<&str> = keys.iter().map(|(key, _)| key.user.as_str()).collect();
         shorten(&mut all.users, |user| holders.contains(user.name.as_str()));

@@ -6,10 +6,10 @@ mod revocation;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use quarry_common::Result;
-use quarry_common::identity::{PeerName, USER_VALID};
+use quarry_common::identity::{PeerName, Role, USER_VALID};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::User;
-use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
+use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply, Switch};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_metaserver_state::cluster::accounts;
 use quarry_metaserver_state::cluster::map_state::users;
@@ -82,14 +82,21 @@ impl ClusterService {
                 self.keyring(peer, known).map(AccountReply::LimitedKeyring)
             }
             AccountOp::Switch(switch) => {
-                peer.user()?;
+                if !matches!(peer.name.role, Role::Metaserver | Role::Dataserver) {
+                    peer.user()?;
+                }
                 self.consensus.read_barrier().await?;
                 accounts::is_on(&*self.kv, switch).map(AccountReply::Switch)
             }
         }
     }
 
-    async fn change_account(&self, peer: &Peer, request: u64, change: AccountChange) -> Result<()> {
+    async fn change_account(
+        &self,
+        peer: &Peer,
+        request: u64,
+        mut change: AccountChange,
+    ) -> Result<()> {
         let by = peer.user()?.to_owned();
         self.consensus.read_barrier().await?;
         let is_admin = self.check_admin(peer);
@@ -114,6 +121,16 @@ impl ClusterService {
         };
         self.require(feature, what)?;
         self.check_revocation(&change)?;
+        match &mut change {
+            AccountChange::SetSwitch {
+                switch: Switch::RequireEncryption,
+                on: true,
+            } => self.check_all_encrypted()?,
+            AccountChange::ImportKey { id, secret, .. } => {
+                *secret = self.toggle_mask(id, secret)?
+            }
+            _ => {}
+        }
         let command = accounts::Change::Request {
             request,
             by: by.clone(),

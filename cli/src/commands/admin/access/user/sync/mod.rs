@@ -1,5 +1,6 @@
-//! `quarry user sync`: imports users and groups from this machine's directory service.
+//! `quarry user sync`: imports users and groups from this machine's directory service, or from another cluster.
 
+mod cluster;
 mod nss;
 mod plan;
 
@@ -17,7 +18,7 @@ use serde_json::json;
 const BATCH_GROUPS_MAX: usize = 5_000;
 const BATCH_LEN: usize = 256 << 10;
 
-/// Import the members of groups, with all their groups, from LDAP or another NSS source
+/// Import users and their groups from LDAP or another NSS source, or from a cluster
 ///
 /// Users keep their uids and gids, and get neither a home directory nor a client
 /// file. Run it periodically, always with all the groups. If a lookup fails,
@@ -26,9 +27,12 @@ const BATCH_LEN: usize = 256 << 10;
 #[command(verbatim_doc_comment)]
 pub struct Import {
     /// Import the members of this group, as 'getent group' knows it; repeat for more groups
-    #[arg(long = "group", value_name = "NAME", value_delimiter = ',', value_parser = name, required = true)]
+    #[arg(long = "group", value_name = "NAME", value_delimiter = ',', value_parser = name, required_unless_present = "from")]
     groups: Vec<String>,
-    /// Also remove imported users who are no longer members
+    /// Import the ordinary users and the access keys of the cluster with this admin's client file
+    #[arg(long, value_name = "CLIENT_FILE", conflicts_with = "groups")]
+    from: Option<std::path::PathBuf>,
+    /// Also remove imported users who are no longer members, and keys that --from does not have
     #[arg(long)]
     remove: bool,
     /// Only show what would change
@@ -39,22 +43,53 @@ pub struct Import {
 impl Import {
     pub async fn run(self, context: &Context, client: &Client) -> Result<()> {
         let (registry, groups) = (client.registry().await?, self.groups);
+        let origin = match &self.from {
+            Some(file) => Some(Box::pin(cluster::Origin::read(file, client)).await?),
+            None => None,
+        };
+        let given = origin.as_ref().map(cluster::Origin::found);
         let compare = move || -> Result<_> {
             let earlier = registry
                 .accounts
                 .users
                 .iter()
                 .filter(|user| registry.imported.users.contains(&user.uid));
-            let found = nss::look_up(
-                &groups,
-                &earlier.map(|user| &*user.name).collect::<Vec<_>>(),
-            )?;
-            Ok((Plan::new(&registry, &found), found.failures))
+            let look_up = || {
+                nss::look_up(
+                    &groups,
+                    &earlier.map(|user| &*user.name).collect::<Vec<_>>(),
+                )
+            };
+            let found = given.map_or_else(look_up, Ok)?;
+            Ok((
+                Plan::new(&registry, &found),
+                found.failures,
+                registry.accounts.users,
+            ))
         };
-        let (plan, failures) = tokio::task::spawn_blocking(compare).await??;
+        let (plan, failures, users) = tokio::task::spawn_blocking(compare).await??;
         let removed = if self.remove { &plan.absent[..] } else { &[] };
+        let [new_keys, mut old_keys] = match &origin {
+            Some(origin) => {
+                origin
+                    .key_changes(client, &[&users[..], &plan.added].concat())
+                    .await?
+            }
+            None => Default::default(),
+        };
+        old_keys.retain(|_| self.remove);
+        let keys = origin.map_or_else(String::new, |_| {
+            format!(
+                "; access keys: {} added, {} removed",
+                new_keys.len(),
+                old_keys.len()
+            )
+        });
         if !self.dry_run {
             import(client, &plan).await?;
+            for change in old_keys.iter().chain(&new_keys) {
+                client.change_accounts(change.clone()).await?;
+            }
             for name in removed {
                 client.remove_user(name).await?;
             }
@@ -81,6 +116,8 @@ impl Import {
             "absent": plan.absent,
             "removed": removed,
             "groups": plan.groups,
+            "keys_added": new_keys.len(),
+            "keys_removed": old_keys.len(),
             "skipped": plan.skipped,
             "failures": failures,
         });
@@ -95,7 +132,7 @@ impl Import {
             context,
             &json,
             &format!(
-                "{start}users: {added} added, {updated} updated, {removed} removed; groups: {groups} added"
+                "{start}users: {added} added, {updated} updated, {removed} removed; groups: {groups} added{keys}"
             ),
         )?;
         ensure!(

@@ -92,9 +92,12 @@ pub fn mount_id(path: &Path) -> Option<u64> {
 
 /// The mount point of the file system that holds `path`, or would hold it.
 pub fn mount_point(path: &Path) -> Option<PathBuf> {
+    Some(mount_of(path)?.point)
+}
+
+pub(super) fn mount_of(path: &Path) -> Option<Mount> {
     let id = mount_id(path)?;
-    let mount = mounted().into_iter().find(|mount| mount.id == id)?;
-    Some(mount.point)
+    mounted().into_iter().find(|mount| mount.id == id)
 }
 
 /// Whether `path` is on the root file system, or would be if it were created.

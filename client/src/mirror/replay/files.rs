@@ -1,0 +1,116 @@
+//! Gives the target a name for anything but a directory: by a rename, a hard link or a copy.
+
+use super::{Entry, Replay, if_found};
+use crate::client::namespace::dir::Content;
+use crate::client::namespace::shown;
+use crate::file::progress::Progress;
+use crate::tree::local::Mismatch;
+use crate::tree::{Turn, path_of};
+use quarry_common::error::Result;
+use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::{Attr, FileKind, NodeKind, Op};
+
+impl Replay {
+    pub(super) async fn add_file(&self, entry: Entry) -> Result<()> {
+        let added = Box::pin(self.add_name(&entry)).await;
+        added.map_err(|error| error.context(shown(&entry.path)))
+    }
+
+    async fn add_name(&self, entry: &Entry) -> Result<()> {
+        let (inode, shard) = (entry.attr.inode, entry.parent.shard());
+        let (there, kept) = (self.existing(entry).await?, self.counterparts.get(&inode));
+        match kept {
+            Some(kept)
+                if there
+                    .as_ref()
+                    .is_some_and(|there| there.inode == kept.target.inode) =>
+            {
+                return Ok(());
+            }
+            Some(kept) if kept.has_one_name() => return self.rename(kept, entry).await,
+            Some(kept) if kept.target.inode.shard() == shard => {
+                return self.link(kept.target.inode, entry, there).await;
+            }
+            _ if entry.attr.links <= 1 => return self.copy(entry, there).await.map(drop),
+            _ => {}
+        }
+        match self.links.turn((inode, shard)).await {
+            Turn::Link(first) => self.link(first, entry, there).await,
+            Turn::Copy(mut first) => {
+                if kept.is_some()
+                    || *lock(&self.first_shards).entry(inode).or_insert(shard) != shard
+                {
+                    self.transfer
+                        .warn(path_of(&entry.path), vec![Mismatch::hard_link()]);
+                }
+                *first = Some(self.copy(entry, there).await?);
+                Ok(())
+            }
+        }
+    }
+
+    async fn link(&self, inode: InodeId, entry: &Entry, there: Option<Attr>) -> Result<()> {
+        let client = &self.writer.client;
+        match there {
+            Some(there) if there.inode == inode => return Ok(()),
+            Some(_) => client.unlink_in(entry.parent, &entry.name).await?,
+            None => {}
+        }
+        // An earlier attempt may have begun to copy the file under this name.
+        if let Some(partial) = self.partial_name(entry).filter(|_| entry.may_exist) {
+            if_found(client.unlink_in(entry.parent, &partial).await)?;
+        }
+        client
+            .link_in(inode, entry.parent, &entry.name)
+            .await
+            .map(drop)
+    }
+
+    async fn copy(&self, entry: &Entry, there: Option<Attr>) -> Result<InodeId> {
+        let copy = match there {
+            // A file gets its name only when its contents are complete.
+            Some(there) if Some(there.inode) != entry.replaces => there,
+            there => {
+                Progress::add(&self.transfer.progress().files, 1);
+                Box::pin(self.create(entry, there.is_some())).await?
+            }
+        };
+        self.copy_attributes(&entry.attr, &copy).await?;
+        Ok(copy.inode)
+    }
+
+    async fn create(&self, entry: &Entry, replaces: bool) -> Result<Attr> {
+        let (attr, parent, name) = (&entry.attr, entry.parent, || entry.name.clone());
+        let node = |kind| Op::MakeNode {
+            parent,
+            name: name(),
+            mode: 0o600.into(),
+            kind,
+        };
+        let op = match attr.kind {
+            FileKind::File | FileKind::Directory => return self.copy_contents(entry).await,
+            FileKind::Symlink => {
+                let target = match &entry.content {
+                    Some(Content::Target(target)) => target.clone(),
+                    _ => self.source.client.read_link_inode(attr.inode).await?,
+                };
+                Op::Symlink {
+                    parent,
+                    name: name(),
+                    target,
+                    mtime: Some(attr.mtime),
+                }
+            }
+            FileKind::Fifo => node(NodeKind::Fifo),
+            FileKind::Socket => node(NodeKind::Socket),
+            FileKind::CharDevice => node(NodeKind::CharDevice(attr.device)),
+            FileKind::BlockDevice => node(NodeKind::BlockDevice(attr.device)),
+        };
+        let client = self.writer.owned_by(attr.uid, attr.gid);
+        if replaces {
+            client.unlink_in(parent, &entry.name).await?;
+        }
+        crate::context::attr_of(client.mutate_grouped(op).await?)
+    }
+}

@@ -1,0 +1,340 @@
+//! Applies the difference between two snapshots to the target of a mirror.
+//!
+//! The plan depends only on snapshots, and each step recognizes its own result. An interrupted replay therefore
+//! continues by running again.
+
+mod attributes;
+mod contents;
+mod directories;
+mod files;
+mod plan;
+mod settings;
+
+use super::record::Writer;
+use super::snapshots::{self, TEMPORARY};
+use crate::client::Client;
+use crate::client::namespace::dir::Content;
+use crate::client::namespace::shown;
+use crate::snapshots::side::{Side, each};
+use crate::sync::LongFiles;
+use crate::tree::{HardLinks, Transfer};
+use plan::{Counterpart, Plan, Surplus};
+use quarry_common::checksum::Crc;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{InodeId, ShardId, Version};
+use quarry_common::task::BoxFuture;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{Attr, FileKind, RenameMode, Snapshot};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The number of small files in flight. A longer file takes one more slot for each `SLOT_LEN` bytes.
+const SLOTS: usize = 256;
+const SLOT_LEN: u64 = 256 << 10;
+const SLOTS_PER_FILE_MAX: u64 = 32;
+
+/// The number of further directories that are listed at a time, which hides the round trip to the source.
+const LISTINGS: usize = 32;
+
+/// Equal snapshots of the source and of the target. The live target started from the latter.
+pub(super) struct Base {
+    pub source: Snapshot,
+    pub target: Snapshot,
+}
+
+/// A name that the target needs.
+struct Entry {
+    /// The directory in the target.
+    parent: InodeId,
+    name: Vec<u8>,
+    /// The path below the top, for messages.
+    path: Vec<u8>,
+    /// The inode in the source.
+    attr: Attr,
+    content: Option<Content>,
+    /// Whether an earlier attempt may have made it.
+    may_exist: bool,
+    /// The target's file that had the name before.
+    replaces: Option<InodeId>,
+}
+
+/// The state that all tasks of a replay share.
+struct Replay {
+    source: Side,
+    writer: Writer,
+    transfer: Arc<Transfer>,
+    /// The source's snapshot of the base, or 0.
+    since: Version,
+    counterparts: HashMap<InodeId, Counterpart>,
+    /// The copy of each source file with several names, in each shard of the target.
+    links: HardLinks<(InodeId, ShardId), InodeId>,
+    first_shards: Mutex<HashMap<InodeId, ShardId>>,
+    /// The directories that a rollback has recreated. The live tree no longer lists their settings.
+    recreated: Mutex<Vec<InodeId>>,
+    shard_count: u32,
+    slots: Arc<Semaphore>,
+    listings: Arc<Semaphore>,
+    long_files: LongFiles,
+}
+
+/// Makes the target equal to the snapshot `next` of the source. Without a base, the target started empty.
+#[inline(never)]
+pub(super) fn replay<'a>(
+    source: &'a Client,
+    base: Option<&'a Base>,
+    next: &'a Snapshot,
+    writer: &'a mut Writer,
+    transfer: &'a Arc<Transfer>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        match Box::pin(attempt(source, base, next, writer, transfer)).await {
+            // The source may be over its quota, and a replay adds before it removes. Quotas also restrict hard links.
+            Err(error) if error.code.is_quota() || error.code == Code::CrossDevice => {
+                writer.renew().await?;
+                settings::lift_quotas(writer).await?;
+                Box::pin(attempt(source, base, next, writer, transfer)).await
+            }
+            done => done,
+        }
+    })
+}
+
+/// Makes the target equal to one of its own snapshots. Files share their chunks with it.
+pub(super) async fn roll_back(
+    writer: &mut Writer,
+    to: &Snapshot,
+    transfer: &Arc<Transfer>,
+) -> Result<()> {
+    let Writer {
+        client, dir, id, ..
+    } = &writer.clone();
+    snapshots::delete_temporary(client, *dir, *id).await?;
+    let now = snapshots::take(client, *dir, &snapshots::name(TEMPORARY, *id, Nanos::now())).await?;
+    let base = Base {
+        source: now.clone(),
+        target: now,
+    };
+    replay(client, Some(&base), to, writer, transfer).await?;
+    snapshots::delete_temporary(&writer.client, *dir, *id).await
+}
+
+/// Removes everything in the target.
+pub(super) async fn clear(writer: &Writer) -> Result<()> {
+    let mut entries = writer.client.list(writer.dir, false);
+    while let Some(entry) = entries.next().await? {
+        remove(
+            &writer.client,
+            writer.dir,
+            &entry.name,
+            entry.inode,
+            entry.kind,
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+async fn remove(
+    client: &Client,
+    parent: InodeId,
+    name: &[u8],
+    inode: InodeId,
+    kind: FileKind,
+) -> Result<()> {
+    let removed = match kind {
+        FileKind::Directory => Box::pin(client.remove_tree_in(parent, name, inode)).await,
+        _ => client.unlink_in(parent, name).await,
+    };
+    if_found(removed).map(drop)
+}
+
+fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn side(client: &Client, snapshot: &Snapshot) -> Side {
+    Side {
+        client: client.in_snapshot(snapshot, b"/"),
+        dir: snapshot.dir,
+    }
+}
+
+/// Fails if the snapshot was deleted, which makes its entries look removed.
+async fn check_exists(side: &Side) -> Result<()> {
+    side.client.stat_inode(side.dir).await.map(drop)
+}
+
+/// A name that is the same in each attempt of a replay, and that its source does not have.
+fn temporary_name(purpose: &str, since: Version, inode: InodeId, name: &[u8]) -> Vec<u8> {
+    format!(
+        ".quarry-{purpose}-{:x}-{:x}-{:x}",
+        since.0,
+        inode.0,
+        Crc::of(name).0
+    )
+    .into_bytes()
+}
+
+async fn attempt(
+    source: &Client,
+    base: Option<&Base>,
+    next: &Snapshot,
+    writer: &Writer,
+    transfer: &Arc<Transfer>,
+) -> Result<()> {
+    let mut plan = match base {
+        Some(base) => Box::pin(Plan::new(source, base, next, &writer.client)).await?,
+        None => Plan::default(),
+    };
+    let replay = Arc::new(Replay {
+        source: side(source, next),
+        writer: writer.clone(),
+        transfer: transfer.clone(),
+        since: base.map_or(Version(0), |base| base.source.at),
+        counterparts: std::mem::take(&mut plan.counterparts),
+        links: HardLinks::default(),
+        first_shards: Mutex::default(),
+        recreated: Mutex::default(),
+        shard_count: writer.client.shard_count().await?,
+        slots: Arc::new(Semaphore::new(SLOTS)),
+        listings: Arc::new(Semaphore::new(LISTINGS)),
+        long_files: LongFiles::new(transfer.rate_limit()),
+    });
+    match base {
+        Some(_) => replay.apply(plan).await?,
+        None => replay.clone().fill_top().await?,
+    }
+    Box::pin(replay.copy_settings()).await?;
+    check_exists(&replay.source).await
+}
+
+impl Replay {
+    async fn apply(self: &Arc<Self>, plan: Plan) -> Result<()> {
+        let displaced = plan
+            .surplus
+            .iter()
+            .filter(|surplus| surplus.aside.is_some())
+            .cloned()
+            .collect();
+        each(displaced, |surplus| self.clone().displace(surplus)).await?;
+        // A directory moves only after all of its new ancestors have, so no rename forms a cycle.
+        for level in plan.directories.into_values() {
+            each(level, |entry| self.clone().add_tree(entry)).await?;
+        }
+        each(plan.files, |entry| self.clone().add_when_free(entry)).await?;
+        let of_kind = |is_directory: bool| {
+            let all = self.counterparts.iter();
+            let some = all.filter(|(_, one)| {
+                one.is_modified && (one.new.kind == FileKind::Directory) == is_directory
+            });
+            some.map(|(inode, _)| *inode).collect::<Vec<_>>()
+        };
+        each(of_kind(false), |inode| self.clone().update(inode)).await?;
+        // Removals come late, because entries move out of the removed directories.
+        each(plan.surplus, |surplus| self.clone().remove(surplus)).await?;
+        each(of_kind(true), |inode| self.clone().update(inode))
+            .await
+            .map(drop)
+    }
+
+    /// Frees a name for another inode.
+    async fn displace(
+        self: Arc<Self>,
+        Surplus {
+            parent,
+            name,
+            inode,
+            aside,
+            ..
+        }: Surplus,
+    ) -> Result<()> {
+        let client = &self.writer.client;
+        match (if_found(client.lookup(parent, &name).await)?, aside) {
+            (Some(there), Some(aside)) if there.inode == inode => {
+                client
+                    .rename_in((parent, &name), (parent, &aside), RenameMode::Replace)
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn remove(self: Arc<Self>, surplus: Surplus) -> Result<()> {
+        let name = surplus.aside.unwrap_or(surplus.name);
+        remove(
+            &self.writer.client,
+            surplus.parent,
+            &name,
+            surplus.inode,
+            surplus.kind,
+        )
+        .await
+    }
+
+    async fn add_when_free(self: Arc<Self>, entry: Entry) -> Result<()> {
+        let _slots = self.admit(&entry.attr).await?;
+        self.add_file(entry).await
+    }
+
+    /// Gives an inode that the target keeps its new contents and attributes.
+    async fn update(self: Arc<Self>, inode: InodeId) -> Result<()> {
+        let file = &self.counterparts[&inode];
+        let updated = async {
+            let mut now = match self.writer.client.stat_inode(file.target.inode).await {
+                // An earlier attempt has replaced it by a copy in another shard.
+                Err(error) if error.code == Code::Stale && file.new.kind != FileKind::Directory => {
+                    return Ok(());
+                }
+                now => now?,
+            };
+            // Writes set the time to the present, so the source's time marks a finished file.
+            let is_done = now.data_version != file.target.data_version
+                && (now.mtime, now.size) == (file.new.mtime, file.new.size);
+            if file.new.kind == FileKind::File
+                && file.old.data_version != file.new.data_version
+                && !is_done
+            {
+                now = Box::pin(self.patch(&file.new, now.inode)).await?;
+            }
+            self.copy_attributes(&file.new, &now).await
+        };
+        updated
+            .await
+            .map_err(|error| error.context(shown(&file.path)))
+    }
+
+    /// Waits until a file may be in flight.
+    async fn admit(&self, file: &Attr) -> Result<OwnedSemaphorePermit> {
+        let count = (1 + file.stored / SLOT_LEN).min(SLOTS_PER_FILE_MAX) as u32;
+        let slots = self.slots.clone().acquire_many_owned(count).await;
+        slots.map_err(|error| Error::bug("the slots of a mirror are closed").with_source(error))
+    }
+
+    /// The inode that has the name of an entry now.
+    async fn existing(&self, entry: &Entry) -> Result<Option<Attr>> {
+        match entry.may_exist {
+            true => if_found(self.writer.client.lookup(entry.parent, &entry.name).await),
+            false => Ok(None),
+        }
+    }
+
+    /// Moves the target's inode to the place of an entry.
+    async fn rename(&self, moved: &Counterpart, entry: &Entry) -> Result<()> {
+        let (from, to) = (
+            (moved.place.0, &moved.place.1[..]),
+            (entry.parent, &entry.name[..]),
+        );
+        self.writer
+            .client
+            .rename_in(from, to, RenameMode::Replace)
+            .await
+    }
+
+    fn is_rollback(&self) -> bool {
+        self.source.client.has_cluster_of(&self.writer.client)
+    }
+}

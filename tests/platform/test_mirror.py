@@ -1,0 +1,221 @@
+"""Mirrors directories from a cluster with three shards to one with two. QUARRY_SEEDS repeats the random test."""
+
+import errno
+import os
+import random
+import shutil
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from harness import MIB, eventually, run
+from sites import Dev, assert_equal
+
+
+@pytest.fixture(scope="module")
+def primary(tmp_path_factory):
+    with Dev(tmp_path_factory.mktemp("primary"), "--shards", 3) as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def standby(tmp_path_factory):
+    with Dev(tmp_path_factory.mktemp("standby"), "--shards", 2) as site:
+        yield site
+
+
+def change(top, outside, rng, count):
+    """Makes random changes. There are few names, so they collide, swap and form cycles."""
+    for _ in range(count):
+        tree = sorted(os.walk(top))
+        folders = [Path(folder) for folder, _, _ in tree]
+        others = sorted(Path(folder, name) for folder, _, names in tree for name in names)
+        new = rng.choice(folders) / rng.choice("abcde")
+        file = rng.choice([path for path in others if path.is_file()] or [top / "file"])
+        one, other = rng.choices(folders[1:] + others or [new], k=2)
+        with suppress(OSError):
+            match rng.randrange(20):
+                case 0 | 1 | 2:
+                    new.mkdir()
+                case 3 | 4 | 5:
+                    (top / "new").write_bytes(rng.randbytes(rng.choice([0, 100, 5000, 200_000])))
+                    (top / "new").rename(new)
+                case 6 | 7:
+                    with file.open("r+b") as opened:
+                        opened.seek(rng.randrange(250_000))
+                        opened.write(rng.randbytes(rng.choice([10, 4096, 70_000])))
+                case 8:
+                    os.truncate(file, rng.randrange(100_000))
+                    os.truncate(file, rng.randrange(200_000))
+                case 9 | 10:
+                    one.rename(new)
+                case 11:
+                    one.rename(top / "swap")
+                    other.rename(one)
+                    (top / "swap").rename(other)
+                case 12 | 13:
+                    os.link(file, new)
+                case 14:
+                    shutil.rmtree(one) if one.is_dir() else one.unlink()
+                case 15:
+                    new.symlink_to(f"missing/{rng.random()}") if rng.random() < 0.7 else os.mkfifo(new)
+                case 16:
+                    os.lchown(one, rng.randrange(3), rng.randrange(3))
+                    one.chmod(rng.randrange(0o10000))
+                case 17:
+                    os.setxattr(one, "user.note", rng.randbytes(5))
+                    os.removexattr(other, "user.note")
+                case 18:
+                    subprocess.run(["setfacl", rng.choice(["-b", "-mu:7:r", "-md:g:8:rw"]), one], capture_output=True)
+                case 19:
+                    away = outside / rng.choice("xy")
+                    away.rename(new) if os.path.lexists(away) else file.rename(away)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", 2))))
+def test_random_changes_through_kills_and_failovers(primary, standby, seed):
+    rng, name, path = random.Random(seed), f"tree{seed}", f"/tree{seed}"
+    source, target, links = primary, standby, "H"
+    for site in source, target:
+        site("mkdir", path, f"{path}-outside")
+    if seed % 2:
+        source("policy", "set", path, "placement=spread")
+    for turn in range(1, 13):
+        change(source.root / name, source.root / f"{name}-outside", rng, 40)
+        for _ in range(3):
+            with target.running("mirror", "run", path, path, "--from", source.file):
+                time.sleep(rng.uniform(0.03, 0.2))
+        if turn % 4:
+            snapshot = target.mirror(source, path)["snapshot"]
+        else:
+            change(source.root / name, source.root / f"{name}-outside", rng, 40)
+            (source.root / name / "slow").write_bytes(rng.randbytes(MIB))
+            with target.running("mirror", "run", path, path, "--from", source.file, "--bwlimit=100K"):
+                time.sleep(0.5)
+                snapshot = target.json("mirror", "promote", path)["snapshot"]
+            assert_equal(target.root / name / ".snapshot" / snapshot, target.root / name)
+            # The former primary has its own division into shards, which can split new hard links.
+            source, target, links = target, source, "" if seed % 2 else "H"
+            failback = target.mirror(source, path, "--resync")
+            snapshot = failback["snapshot"]
+            assert (target.root / name / ".snapshot" / target.snapshots(path, "diverged-")[-1] / "slow").exists()
+        assert_equal(source.root / name, target.root / name / ".snapshot" / snapshot, links)
+        assert source.snapshots(path) == [snapshot]
+
+
+def test_the_cost_follows_the_change(primary, standby):
+    top = primary.root / "cost"
+    (top / "a/b").mkdir(parents=True)
+    (top / "a/b/file").write_bytes(os.urandom(3 * MIB))
+    os.truncate(top / "a/b/file", 10 << 30)
+    assert standby.mirror(primary, "/cost")["bytes"] == 3 * MIB
+    (top / "a/b").rename(top / "b")
+    (top / "a").rename(top / "b/a")
+    os.link(top / "b/file", top / "link")
+    assert standby.mirror(primary, "/cost")["bytes"] == 0
+    run("dd", "if=/dev/urandom", f"of={top}/link", "bs=4K", "seek=9", "count=1", "conv=notrunc")
+    run("fallocate", "-p", "-o", MIB, "-l", MIB, top / "link")
+    assert standby.mirror(primary, "/cost", "--keep=2")["bytes"] == 4096
+    copy = standby.root / "cost/b/file"
+    run("cmp", "-n", 4 * MIB, top / "link", copy)
+    assert (copy.stat().st_size, copy.stat().st_blocks * 512) == (10 << 30, 2 * MIB)
+    assert len(standby.snapshots("/cost")) == 2
+
+
+def test_settings_follow_the_source_even_over_its_quota(primary, standby):
+    primary("mkdir", "-p", "/settings/a")
+    primary("quota", "set", "/settings/a", "--bytes", "1K")
+    primary("policy", "set", "/settings/a", "undelete=7d")
+    primary("schedule", "add", "/settings/a", "--every", "1d")
+    standby.mirror(primary, "/settings")
+    assert [one["paused"] for one in standby.json("schedule", "list", "/settings/a")] == [True]
+    assert standby("policy", "get", "/settings/a") == primary("policy", "get", "/settings/a")
+    primary("quota", "set", "/settings/a", "--bytes", "1M")
+    primary("put", "-", "/settings/a/file", input="x" * 5000)
+    primary("quota", "set", "/settings/a", "--bytes", "2K")
+    primary("policy", "set", "/settings/a", "undelete=inherit")
+    primary("schedule", "remove", "/settings/a")
+    standby.mirror(primary, "/settings")
+    for words in ("quota", "get"), ("policy", "get"), ("schedule", "list"):
+        assert standby(*words, "/settings/a") == primary(*words, "/settings/a")
+
+
+def test_only_the_mirror_changes_the_target(primary, standby):
+    primary("mkdir", "/fenced")
+    primary("mkdir", "--shard", 1, "/fenced/d")
+    primary("put", "-", "/fenced/d/f", input="text")
+    snapshot = standby.mirror(primary, "/fenced")["snapshot"]
+    standby("mkdir", "--shard", 1, "/beside")
+    standby("snapshot", "hold", "/fenced", snapshot, "mirror", "--release")
+    for command in (
+        "mkdir /fenced/x", "put - /fenced/d/f", "append - /fenced/d/f", "rm -r /fenced/d", "chmod 777 /fenced/d/f",
+        "mv /fenced/d/f /", "mv /beside /fenced", "mv /fenced /moved", "ln /fenced/d/f /beside/f",
+        "quota set /fenced --bytes 1G", "snapshot create /fenced", f"snapshot delete /fenced {snapshot}",
+        "schedule add /fenced --every 1d", "counter add /fenced/d/c 1", "rm -r --snapshots /fenced",
+    ):  # fmt: skip
+        assert "read-only" in standby(*command.split(), input="other", fails=True), command
+    with pytest.raises(OSError) as refusal:
+        (standby.root / "fenced/d/f").write_text("other")
+    assert refusal.value.errno == errno.EROFS
+    standby("cp", "-r", "/fenced/d", "/beside/copy")
+    assert_equal(primary.root / "fenced", standby.root / "fenced")
+
+
+def test_refusals_delete_nothing(primary, standby, tmp_path):
+    def refusal(source, target, file=primary.file, *flags):
+        return standby("mirror", "run", source, target, "--from", file, *flags, fails=True)
+
+    primary("mkdir", "-p", "/one/kept", "/two")
+    standby("mkdir", "-p", "/used/kept")
+    primary("user", "add", "ben", "--out", tmp_path / "ben.toml")
+    snapshot = standby.mirror(primary, "/one")["snapshot"]
+    assert "is not empty" in refusal("/one", "/used", primary.file, "--resync")
+    assert "is the mirror of /one" in refusal("/two", "/one", primary.file, "--every=1s")
+    assert "is the mirror of /one" in refusal("/two", "/one/kept")
+    assert "same cluster" in refusal("/used", "/one", standby.file)
+    assert "not an admin" in refusal("/one", "/one", tmp_path / "ben.toml")
+    with Dev(tmp_path) as third:
+        third("mkdir", "/one")
+        assert "check --from" in refusal("/one", "/one", third.file, "--resync")
+    assert "promote that first" in primary("mirror", "run", "/one", "/one", "--from", standby.file, "--resync", fails=True)
+    assert "promote it first" in standby("mirror", "forget", "/one", fails=True)
+    primary("mirror", "forget", "/one")
+    primary("mv", "/one/kept", "/one/new")
+    assert "no longer has the snapshot" in refusal("/one", "/one")
+    standby("stat", "/used/kept", "/one/kept")
+    standby.mirror(primary, "/one", "--resync", "--keep=1")
+    assert_equal(primary.root / "one", standby.root / "one")
+    standby("stat", f"/one/.snapshot/{snapshot}/kept")
+
+
+def test_lag_is_a_problem_and_a_promotion_stops_the_service(primary, standby):
+    def is_behind(site):
+        return any("mirror of /lag" in problem for problem in site.json("status")["problems"])
+
+    primary("mkdir", "/lag")
+    standby.mirror(primary, "/lag", "--max-lag=1s")
+    eventually(lambda: is_behind(primary) and is_behind(standby), 30)
+    words = "mirror", "run", "/lag", "/lag", "--from", primary.file, "--every=1s"
+    with standby.running(*words) as service:
+        assert service.stdout.readline() and service.stdout.readline()
+        assert not is_behind(primary) and not is_behind(standby)
+        assert standby.json("mirror", "status", "/lag")[0]["state"] == "current"
+        standby("mirror", "promote", "/lag")
+        assert service.wait(60) == 1
+    standby("mkdir", "/lag/own")
+    assert "was promoted" in standby(*words, fails=True)
+
+
+def test_sync_copies_between_clusters(primary, standby, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    (tmp_path / "quarry").mkdir()
+    shutil.copy(standby.file, tmp_path / "quarry/far.toml")
+    primary("mkdir", "/synced", "/unsynced")
+    for seed in range(2):
+        change(primary.root / "synced", primary.root / "unsynced", random.Random(seed), 80)
+        primary("sync", "--delete", "quarry:///synced", "quarry://far/synced")
+        assert_equal(primary.root / "synced", standby.root / "synced")
+    primary("check", "quarry://far/synced", "quarry:///synced")
+    assert "quarry:///typo/x" in primary("sync", "quarry:///synced", "quarry://typo/x", fails=True)
