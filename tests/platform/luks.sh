@@ -9,7 +9,7 @@ mount -t sysfs sys /sys
 for dir in /run /mnt; do mount -t tmpfs tmpfs $dir; done
 mkdir /run/lib /mnt/{ext4,btrfs,closed}
 ln -s /usr/lib/uml/modules /run/lib/modules
-modprobe -d /run -a loop dm-crypt xts ecb aes_generic btrfs
+modprobe -d /run -a loop aes_generic cbc ecb xts hmac sha256_generic dm-crypt btrfs
 ip link set lo up
 hostname localhost
 
@@ -35,7 +35,6 @@ for _ in $(seq 60); do
     [ ! -e /mnt/closed/disk ]
     kill -KILL %1 %2
     wait
-    echo passed
-    exit
+    exec echo passed
   fi
 done

@@ -21,7 +21,7 @@ def test_fscrypt(tmp_path):
     run("fscrypt", "setup", "--quiet", top)
     for name in "site", "disk", "empty":
         (top / name).mkdir()
-        run("fscrypt", "encrypt", "--quiet", top / name, "--source=raw_key", f"--key={key}", f"--name={name}")
+        run("fscrypt", "encrypt", "--quiet", "--source=raw_key", f"--key={key}", f"--name={name}", top / name)
     (top / "control").write_text("a-plain-marker")
 
     def reported():
@@ -29,7 +29,8 @@ def test_fscrypt(tmp_path):
 
     def configure(*disks):
         config = site.folder / "dataserver-1/dataserver.toml"
-        config.write_text(re.sub(r"(?m)^disks.*$", f"disks = {[str(top / disk) for disk in disks]}", config.read_text()))
+        tables = "".join(f"[[disks]]\npath = '{top / disk}'\n" for disk in disks)
+        config.write_text(config.read_text().split("[[disks]]")[0] + tables)
 
     with Servers(top / "site", "--disk", top / "disk") as site:
         for count in 1, 1000, 200_000:
@@ -65,7 +66,7 @@ def test_fscrypt(tmp_path):
             if is_in_use:
                 run("fscrypt", "lock", top / "disk", fails=True)
                 eventually(lambda: "locked" in str(site.json("disk", "list")[0]["failed"]), 20)
-            run("fscrypt", "unlock", top / "disk", f"--key={key}")
+            run("fscrypt", "unlock", f"--key={key}", top / "disk")
             eventually(lambda: site.json("disk", "list")[0]["up"], 120)
             assert site("cat", f"/{MARKER}-200000") == MARKER * 200_000
 

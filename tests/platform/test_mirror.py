@@ -124,6 +124,21 @@ def test_the_cost_follows_the_change(primary, standby):
     assert len(standby.snapshots("/cost")) == 2
 
 
+def test_links_out_of_the_tree_and_very_long_paths(primary, standby):
+    def shell(script):
+        run("bash", "-ec", script, cwd=primary.root)
+        standby.mirror(primary, "/odd")
+
+    shell("mkdir -p odd/a; echo 1 > outer; ln outer odd/one; ln outer odd/a/two")
+    for script in "echo 2 >> outer", "ln outer odd/three; mv odd/one odd/a", "rm outer; chmod 600 odd/three":
+        shell(script)
+        assert_equal(primary.root / "odd", standby.root / "odd")
+    descend = f"cd odd; for _ in {{1..20}}; do mkdir -p {'n' * 250}; cd -P n*; done; "
+    shell(descend + "echo 1 > file")
+    shell(descend + "echo 2 >> file")
+    assert run("bash", "-ec", descend + "cat file", cwd=standby.root) == "1\n2\n"
+
+
 def test_settings_follow_the_source_even_over_its_quota(primary, standby):
     primary("mkdir", "-p", "/settings/a")
     primary("quota", "set", "/settings/a", "--bytes", "1K")
@@ -150,7 +165,7 @@ def test_only_the_mirror_changes_the_target(primary, standby):
     standby("mkdir", "--shard", 1, "/beside")
     standby("snapshot", "hold", "/fenced", snapshot, "mirror", "--release")
     for command in (
-        "mkdir /fenced/x", "put - /fenced/d/f", "append - /fenced/d/f", "rm -r /fenced/d", "chmod 777 /fenced/d/f",
+        "mkdir /fenced/x", "put - /fenced/d/f", "append /fenced/d/f", "rm -r /fenced/d", "chmod 777 /fenced/d/f",
         "mv /fenced/d/f /", "mv /beside /fenced", "mv /fenced /moved", "ln /fenced/d/f /beside/f",
         "quota set /fenced --bytes 1G", "snapshot create /fenced", f"snapshot delete /fenced {snapshot}",
         "schedule add /fenced --every 1d", "counter add /fenced/d/c 1", "rm -r --snapshots /fenced",

@@ -6,6 +6,7 @@ import queue
 import struct
 import threading
 import time
+from contextlib import suppress
 
 import pytest
 from harness import MIB, eventually, run
@@ -30,8 +31,12 @@ class Link:
             run(*prefix, "ip", "link", "set", name, "up", "txqueuelen", 20000)
         for source, target in ends, reversed(ends):
             packets = queue.SimpleQueue()
-            threading.Thread(target=self.receive, args=(source, packets), daemon=True).start()
-            threading.Thread(target=self.deliver, args=(target, packets), daemon=True).start()
+            for work, end in (self.receive, source), (self.deliver, target):
+                threading.Thread(target=self.until_removed, args=(work, end, packets), daemon=True).start()
+
+    def until_removed(self, work, *arguments):
+        with suppress(OSError):
+            work(*arguments)
 
     def receive(self, end, packets):
         while packet := os.read(end, 1 << 16):
@@ -66,7 +71,7 @@ def test_a_distant_source(tmp_path, link):
             for number in range(3000):
                 (top / f"tree/{number % 300}").mkdir(parents=True, exist_ok=True)
                 (top / f"tree/{number % 300}/{number}").write_bytes(os.urandom(4096))
-            primary("volume", "create", "/data/volume", "10G")
+            primary("volume", "create", "/data/volume", "--size=10G")
             with (top / "volume").open("r+b", buffering=0) as volume:
                 for offset in range(0, 10 << 30, MIB):
                     os.pwrite(volume.fileno(), os.urandom(4096), offset)

@@ -1,5 +1,6 @@
 """Follows the runbooks for a lost site and a stolen key."""
 
+import base64
 import os
 import re
 import shutil
@@ -84,9 +85,15 @@ def test_stolen_key(tmp_path):
         key, join = site.json("user", "key", "add", "anna"), site.json("cluster", "join-token")["token"]
         with site.running(*hdfs) as gateway:
             assert gateway.stdout.readline()
-            token = web("op=GETDELEGATIONTOKEN&user.name=anna").split('"')[-2]
+            site("gateway", "hdfs", "token", "--user=anna", "--out", tmp_path / "token")
+            # The first token follows a header of six bytes and its alias.
+            stored = (tmp_path / "token").read_bytes()
+            start = end = 7 + stored[6]
+            for _ in range(4):
+                end += 1 + stored[end]
+            token = base64.urlsafe_b64encode(stored[start:end]).decode().rstrip("=")
             assert "DIRECTORY" in web(f"op=GETFILESTATUS&delegation={token}")
-        signing = site.json("keys", "status")["accepted"]
+        signing = site.json("keys", "status")["accepted_keys"]
         site("metaserver", "checkpoint", tmp_path / "before")
         site.stop()
         stolen = shutil.copytree(site.folder, tmp_path / "stolen")
@@ -104,7 +111,10 @@ def test_stolen_key(tmp_path):
         site("put", "/bin/bash", "/data/new")
         for name in "old", "new":
             run("quarry", "--cluster", tmp_path / "anna.toml", "check", "/bin/bash", f"/data/{name}")
-        assert not set(signing) & set(site.json("keys", "status")["accepted"])
+        assert not set(signing) & set(site.json("keys", "status")["accepted_keys"])
+        shutil.copy(site.folder / "metaserver-1/authority.pem", tmp_path / "new-authority.pem")
+        step("Metaservers", META=site.folder / "metaserver-3")
+        site.start("metaserver-3")
         run("quarry", "cert", "issue", "--authority", stolen / "metaserver-3/authority.pem", "--out", stolen / "client.toml")
         for file in tmp_path / "old.toml", stolen / "client.toml":
             assert "not signed" in run("quarry", "--cluster", file, "ls", "/", fails=True)

@@ -149,10 +149,15 @@ impl Ends {
         }
         let newest = &self.target.snapshots.last()?.name;
         let is_in_source = |name: &[u8]| named(&self.source.snapshots, name).is_some();
-        let can_resume = state
-            .round
-            .as_ref()
-            .is_some_and(|round| is_in_source(round.name.as_bytes()));
+        let has_base = |(at, _)| {
+            self.source
+                .snapshots
+                .iter()
+                .any(|snapshot| snapshot.at == at)
+        };
+        let can_resume = state.round.as_ref().is_some_and(|round| {
+            is_in_source(round.name.as_bytes()) && round.base.is_none_or(has_base)
+        });
         (!is_in_source(newest) && !can_resume)
             .then(|| format!("the source no longer has the snapshot {}", shown(newest)))
     }

@@ -58,7 +58,7 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
     let baseline = verdict::Stored::measure(drill)?;
     let mut thrasher = Thrasher {
         frontends: Frontends::start(drill)?,
-standby: mirror::Standby::start(drill)?,
+        standby: mirror::Standby::start(drill)?,
         workers: Workers::start(drill, shape)?,
         drill,
         shape,
@@ -69,10 +69,12 @@ standby: mirror::Standby::start(drill)?,
     while Instant::now() < end {
         match deck.pop() {
             Some(round) => {
-thrasher.standby.keep_running(thrasher.drill)?;
-thrasher.play(round)?;
-if deck.is_empty() { thrasher.fail_the_mirror()?; }
-}
+                thrasher.standby.keep_running(thrasher.drill)?;
+                thrasher.play(round)?;
+                if deck.is_empty() {
+                    thrasher.fail_the_mirror()?;
+                }
+            }
             None => {
                 deck = Round::deck()?;
                 deck.shuffle(&mut thrasher.drill.random);

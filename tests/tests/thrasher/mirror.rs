@@ -40,27 +40,45 @@ fn run(drill: &Drill, user: &str, words: &str) -> Result<()> {
 fn snapshots(drill: &Drill, user: &str) -> Result<BTreeSet<String>> {
     let listed = ok(&mut admin::command(drill, user, "snapshot list /tree"))?;
     let listed = String::from_utf8(listed.stdout)?;
-    Ok(listed.split_whitespace().filter(|word| word.starts_with("mirror-")).map(Into::into).collect())
+    Ok(listed
+        .split_whitespace()
+        .filter(|word| word.starts_with("mirror-"))
+        .map(Into::into)
+        .collect())
 }
 
 impl Standby {
     pub fn start(drill: &Drill) -> Result<Standby> {
-        let mut dev = admin::command(drill, ADMIN, "dev --dir standby --dataservers 1 --shards 2 --processes --no-dashboard");
-        dev.env("XDG_CONFIG_HOME", drill.local().join("standby-config")).stderr(admin::log(drill, "standby")?);
-        Ok(Standby { mirror: None, _cluster: Process(start_and_wait(&mut dev)?), verified: BTreeSet::new() })
+        let mut dev = admin::command(
+            drill,
+            ADMIN,
+            "dev --dir standby --dataservers 1 --shards 2 --processes --no-dashboard",
+        );
+        dev.env("XDG_CONFIG_HOME", drill.local().join("standby-config"))
+            .stderr(admin::log(drill, "standby")?);
+        Ok(Standby {
+            mirror: None,
+            _cluster: Process(start_and_wait(&mut dev)?),
+            verified: BTreeSet::new(),
+        })
     }
 
     /// Kills the mirror, and holds the source's snapshots so that the next run leaves them for the comparison.
     fn kill(&mut self, drill: &Drill) -> Result<()> {
         self.mirror = None;
         let all = snapshots(drill, "root")?;
-        all.difference(&self.verified).try_for_each(|name| run(drill, "root", &format!("snapshot hold /tree {name}")))
+        all.difference(&self.verified)
+            .try_for_each(|name| run(drill, "root", &format!("snapshot hold /tree {name}")))
     }
 
     fn restart(&mut self, drill: &Drill, flags: &[&str]) -> Result<()> {
         self.kill(drill)?;
         let mut mirror = admin::command(drill, ADMIN, RUN);
-        mirror.args(flags).gid(GROUP).stdout(admin::log(drill, "mirror")?).stderr(admin::log(drill, "mirror")?);
+        mirror
+            .args(flags)
+            .gid(GROUP)
+            .stdout(admin::log(drill, "mirror")?)
+            .stderr(admin::log(drill, "mirror")?);
         self.mirror = Some(Process(mirror.spawn()?));
         Ok(())
     }
@@ -78,21 +96,40 @@ impl Standby {
         self.kill(drill)?;
         run(drill, ADMIN, RUN)?;
         self.kill(drill)?;
-        let mount = |user, name| Mount::new(admin::command(drill, user, "mount"), &drill.local().join(name));
+        let mount = |user, name| {
+            Mount::new(
+                admin::command(drill, user, "mount"),
+                &drill.local().join(name),
+            )
+        };
         let _mounts = [mount("root", "mirrored")?, mount(ADMIN, "mirror")?];
         let all = snapshots(drill, ADMIN)?;
         ensure!(all != self.verified, "the standby has no new snapshot");
         for name in all.difference(&self.verified) {
             // The attribute that holds an ETag names the inode.
             let output = ok(Command::new("rsync")
-                .args(["-niaHAXc", "--delete", "--modify-window=-1", "-f-x user.s3.object", "-f-x system.*"])
+                .args([
+                    "-niaHAXc",
+                    "--delete",
+                    "--modify-window=-1",
+                    "-f-x user.s3.object",
+                    "-f-x system.*",
+                ])
                 .args(["mirrored", "mirror"].map(|mount| format!("{mount}/tree/.snapshot/{name}/")))
                 .current_dir(drill.local()))?;
-            ensure!(output.stdout.is_empty(), "{name} differs: {}", String::from_utf8_lossy(&output.stdout));
+            ensure!(
+                output.stdout.is_empty(),
+                "{name} differs: {}",
+                String::from_utf8_lossy(&output.stdout)
+            );
             drill.say(&format!("{name} equals its source"));
         }
         for name in snapshots(drill, "root")?.difference(&self.verified) {
-            run(drill, "root", &format!("snapshot hold /tree {name} --release"))?;
+            run(
+                drill,
+                "root",
+                &format!("snapshot hold /tree {name} --release"),
+            )?;
         }
         self.verified = all;
         Ok(())
@@ -100,7 +137,10 @@ impl Standby {
 
     pub fn follow_restore(&mut self, drill: &Drill) -> Result<()> {
         let refusal = admin::command(drill, ADMIN, RUN).output()?;
-        ensure!(String::from_utf8_lossy(&refusal.stderr).contains("was restored"), "{refusal:?}");
+        ensure!(
+            String::from_utf8_lossy(&refusal.stderr).contains("was restored"),
+            "{refusal:?}"
+        );
         run(drill, ADMIN, &format!("{RUN} --resync")).context("resync")
     }
 }
@@ -118,9 +158,15 @@ impl Thrasher<'_> {
 
         self.standby.keep_running(self.drill)?;
         self.sleep(0.2..1.0);
-        let nft = |drill: &Drill, rules: &str| ok(drill.hosts.on(CLIENTS, "nft".as_ref()).arg(rules));
+        let nft =
+            |drill: &Drill, rules: &str| ok(drill.hosts.on(CLIENTS, "nft".as_ref()).arg(rules));
         let rule = format!("meta skgid {GROUP} oifname wire drop");
-        nft(self.drill, &format!("table ip mirror {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"))?;
+        nft(
+            self.drill,
+            &format!(
+                "table ip mirror {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"
+            ),
+        )?;
         self.sleep(1.0..4.0);
         nft(self.drill, "delete table ip mirror")?;
 

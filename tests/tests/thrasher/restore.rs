@@ -62,6 +62,6 @@ impl Thrasher<'_> {
         (1..self.shape.shards).try_for_each(|shard| {
             admin::run(drill, &format!("shard move {shard} --on {}", ids.join(",")))
         })?;
-self.standby.follow_restore(drill)
+        self.standby.follow_restore(drill)
     }
 }
