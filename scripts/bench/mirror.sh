@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Measures a mirror beside `put -r`, and beside rsync between mounts of the same two clusters. Run it as root.
 #
-#   scripts/bench/mirror.sh QUARRY [TREE]     default: /usr/share
+#   scripts/bench/mirror.sh QUARRY [TREE]     default: /usr/include
 #
 # QUARRY_BENCH_DIR selects the directory for the clusters (default: /var/tmp).
 set -euo pipefail
-quarry=$(realpath "$1") tree=$(realpath "${2:-/usr/share}")
+quarry=$(realpath "$1") tree=$(realpath "${2:-/usr/include}")
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
@@ -14,22 +14,27 @@ scratch=$(mktemp -d "${QUARRY_BENCH_DIR:-/var/tmp}/quarry-mirror.XXXXXX")
 cd "$scratch"
 export XDG_CONFIG_HOME=$scratch QUARRY_CLUSTER=$scratch/standby/client.toml
 
-clean_up() {
+remove_clusters() {
   for site in primary standby; do
-    "$quarry" umount "$site.mount" || true
-    "$quarry" dev stop --dir "$site" >/dev/null || true
+    [ -e $site ] || continue
+    "$quarry" umount $site.mount || true
+    "$quarry" dev stop --dir $site >/dev/null || true
+    rm -rf $site
   done
-  rm -rf --one-file-system "$scratch"
 }
-trap clean_up EXIT
-for site in primary standby; do
-  mkdir $site.mount
-  "$quarry" dev --dir $site --detach --no-dashboard >/dev/null
-  "$quarry" --cluster $site/client.toml mount $site.mount
-done
+trap 'remove_clusters; rm -rf --one-file-system "$scratch"' EXIT
+
+new_clusters() {
+  remove_clusters
+  for site in primary standby; do
+    mkdir -p $site.mount
+    "$quarry" dev --dir $site --detach --no-dashboard >/dev/null
+    "$quarry" --cluster $site/client.toml mount $site.mount
+  done
+}
 
 primary() { "$quarry" --cluster primary/client.toml "$@"; }
-measure() { /usr/bin/time -f "$1: %e s, %M KiB" "${@:2}" 2>&1 >/dev/null; }
+measure() { /usr/bin/time -f "$1: %e s, %M KiB" "${@:2}" >/dev/null; } 2>&1
 mirror() { measure "$1, mirror" "$quarry" mirror run "/$2" "/${3:-$2}" --from primary/client.toml; }
 both() {
   mirror "$@"
@@ -45,8 +50,9 @@ mkdir small large
 cp -a "$tree" small/top
 for number in 1 2 3 4; do head -c 128M /dev/urandom >large/$number; done
 echo "$(find small -type f | wc -l) files, $(du -sm --apparent-size small | cut -f1) MiB"
-primary put -r small large / 2>/dev/null
-for name in small large; do
+for name in large small; do
+  new_clusters
+  primary put -r $name / 2>/dev/null
   for run in 1 2 3; do
     sync
     measure "first copy of $name files, put -r" "$quarry" put -r $name /$name-put-$run
@@ -60,8 +66,9 @@ both "100 changes" small
 primary mv /small/top /small/renamed
 both "rename" small
 
+new_clusters
 primary mkdir /volumes
-primary cp /large/1 /volumes/disk
+primary put large/1 /volumes/disk
 primary truncate -s 10G /volumes/disk
 both "first copy of a volume" volumes
 dd if=/dev/urandom of=primary.mount/volumes/disk bs=4K seek=999 count=1 conv=notrunc status=none

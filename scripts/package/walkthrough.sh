@@ -104,6 +104,17 @@ admin 'quarry user add hdfs-gateway --gateway --out gateway.toml
   systemctl enable --now quarry-hdfs-gateway'
 eventually admin 'quarry gateway hdfs config | grep 192.0.2.1:8020'
 
+step "a mirror runs as a service, and stops when it is promoted"
+admin 'quarry dev --detach --dir primary --dataservers 1 --no-dashboard
+  quarry --cluster primary/client.toml put /etc/os-release /home
+  install -D -m 600 -o quarry-mirror primary/client.toml /var/lib/quarry/mirror/source.toml
+  install -m 600 -o quarry-mirror mycluster/client.toml /var/lib/quarry/mirror
+  printf "SOURCE_DIR=/home\nTARGET_DIR=/the copy\nEVERY=1s\n" >/etc/quarry/mirror-home.env
+  systemctl start quarry-mirror@home'
+eventually admin 'quarry mirror promote "/the copy"'
+eventually admin 'systemctl is-failed quarry-mirror@home'
+admin 'quarry cat "/the copy/os-release" | cmp - /etc/os-release; quarry dev stop --dir primary; systemctl reset-failed'
+
 step "a machine with the tarball joins with a token"
 token=$(admin 'quarry cluster join-token --role dataserver')
 on node4 "tar -xf quarry-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
