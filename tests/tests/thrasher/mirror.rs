@@ -65,7 +65,11 @@ impl Standby {
 
     /// Kills the mirror, and holds the source's snapshots so that the next run leaves them for the comparison.
     fn kill(&mut self, drill: &Drill) -> Result<()> {
-        self.mirror = None;
+        if self.mirror.take().is_some() {
+            // Its last request may still be waiting to take a snapshot. These wait for the same locks.
+            run(drill, "root", "snapshot create /tree barrier")?;
+            run(drill, "root", "snapshot delete /tree barrier")?;
+        }
         let all = snapshots(drill, "root")?;
         all.difference(&self.verified)
             .try_for_each(|name| run(drill, "root", &format!("snapshot hold /tree {name}")))

@@ -9,6 +9,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::time::Nanos;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, WriteChunk};
+use quarry_common::wire::meta::View;
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
 use std::fs::File;
 use std::sync::Arc;

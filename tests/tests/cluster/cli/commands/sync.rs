@@ -2,7 +2,6 @@
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile, Location, SyncOptions, Transfer, TreeOptions};
-use quarry_common::Code;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
 use quarry_tests::cluster::{Dev, Sandbox};
