@@ -129,3 +129,14 @@ pub fn lose_client(site: &mut Site, signal: Signal) -> Result<()> {
     client.wait()?;
     taken
 }
+
+/// Makes the site the standby of a cluster that then stops.
+pub fn lose_primary(site: &mut Site) -> Result<()> {
+    let primary = quarry_tests::cluster::Sandbox::start(1)?;
+    let from = primary.dev.client_file();
+    site.ok(&format!(
+        "mirror run /home /copy --max-lag 1s --from {}",
+        from.display()
+    ))?;
+    primary.end()
+}

@@ -87,6 +87,10 @@ mod long {
             3, |site| faults::corrupt(site, 3) => Critical("no disk has a good replica", "QuarryProblem");
         certificate_expires: "A dataserver is off for more than 30 days, or a client file is unused for more than 121",
             3, faults::expire_certificate => Warning("is down", "QuarryDataserverDown");
+        primary_is_lost: "The whole site is lost",
+            3, faults::lose_primary => Warning("the mirror of /copy", "QuarryMirrorBehind");
+        metaserver_is_stolen: "A disk or a metaserver is stolen",
+            3, |site| faults::lose_metaservers(site, 1) => Warning("is not responding", "QuarryMetaserverDown");
         everything_restarts: "The whole cluster loses power",
             3, faults::restart_everything => Healthy;
         client_crashes: "A client or mount crashes",
