@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const KEY: &[u8] = b"mirror_fences";
 
 /// The token of each target directory.
-#[derive(Default, Serialize, Deserialize)]
-struct Fences(BTreeMap<InodeId, u64>);
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Fences(BTreeMap<InodeId, u64>);
 
 impl Record for Fences {
     const WHAT: &'static str = "the fences of mirrors";

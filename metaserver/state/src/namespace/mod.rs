@@ -4,7 +4,8 @@ pub mod access;
 pub mod acls;
 pub mod atimes;
 pub(crate) mod depth;
-pub(crate) mod fences;
+#[doc(hidden)]
+pub mod fences;
 pub mod hidden_directories;
 pub mod names;
 pub mod placement;
