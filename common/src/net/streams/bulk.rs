@@ -1,6 +1,7 @@
 //! Bulk data streams. Headers are small and read whole. Data is returned in the buffers in which it arrived, or
 //! gathered into an aligned buffer for a caller that would have to copy it anyway.
 
+use super::write::write_all;
 use crate::error::{Code, Error, Result};
 use crate::net::connection::{EndCode, refuse, stream_failure};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -183,7 +184,7 @@ impl BulkWriter {
     /// # Errors
     /// `Disconnected`: the peer stopped the stream, or the connection broke.
     pub async fn write_pieces(&mut self, pieces: &mut [Bytes]) -> Result<()> {
-        self.send.write_all_chunks(pieces).await.map_err(failed)
+        write_all(&mut self.send, pieces).await.map_err(failed)
     }
 
     /// Writes one piece; see [`BulkWriter::write_pieces`].

@@ -7,3 +7,4 @@ pub(super) mod message;
 pub(super) mod meta_call;
 pub(super) mod request;
 pub(super) mod serve;
+mod write;

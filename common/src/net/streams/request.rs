@@ -1,6 +1,7 @@
 //! The client side of a request stream: many concurrent calls, with replies in any order.
 
 use super::frames::{Frame, FrameReader, FrameWriter, check_len};
+use super::write::write_all;
 use crate::error::{Code, Error, Result};
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::net::connection::{Connection, EndCode, StreamType, refuse, stream_failure};
@@ -229,7 +230,7 @@ async fn write_frames(
         {
             writer.push(frame)?;
         }
-        send.write_all_chunks(&mut writer.take())
+        write_all(send, &mut writer.take())
             .await
             .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
     }

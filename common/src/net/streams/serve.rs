@@ -2,6 +2,7 @@
 
 use super::frames::{Frame, FrameReader, FrameWriter};
 use super::request::{GATHERED_LEN_MAX, MANY, PIECE_LEN_MAX};
+use super::write::write_all;
 use crate::error::{Code, Error, Result};
 use crate::net::connection::{EndCode, refuse, stream_failure};
 use crate::task::{self, poll_once};
@@ -147,7 +148,7 @@ async fn write_answers(
             places.push(place);
         }
         // Only now: answers that the peer does not read must stop its requests, not fill memory.
-        send.write_all_chunks(&mut writer.take())
+        write_all(send, &mut writer.take())
             .await
             .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
         places.clear();

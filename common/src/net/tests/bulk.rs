@@ -109,3 +109,27 @@ async fn a_reset_is_no_end() {
     let error = soon(reader.read_small_or_end(1)).await.unwrap_err();
     assert_eq!(error.code, Code::Disconnected);
 }
+
+#[tokio::test]
+async fn a_write_fails_if_the_peer_stops_the_stream_while_both_windows_are_full() {
+    let (mut writer, mut reader, pair) = stream().await;
+    // The stream's type has taken one byte of its window.
+    let filling = writer.write(vec![0; profile::BUFFER_LEN - 1].into());
+    soon(filling).await.unwrap();
+    pair.ours.set_send_window(0);
+    let stopping = async {
+        let stops = || pair.ours.stats().frame_rx.stop_sending;
+        let before = stops();
+        reader.stop(false);
+        while stops() == before {
+            tokio::task::yield_now().await;
+        }
+        // The writer is polled once more before the send window opens.
+        tokio::task::yield_now().await;
+        pair.ours.set_send_window(profile::BUFFER_LEN as u32);
+    };
+    let writing = tokio::spawn(async move { writer.write("more".into()).await });
+    soon(stopping).await;
+    let error = soon(writing).await.unwrap().unwrap_err();
+    assert_eq!(error.code, Code::Disconnected);
+}
