@@ -142,7 +142,7 @@ def test_links_out_of_the_tree_and_very_long_paths(primary, standby):
 def test_settings_follow_the_source_even_over_its_quota(primary, standby):
     primary("mkdir", "-p", "/settings/a")
     primary("quota", "set", "/settings/a", "--bytes", "1K")
-    primary("policy", "set", "/settings/a", "undelete=7d")
+    primary("policy", "set", "/settings/a", "undelete=7d", "redundancy=replicas")
     primary("schedule", "add", "/settings/a", "--every", "1d")
     standby.mirror(primary, "/settings")
     assert [one["paused"] for one in standby.json("schedule", "list", "/settings/a")] == [True]
@@ -150,7 +150,7 @@ def test_settings_follow_the_source_even_over_its_quota(primary, standby):
     primary("quota", "set", "/settings/a", "--bytes", "1M")
     primary("put", "-", "/settings/a/file", input="x" * 5000)
     primary("quota", "set", "/settings/a", "--bytes", "2K")
-    primary("policy", "set", "/settings/a", "undelete=inherit")
+    primary("policy", "set", "/settings/a", "undelete=inherit", "redundancy=inherit")
     primary("schedule", "remove", "/settings/a")
     standby.mirror(primary, "/settings")
     for words in ("quota", "get"), ("policy", "get"), ("schedule", "list"):
@@ -169,6 +169,7 @@ def test_only_the_mirror_changes_the_target(primary, standby):
         "mv /fenced/d/f /", "mv /beside /fenced", "mv /fenced /moved", "ln /fenced/d/f /beside/f",
         "quota set /fenced --bytes 1G", "snapshot create /fenced", f"snapshot delete /fenced {snapshot}",
         "schedule add /fenced --every 1d", "counter add /fenced/d/c 1", "rm -r --snapshots /fenced",
+        "policy set /fenced redundancy=replicas", "policy set /fenced/d redundancy=replicas",
     ):  # fmt: skip
         assert "read-only" in standby(*command.split(), input="other", fails=True), command
     with pytest.raises(OSError) as refusal:

@@ -3,13 +3,18 @@
 use super::caller::Peer;
 use crate::serve::ShardService;
 use quarry_common::Result;
-use quarry_common::wire::meta::MetaserverStatus;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, Members, Settings};
+use quarry_common::wire::meta::{Caller, MetaserverStatus};
 use quarry_metaserver_raft::GroupMember;
 use std::sync::Arc;
 
 impl ShardService {
-    pub(super) async fn admin(self: &Arc<Self>, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
+    pub(super) async fn admin(
+        self: &Arc<Self>,
+        peer: &Peer,
+        act_as: Option<Caller>,
+        op: AdminOp,
+    ) -> Result<AdminReply> {
         // These are also open to servers and join tokens, and check the peer themselves.
         if !matches!(
             op,
@@ -44,7 +49,11 @@ impl ShardService {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Metaservers(self.metaservers().await?))
             }
-            op => self.require_cluster()?.cluster_admin(peer, op).await,
+            op => {
+                self.require_cluster()?
+                    .cluster_admin(peer, act_as, op)
+                    .await
+            }
         }
     }
 

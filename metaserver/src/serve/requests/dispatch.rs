@@ -192,7 +192,7 @@ impl ShardService {
             }
             MetaBody::Admin(op) => {
                 let event = self.audit_admin(peer, &op).await;
-                let reply = self.admin(peer, op).await;
+                let reply = self.admin(peer, request.act_as, op).await;
                 if let (Some(event), Err(error)) = (event, &reply) {
                     self.audit_admin_failure(event, error).await;
                 }

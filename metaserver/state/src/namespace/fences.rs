@@ -49,12 +49,29 @@ impl Fences {
         Ok(false)
     }
 
+    /// Whether the caller has a current token. An outdated token is an error.
+    fn exempt(&self, caller: &Caller) -> Result<bool> {
+        let mut tokens = self.0.values();
+        let is_current = tokens.any(|token| caller.has_claim(Claim::Mirror(*token)));
+        if is_mirror(caller) && !is_current {
+            let text = "the mirror was promoted, or another process has taken it over";
+            return Err(Error::new(Code::ReadOnly, text));
+        }
+        Ok(is_current)
+    }
+
     fn check(&self, txn: &Txn<'_>, inodes: Vec<InodeId>) -> OpResult<()> {
         match self.enclose(txn.state(), inodes).map_err(OpError::Broken)? {
             true => Err(read_only().into()),
             false => Ok(()),
         }
     }
+}
+
+fn is_mirror(caller: &Caller) -> bool {
+    caller
+        .claims()
+        .any(|claim| matches!(claim, Claim::Mirror(_)))
 }
 
 pub(crate) fn store(txn: &mut Txn<'_>, tokens: BTreeMap<InodeId, u64>) {
@@ -74,6 +91,15 @@ pub(crate) fn read_only() -> Error {
     )
 }
 
+/// Checks the change of a directory setting that is stored outside the tree. `ancestors` includes the directory.
+pub fn check_setting(state: &dyn KvRead, caller: &Caller, ancestors: &[InodeId]) -> Result<()> {
+    let fences = Fences::load(state)?;
+    match !fences.exempt(caller)? && ancestors.iter().any(|dir| fences.0.contains_key(dir)) {
+        true => Err(read_only()),
+        false => Ok(()),
+    }
+}
+
 /// Calls `run`, which applies `op`, and refuses the operation if the caller may not make its changes.
 pub(crate) fn enforce(
     txn: &mut Txn<'_>,
@@ -81,10 +107,7 @@ pub(crate) fn enforce(
     op: &Op,
     run: impl FnOnce(&mut Txn<'_>) -> OpResult<OpReply>,
 ) -> OpResult<OpReply> {
-    let is_mirror = caller
-        .claims()
-        .any(|claim| matches!(claim, Claim::Mirror(_)));
-    let is_open = txn.shard_state.has_mirrors == Some(false) && !is_mirror;
+    let is_open = txn.shard_state.has_mirrors == Some(false) && !is_mirror(caller);
     // The members of a list come here one by one.
     if is_open || txn.level() < FeatureLevel::V3 || matches!(op, Op::List { .. } | Op::Once { .. })
     {
@@ -92,16 +115,8 @@ pub(crate) fn enforce(
     }
     let fences = Fences::load(txn.state()).map_err(OpError::Broken)?;
     txn.shard_state.has_mirrors = Some(!fences.0.is_empty());
-    if fences
-        .0
-        .values()
-        .any(|token| caller.has_claim(Claim::Mirror(*token)))
-    {
+    if fences.exempt(caller)? {
         return run(txn);
-    }
-    if is_mirror {
-        let text = "the mirror was promoted, or another process has taken it over";
-        return Err(Error::new(Code::ReadOnly, text).into());
     }
     match op {
         // Users may hold any snapshot, and keep control of their own.

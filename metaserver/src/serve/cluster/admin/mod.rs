@@ -22,6 +22,7 @@ use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
+use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state::place::is_clean;
@@ -32,6 +33,7 @@ impl ClusterService {
     pub(in crate::serve) async fn cluster_admin(
         &self,
         peer: &Peer,
+        act_as: Option<Caller>,
         op: AdminOp,
     ) -> Result<AdminReply> {
         match op {
@@ -45,7 +47,7 @@ impl ClusterService {
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Dashboard(op) => self.dashboard_op(peer, op).await.map(AdminReply::Dashboard),
             AdminOp::Shards(op) => self.shards_op(peer, op).await.map(AdminReply::Shards),
-            AdminOp::Convert(op) => Box::pin(self.convert_op(peer, op))
+            AdminOp::Convert(op) => Box::pin(self.convert_op(peer, act_as, op))
                 .await
                 .map(AdminReply::Convert),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),

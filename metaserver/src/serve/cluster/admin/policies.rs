@@ -20,18 +20,24 @@ use quarry_metaserver_state::contents::conversion::Totals;
 use quarry_metaserver_state::contents::policies::{self, Change, PassRecord, Query};
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::namespace::fences;
 use std::collections::BTreeMap;
 
 impl ClusterService {
     /// Answers a client's request about conversion.
-    pub(super) async fn convert_op(&self, peer: &Peer, op: ConvertOp) -> Result<ConvertReply> {
+    pub(super) async fn convert_op(
+        &self,
+        peer: &Peer,
+        act_as: Option<Caller>,
+        op: ConvertOp,
+    ) -> Result<ConvertReply> {
         self.consensus.read_barrier().await?;
         let change = match op {
             ConvertOp::Status => return self.convert_status().await.map(ConvertReply::Status),
             ConvertOp::Skipped => return self.skipped().await.map(ConvertReply::Skipped),
             ConvertOp::Policy(dir) => return self.policy_of(dir).await.map(ConvertReply::Policy),
             ConvertOp::SetPolicy { dir, policy } => {
-                self.policy_change(&self.caller(peer, None, &[])?, dir, policy)
+                self.policy_change(&self.caller(peer, act_as, &[])?, dir, policy)
                     .await?
             }
             ConvertOp::ToReplicas(dir) => {
@@ -65,6 +71,7 @@ impl ClusterService {
     ) -> Result<Change> {
         self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
         let (owner, ancestors) = self.find_directory(dir).await?;
+        fences::check_setting(&*self.kv, caller, &ancestors)?;
         let is_in_subtree = ancestors
             .into_iter()
             .any(|dir| caller.has_claim(Claim::SuperuserOf(dir)));
