@@ -52,16 +52,16 @@ pub struct Counts {
     pub files: u64,
     /// Chunks in segments.
     pub small: u64,
-    /// Bytes of all of them.
+    /// The total length of all chunks in bytes.
     pub len: u64,
 }
 
 /// The index's record of a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentState {
-    /// Up to where it has been read.
+    /// The offset up to which the segment is indexed.
     pub read_until: u64,
-    /// Bytes of the records in it that entries lead to.
+    /// The bytes of its records that index entries point to.
     pub live: u64,
 }
 
@@ -91,17 +91,17 @@ fn record_len(len: u32) -> u64 {
 pub struct Index {
     db: DB,
     write_options: WriteOptions,
-    /// Made when the index turns out to be damaged: the next start does not trust it.
+    /// The marker file that is created when damage is detected, so that the next start rebuilds the index.
     mark: PathBuf,
-    /// Of the disk that is in use, which fails with its index.
+    /// Set after recovery. From then on, damage to the index fails the disk.
     health: OnceLock<Arc<Health>>,
-    /// Also the lock of every change: counts are stored with what they count.
+    /// This lock also serializes all changes, because the counts are written in the same batch as the entries.
     counts: Mutex<Counts>,
-    /// As they are stored; locked after `counts`.
+    /// A copy of the stored segment states. Locked after `counts`.
     segments: Mutex<BTreeMap<SegmentId, SegmentState>>,
     /// Locked last.
     removed: Mutex<Removed>,
-    /// Tests look around before the database is flushed.
+    /// A test hook that runs just before the database is flushed.
     #[cfg(test)]
     flushing: Mutex<Option<FlushHook>>,
 }
@@ -121,7 +121,7 @@ pub struct Brief {
 }
 
 impl Brief {
-    /// That of an entry.
+    /// Summarizes an entry.
     pub fn of(entry: &Entry) -> Brief {
         Brief {
             len: entry.len(),
@@ -131,7 +131,7 @@ impl Brief {
     }
 }
 
-/// An error of the index: derived data, so the remedy is always the same.
+/// The error for a damaged index. The index is derived data, so the remedy is always a rebuild.
 fn damaged(error: impl std::fmt::Display) -> Error {
     Error::new(
         Code::ChecksumMismatch,
@@ -139,7 +139,7 @@ fn damaged(error: impl std::fmt::Display) -> Error {
     )
 }
 
-/// What an error of the database means that says nothing about what is in it: no room, and too many open files.
+/// Recognizes the transient database errors, which do not imply damage: no space, and too many open files.
 fn passing(text: &str) -> Option<Error> {
     let (code, remedy) = if text.contains("No space left on device") {
         (Code::DiskFull, "free some space on the disk")
@@ -152,7 +152,7 @@ fn passing(text: &str) -> Option<Error> {
     Some(Error::new(code, text))
 }
 
-/// An error of the database when it is opened.
+/// Classifies a database error that occurs while opening the index.
 fn refused(error: rocksdb::Error) -> Error {
     let text = error.into_string();
     passing(&text).unwrap_or_else(|| damaged(text))
@@ -171,7 +171,7 @@ fn read_segments(db: &DB) -> Result<BTreeMap<SegmentId, SegmentState>> {
     Ok(segments)
 }
 
-/// Where the mark of a damaged index is: beside it.
+/// The path of the damage marker, next to the index directory.
 fn mark_path(folder: &Path) -> PathBuf {
     folder.with_extension("damaged")
 }
@@ -179,7 +179,8 @@ fn mark_path(folder: &Path) -> PathBuf {
 impl Index {
     /// Opens or creates the index in `folder` for the disk `identity`.
     ///
-    /// `ChecksumMismatch` means that it is to be moved away and rebuilt; `DiskFull` and `Overloaded` pass.
+    /// After `ChecksumMismatch` the caller must move the index away and rebuild it. `DiskFull` and `Overloaded` are
+    /// transient.
     pub fn open(folder: &Path, identity: DiskIdentity) -> Result<Index> {
         Index::open_with(folder, identity, &options::options())
     }
@@ -220,7 +221,7 @@ impl Index {
         })
     }
 
-    /// Forgets that an index in `folder` was damaged, once it was moved away.
+    /// Removes the damage marker, after the index in `folder` was moved away.
     pub fn clear_mark(folder: &Path) -> Result<()> {
         match std::fs::remove_file(mark_path(folder)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -230,13 +231,13 @@ impl Index {
         }
     }
 
-    /// From now on the disk is in use: damage of the index fails it. A start, which may build another one, is over.
+    /// Marks the end of recovery. The index can no longer be rebuilt in this run, so damage now fails the disk.
     pub fn begin_use(&self, health: Arc<Health>) {
         self.health.get_or_init(|| health);
     }
 
-    /// An error of the index: the next start rebuilds it. In use nobody can say any more what is on the disk and what is
-    /// not: an error of a chunk it must not seem to be.
+    /// Marks the index as damaged, so that the next start rebuilds it. After recovery this also fails the disk: its
+    /// contents are now unknown, and callers must not mistake the error for a single bad or missing chunk.
     fn damaged(&self, error: impl std::fmt::Display) -> Error {
         let error = damaged(error);
         if let Err(unmarked) = std::fs::write(&self.mark, &error.text) {
@@ -251,7 +252,7 @@ impl Index {
         }
     }
 
-    /// An error of the database in use.
+    /// Classifies a database error that occurs while the index is open.
     fn refused(&self, error: rocksdb::Error) -> Error {
         let text = error.into_string();
         passing(&text).unwrap_or_else(|| self.damaged(text))
@@ -259,7 +260,8 @@ impl Index {
 
     /// The entry of a chunk.
     pub fn get(&self, name: ChunkName) -> Result<Option<Entry>> {
-        // In this order: a file may take the place of a record between the two looks, and never the other way round.
+        // Look up the record first, so that the chunk is found even if a file replaces its record between the two
+        // lookups. A record never replaces an existing file.
         for kind in [SMALL, FILE] {
             if let Some(bytes) = self
                 .db
@@ -296,7 +298,7 @@ impl Index {
         spoiled.unwrap();
     }
 
-    /// Puts something where the chunks of a folder end that is none of them.
+    /// Inserts a malformed key after the entries of a folder.
     #[cfg(test)]
     pub fn spoil_folder(&self, folder: u8) {
         let at = [FILE, folder, 0xff];
@@ -310,8 +312,8 @@ impl Index {
         self.write(&[], entries, None)
     }
 
-    /// Stores entries, and that their segment has been read up to a position. The chunks have none, but for those of
-    /// `replaced`, whose entries go in the same moment.
+    /// Atomically stores entries, and the offset up to which their segment is indexed. Only the chunks in
+    /// `replaced` may already have entries, which the same write removes.
     pub fn put_segment(
         &self,
         replaced: &[ChunkName],
@@ -322,7 +324,7 @@ impl Index {
         self.write(replaced, entries, Some((segment, read_until)))
     }
 
-    /// Stores the entry of a chunk in place of the one it has, if it has one.
+    /// Stores a chunk's entry, replacing any existing one.
     pub fn replace(&self, name: ChunkName, entry: Entry) -> Result<()> {
         self.write(&[name], &[(name, entry)], None)
     }
@@ -332,7 +334,8 @@ impl Index {
         self.write(&[name], &[], None)
     }
 
-    /// All of it at once: who looks meanwhile finds a chunk that is replaced with one of its two entries.
+    /// Applies all changes atomically, so a concurrent reader finds a replaced chunk under its old or its new
+    /// entry.
     fn write(
         &self,
         removed: &[ChunkName],
@@ -394,13 +397,14 @@ impl Index {
             .map_err(|error| self.refused(error))?;
         *counts = changed;
         segments.extend(touched);
-        // Not before the change: what is made durable meanwhile may be without it.
+        // Record the removals after the write. Otherwise a concurrent flush that does not include them could mark
+        // them as durable.
         let mut removed = self.removed_locked();
         files.into_iter().for_each(|name| removed.note(name));
         Ok(())
     }
 
-    /// Whether an entry of a chunk's file that was removed may be back after a crash.
+    /// Whether a crash could restore a removed file entry of this chunk, because the removal is not flushed yet.
     pub fn may_come_back(&self, name: ChunkName) -> bool {
         self.removed_locked().may_contain(name)
     }
@@ -413,18 +417,18 @@ impl Index {
         lock(&self.segments)
     }
 
-    /// What is known of each segment.
+    /// The state of each segment.
     pub fn segments(&self) -> BTreeMap<SegmentId, SegmentState> {
         self.segments_locked().clone()
     }
 
-    /// Bytes of the records of a segment that entries lead to.
+    /// The bytes of a segment's records that index entries point to.
     pub fn live_in(&self, segment: SegmentId) -> u64 {
         let segments = self.segments_locked();
         segments.get(&segment).map_or(0, |state| state.live)
     }
 
-    /// Forgets a segment to which no entry leads; durable when it returns, with all that was changed before.
+    /// Removes the state of a segment without live records. This and all earlier changes are durable on return.
     pub fn forget_segment(&self, segment: SegmentId) -> Result<()> {
         let _no_change_meanwhile = lock(&self.counts);
         let mut segments = self.segments_locked();
@@ -448,12 +452,12 @@ impl Index {
         flushed
     }
 
-    /// How much there is.
+    /// The number and total size of the sealed chunks.
     pub fn counts(&self) -> Counts {
         *lock(&self.counts)
     }
 
-    /// Makes everything durable, so that the next start need not read it again.
+    /// Makes the index durable, so that the next start need not rescan the indexed chunks.
     pub fn flush(&self) -> Result<()> {
         let begun = self.removed_locked().begin_flush();
         #[cfg(test)]
@@ -461,7 +465,7 @@ impl Index {
             look(self);
         }
         self.db.flush().map_err(|error| self.refused(error))?;
-        // Not before: until now each of them may be back.
+        // Until the flush has finished, a crash could still restore the removed entries.
         self.removed_locked().end_flush(begun);
         Ok(())
     }

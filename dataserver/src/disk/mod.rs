@@ -87,9 +87,9 @@ const STOP_WAIT: Duration = Duration::from_secs(5);
 /// Options for opening a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskOptions {
-    /// Write past the page cache. Where the file system refuses, the disk falls back with a warning.
+    /// Bypass the page cache for writes. Falls back to buffered IO with a warning if the file system cannot.
     pub direct_io: bool,
-    /// Client writes leave this many percent free; [`CLIENT_FREE_PERCENT`] but in tests.
+    /// The percentage that client writes leave free. Only tests change it from [`CLIENT_FREE_PERCENT`].
     pub free_percent: u8,
 }
 
@@ -107,9 +107,9 @@ impl Default for DiskOptions {
 pub enum ChunkState {
     /// It is being written; length and CRC are those of its last flush.
     Open,
-    /// It has its final length here.
+    /// This replica has its final length.
     Sealed,
-    /// A bad copy, or one that is missing: not served, to be replaced.
+    /// The replica is quarantined or missing. It is not served, and awaits repair.
     SetAside,
 }
 
@@ -129,7 +129,7 @@ pub struct ChunkInfo {
     pub len: u32,
     /// CRC of those bytes.
     pub crc: Crc,
-    /// How it stands.
+    /// Whether it is open, sealed or bad.
     pub state: ChunkState,
     /// How it is stored.
     pub kind: ChunkKind,
@@ -161,7 +161,7 @@ struct DiskInner {
     read_buffers: Arc<ReadBuffers>,
     report: Report,
     small_writes: Mutex<Option<mpsc::Sender<Vec<SmallWrite>>>>,
-    /// For the bytes of small chunks that wait.
+    /// One permit for each queued byte of small chunks.
     small_room: Semaphore,
     /// One permit for each large chunk that a client writes.
     large_room: Arc<Semaphore>,
@@ -174,10 +174,10 @@ struct DiskInner {
 
 impl Disk {
     /// Begins to write a large chunk of at most `capacity` bytes. The file is created while the first data is
-    /// received. Blocks: looks into the index and at the free space.
+    /// received. Blocks to check the index and the free space.
     ///
     /// Errors: `ChunkUsed` if the disk has the id in any state; `DiskFull`, `DiskFailed`, `Stopping`,
-    /// `Overloaded`; `Malformed` for an impossible capacity.
+    /// `Overloaded`; `Malformed` for an invalid capacity.
     pub fn create_chunk(&self, pool: PoolId, chunk: ChunkId, capacity: u32) -> Result<ChunkWriter> {
         if capacity == 0 || capacity > CHUNK_LEN_MAX {
             return Err(Error::malformed(format!(
@@ -195,16 +195,17 @@ impl Disk {
         ChunkWriter::start(shared, claim, capacity, Purpose::New, Some(room))
     }
 
-    /// Takes an id for a writer, if the disk takes writes at all and does not have the id.
+    /// Claims a chunk id for a writer, if the disk accepts writes and does not have the id.
     fn claim(&self, name: ChunkName) -> Result<ChunkGuard> {
-        // The claim comes first: whoever seals adds to the index before letting go.
+        // Reserve before checking the index. A writer indexes its chunk before it releases its claim, so one of the
+        // two steps detects a used id.
         let claim = self.reserve(name)?;
         self.0.shared.check_unused(name)?;
         claim.open();
         Ok(claim)
     }
 
-    /// [`Disk::claim`] without a look into the index.
+    /// [`Disk::claim`] without the index lookup.
     fn reserve(&self, name: ChunkName) -> Result<ChunkGuard> {
         let shared = &self.0.shared;
         shared.health.check()?;
@@ -219,17 +220,17 @@ impl Disk {
     /// Reads the blocks of a chunk that cover `offset..offset + len`, with their stored CRCs; the reader
     /// checks them. Blocks.
     ///
-    /// Errors: `ChunkMissing` if the chunk, or so much of it, is not here; `ChecksumMismatch` if it was set
-    /// aside, can not be read or is not what it should be; `Malformed` for an impossible range.
+    /// Errors: `ChunkMissing` if the chunk is absent or too short; `ChecksumMismatch` if it is quarantined,
+    /// unreadable or inconsistent with its entry; `Malformed` for an invalid range.
     pub fn read(&self, pool: PoolId, chunk: ChunkId, offset: u32, len: u32) -> Result<ChunkData> {
         let name = ChunkName { pool, chunk };
         reads::reading::check_good(&self.0.shared, name)?;
         self.read_any(name, offset, len)
     }
 
-    /// The same of a copy that was set aside: the blocks that match their CRCs are as good as any. Blocks.
+    /// Reads from a quarantined replica. Blocks that match their CRCs are still valid. This call blocks.
     ///
-    /// Errors: those of [`Disk::read`]; `ChunkMissing` if it was not set aside.
+    /// Errors: those of [`Disk::read`]; `ChunkMissing` if it is not quarantined.
     pub fn read_quarantined(
         &self,
         pool: PoolId,
@@ -250,23 +251,23 @@ impl Disk {
         twice(|| reads::reading::read(&self.0.shared, &self.0.read_buffers, name, offset, len))
     }
 
-    /// What the file of a sealed large chunk holds; `None` for open and small chunks. Blocks.
+    /// The file layout of a sealed large chunk; `None` for open and small chunks. Blocks.
     ///
-    /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside.
+    /// Errors: `ChunkMissing`; `ChecksumMismatch` if it is quarantined.
     pub fn layout(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkLayout>> {
         reads::reading::layout(&self.0.shared, ChunkName { pool, chunk })
     }
 
     /// Opens the file of a sealed large chunk, for reading only. Blocks.
     ///
-    /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside or can not be opened.
+    /// Errors: `ChunkMissing`; `ChecksumMismatch` if it is quarantined or cannot be opened.
     pub fn open_file(&self, pool: PoolId, chunk: ChunkId) -> Result<File> {
         self.0.shared.note_io();
         let _io = self.watchdog().begin();
         reads::reading::open_file(&self.0.shared, ChunkName { pool, chunk })
     }
 
-    /// How many sealed chunks there are, and their bytes; kept, not counted.
+    /// The number and total size of the sealed chunks. Reads counters, without a scan.
     pub fn counts(&self) -> Counts {
         self.0.shared.index.counts()
     }
@@ -276,7 +277,7 @@ impl Disk {
         self.0.shared.open_chunks.count()
     }
 
-    /// The room of the disk; trash counts as free.
+    /// The disk's space. The trash counts as free.
     pub fn space(&self) -> Result<Space> {
         self.0.shared.space()
     }
@@ -318,8 +319,8 @@ impl Disk {
         self.0.shared.trash.len()
     }
 
-    /// Empties the trash of what is older than a day, and of more if room is short; then compacts at most one segment.
-    /// Blocks.
+    /// Removes files that have been in the trash for a day, and newer ones if space is short. Then compacts at most
+    /// one segment. Blocks.
     ///
     /// # Errors
     /// IO errors; those of [`Disk::compact`].
@@ -332,10 +333,14 @@ impl Disk {
         self.compact().map(drop)
     }
 
-    /// Deletes a chunk in whatever state it is: moves its file to the trash or takes its record out of the
-    /// index, and forgets the mark of a bad copy. `allowed` is asked last, when nobody else can begin to
-    /// write, replace or confirm the chunk; `false` if it says no, or if nothing is there. After a crash the
-    /// chunk may be there again, whole: who wants it gone finds it again. Blocks.
+    /// Deletes a chunk: moves its file to the trash, and removes its index entry and any quarantine marker. Blocks.
+    ///
+    /// `allowed` is the last check. It runs under the chunk's claim, so no other task can begin to write, replace
+    /// or confirm the chunk between the check and the deletion. Returns `false` if `allowed` refuses or the chunk
+    /// is absent.
+    ///
+    /// A crash may undo the deletion. The chunk is then listed again, so the caller can find it and delete it
+    /// again.
     ///
     /// Errors: `Busy` while it is being written or replaced; `DiskFailed`, IO errors.
     pub fn delete(
@@ -362,9 +367,9 @@ impl Disk {
         self.0.shared.opens.current
     }
 
-    /// Remembers that the metaservers have registered this start. Blocks.
+    /// Durably records that the metaservers have registered this start. Blocks.
     ///
-    /// Errors: those of the disk.
+    /// Errors: disk errors.
     pub fn confirm_start(&self) -> Result<()> {
         directory::identity::confirm(self.path(), self.0.shared.opens)
     }
@@ -374,18 +379,18 @@ impl Disk {
         self.0.shared.opens.previous
     }
 
-    /// What this start found and did.
+    /// The report of startup recovery.
     pub fn report(&self) -> Report {
         self.0.report
     }
 
-    /// Takes up to `limit` of the chunks that this start found missing: they were deleted, or are lost here. Each is told
-    /// once a start, until it is replaced or deleted.
+    /// Takes up to `limit` of the chunks that recovery found missing, which were either deleted or lost. Each is
+    /// returned once per start, until it is replaced or deleted.
     pub fn take_missing(&self, limit: usize) -> Vec<ChunkName> {
         self.0.shared.missing.take_untold(limit)
     }
 
-    /// Whether a start found a chunk missing, and nothing has taken its place since.
+    /// Whether recovery found a chunk missing, and it has not been replaced or deleted since.
     pub fn is_missing(&self, pool: PoolId, chunk: ChunkId) -> bool {
         self.0.shared.missing.contains(ChunkName { pool, chunk })
     }
@@ -431,8 +436,8 @@ impl Disk {
     }
 }
 
-/// A look at the index and then at a file; another one if the file is gone, since it may have been a segment that was
-/// compacted in between.
+/// Runs an index lookup and file read, and retries once on `ChunkMissing`: compaction may have removed the segment
+/// between the two steps.
 fn twice<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
     look().or_else(|error| match error.code {
         Code::ChunkMissing => look(),
@@ -440,7 +445,7 @@ fn twice<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
     })
 }
 
-/// Whether an error says that what a disk has of a chunk is bad, and not that the disk failed.
+/// Whether an error means that one replica is bad, as opposed to a failure of the disk.
 fn is_of_chunk(error: &Error) -> bool {
     error.kind() == Kind::Corrupt && error.code != Code::DiskFailed
 }

@@ -43,24 +43,24 @@ static READING: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
 /// A summary of what recovery found and did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The index was moved away and built anew.
+    /// The index was moved to the trash and rebuilt.
     pub index_rebuilt: bool,
     /// Small chunks read from segments that the index did not have.
     pub small_found: u64,
     /// Sealed chunk files that the index did not have.
     pub files_found: u64,
-    /// Open chunk files that were ended at their last flush.
+    /// Open chunk files that were sealed at their last flush.
     pub files_finished: u64,
     /// Chunk files without anything durable, moved to the trash.
     pub files_trashed: u64,
-    /// Chunks whose bytes do not verify, set aside.
+    /// Chunks that failed verification and were quarantined.
     pub set_aside: u64,
-    /// Entries whose file is not there.
+    /// Entries whose file is missing.
     pub files_missing: u64,
 }
 
 impl fmt::Display for Report {
-    /// What there is to say.
+    /// Lists the counts that are not zero, and whether the index was rebuilt.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts = [
             (self.small_found, "small chunks were not in the index"),
@@ -93,9 +93,9 @@ pub struct Recovered {
     pub index: Index,
     /// The next free segment.
     pub next_segment: SegmentId,
-    /// What was found and done.
+    /// The summary of the recovery.
     pub report: Report,
-    /// Chunks of which there is an entry and nothing else: deleted, or lost.
+    /// Chunks that have an entry but no file, because they were deleted or lost.
     pub missing: Vec<ChunkName>,
 }
 
@@ -120,7 +120,7 @@ impl Recovery<'_> {
         });
         let (index, next_segment) = match attempt {
             Ok(done) => done,
-            // Of the index alone: errors of the disk itself have other codes.
+            // Only index damage has this code here. Errors of the disk itself have others.
             Err(error) if error.code == Code::ChecksumMismatch => {
                 tracing::warn!(
                     "{error}; rebuilding the index of {}",
@@ -130,7 +130,7 @@ impl Recovery<'_> {
                     index_rebuilt: true,
                     ..Report::default()
                 };
-                // First: the new one will know nothing of them.
+                // Quarantine the missing chunks first, because the rebuilt index will have no record of them.
                 for name in missing.drain(..) {
                     self.quarantine
                         .put(name, "its file is missing", self.health)?;
@@ -148,7 +148,8 @@ impl Recovery<'_> {
             Err(error) => return Err(error),
         };
         if report != Report::default() {
-            // What was found may be in the page cache alone, left by a process that died before its sync.
+            // If the last process died before its sync, recovered data may be only in the page cache. Sync it
+            // before the disk reports it as durable.
             let root = File::open(&self.paths.root)
                 .map_err(|error| io_error("open", &self.paths.root, error))?;
             rustix::fs::syncfs(&root)
@@ -244,16 +245,17 @@ impl Recovery<'_> {
                 );
                 let path = path.display();
                 match len > BATCHES_AT {
-                    // Batches follow only a header that is durable.
+                    // The writer syncs the header before the first batch, so a crash cannot explain this damage.
                     true => tracing::error!(
                         "cannot read {path}: {why}; its small chunks that are not in the index stay missing from this \
                  disk until a client reads them; if the disk has errors (dmesg), replace it with an empty one, \
                  which is backfilled with all of them"
                     ),
-                    // As a crash leaves it.
+                    // Expected after a crash during the segment's creation.
                     false => tracing::warn!("{path} holds no data yet: {why}"),
                 }
-                // What could not be read now may be readable at the next start: as long as the index does not know the segment it stays.
+                // The header may be readable at the next start. Leave the segment unindexed, so that recovery
+                // retries it and compaction does not remove it.
                 if !is_readable {
                     return Ok(());
                 }
@@ -266,8 +268,7 @@ impl Recovery<'_> {
         let _turn = lock(turn);
         let mut bytes = vec![0; len.saturating_sub(from) as usize];
         read(&mut bytes, from)?;
-        // A copy that took the place of another, and one that a compaction has moved, stands further on: the last
-        // whole one counts.
+        // Repair and compaction append the new record after the old one, so the last intact record of a chunk wins.
         let mut found: BTreeMap<ChunkName, Found> = BTreeMap::new();
         for record in scan(&bytes, header.nonce, from) {
             let known = found.entry(record.name()).or_insert(record);
@@ -311,7 +312,7 @@ impl Recovery<'_> {
                 segment.0
             );
         }
-        // The whole file: nothing is ever added to a segment of an earlier start.
+        // Mark the whole file as indexed, because the writer never appends to a segment of an earlier start.
         index.put_segment(&[], &entries, segment, len)?;
         if !healed.is_empty() {
             index.flush()?;
@@ -321,7 +322,7 @@ impl Recovery<'_> {
             .try_for_each(|name| self.quarantine.remove(name, self.health))
     }
 
-    /// Whether what the index has of a chunk is older than a record.
+    /// Whether the record `head` in the segment `place` supersedes the chunk's index entry.
     fn is_older(
         &self,
         name: ChunkName,
@@ -350,7 +351,7 @@ impl Recovery<'_> {
             let item = item.map_err(|error| io_error("list", &path, error))?;
             match item.file_name().to_str().and_then(ChunkName::parse) {
                 Some(name) if name.folder() == folder => drop(files.insert(name)),
-                // Nobody wants it back, and it takes all the room that was reserved for it.
+                // An unfinished copy skips the trash: it has no value, and occupies all its preallocated space.
                 None if is_copy(&item.file_name()) => fs::remove_file(item.path())
                     .map_err(|error| io_error("remove", &item.path(), error))?,
                 _ => tracing::warn!("ignoring {}: not a chunk file", item.path().display()),
@@ -380,22 +381,22 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Finds out what a chunk file without an entry is; a bad one is set aside, a useless one thrown away.
+    /// Recovers a chunk file that has no entry. Quarantines a damaged file, and trashes one without durable data.
     fn recover(&self, name: ChunkName, report: &mut Report) -> Result<Option<Entry>> {
         let path = chunk_path(self.paths, name);
         let owner = owner(self.identity, name);
-        // Twice: an error of the disk may pass, and a mark does not.
+        // Retry once, because an IO error may be transient and a quarantine marker is persistent.
         let again = |error: Error| match error.code {
             Code::Io => examine(&path, owner),
             _ => Err(error),
         };
         let finding = match examine(&path, owner).or_else(again) {
-            // One bad sector does not take the disk away.
+            // One bad sector must not keep the whole disk from opening.
             Err(error) if error.code == Code::Io => FileState::Damaged(error.text),
             finding => finding?,
         };
         match finding {
-            // Marked before: its entry is wanted for lists, its bytes are left alone.
+            // Already quarantined: listings need its entry, but the file is not modified.
             FileState::Sealed(entry) if self.quarantine.reason(name).is_some() => Ok(Some(entry)),
             _ if self.quarantine.reason(name).is_some() => Ok(None),
             FileState::Sealed(entry) | FileState::Part(entry) => {
@@ -413,7 +414,7 @@ impl Recovery<'_> {
                 )?;
                 let entry = file.finish_at_flush(self.health)?;
                 file.close(self.buffers);
-                // Its name may never have been made durable by the start that a crash ended.
+                // The crashed process may not have synced the file's directory entry.
                 super::directory::data_file::sync_directory(
                     &self.paths.folder(name.folder()),
                     self.health,
@@ -435,13 +436,15 @@ impl Recovery<'_> {
     }
 }
 
-/// Whether a chunk file must have been deleted before a record of the chunk was written: of a chunk that has a file no
-/// record is, and a file takes the place of a record only if it is longer. A crash may have undone the deletion.
+/// Whether a chunk's file is older than its segment record, and exists only because a crash undid its deletion.
+///
+/// The disk never writes a record for a chunk that has a file, and replaces a record only with a longer file. So a
+/// file that is no longer than the record must have been deleted before the record was written.
 fn is_deleted(file_len: u32, record_len: u32) -> bool {
     file_len <= record_len
 }
 
-/// Whether it is a copy that a crash left unfinished.
+/// Whether the file is a copy that a crash left unfinished.
 fn is_copy(file_name: &std::ffi::OsStr) -> bool {
     let stem = file_name
         .to_str()

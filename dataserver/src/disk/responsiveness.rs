@@ -12,7 +12,7 @@ impl Disk {
         &self.0.shared.health.watchdog
     }
 
-    /// `Overloaded` while the disk is hung. Unlike a failure, that may pass.
+    /// Returns `Overloaded` while the disk is hung. Unlike a failure, a hang may be temporary.
     pub(crate) fn check_responsive(&self) -> Result<()> {
         match self.watchdog().hung_for() {
             Some(_) => Err(self.not_responding()),
@@ -41,7 +41,7 @@ impl Disk {
         shared.health.check()?;
         let (_io, began) = (self.watchdog().begin(), Instant::now());
         let written = shared.lock_file.write_all_at(b"\n", 0);
-        // No data depends on this sync, so a lack of space is no failure.
+        // No data depends on this sync, so a lack of space does not fail the disk.
         written
             .and_then(|()| shared.lock_file.sync_data())
             .map_err(|error| shared.health.write_error("write to", self.path(), error))?;

@@ -32,7 +32,7 @@ pub struct Shared {
     pub paths: DiskPaths,
     /// The [`directory_id`] of the root when the disk was opened.
     pub root_id: (u64, u64),
-    /// Whether data is written past the page cache.
+    /// Whether writes bypass the page cache.
     pub direct_io: bool,
     /// Percent that client writes leave free.
     pub free_percent: u8,
@@ -49,7 +49,7 @@ pub struct Shared {
     pub retired: RetiredSegments,
     /// Counts the reads and writes to which a scrub yields.
     pub io_count: AtomicU64,
-    /// Held while anything of the disk lives.
+    /// Keeps the directory locked until the disk's last handle and thread are gone.
     pub lock_file: File,
 }
 
@@ -59,17 +59,17 @@ impl Shared {
         self.io_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Where the file of a chunk is.
+    /// The path of a chunk's file.
     pub fn chunk_path(&self, name: ChunkName) -> PathBuf {
         chunk_path(&self.paths, name)
     }
 
-    /// Where a segment is.
+    /// The path of a segment.
     pub fn segment_path(&self, segment: SegmentId) -> PathBuf {
         segment_path(&self.paths, segment)
     }
 
-    /// Where the bytes of a chunk are.
+    /// The path of the chunk file or segment that holds a chunk.
     pub fn path_of(&self, name: ChunkName, entry: &Entry) -> PathBuf {
         match entry {
             Entry::File { .. } => self.chunk_path(name),
@@ -77,21 +77,21 @@ impl Shared {
         }
     }
 
-    /// What the records of a chunk must say.
+    /// The owner that a chunk file's header, flush records and footer must name.
     pub fn owner(&self, name: ChunkName) -> Owner {
         owner(self.identity, name)
     }
 
-    /// Makes a durable chunk readable. The index is derived, but without an entry the chunk could not be
-    /// found until the next start: so the disk fails, unless there is just no room.
+    /// Indexes a durable chunk, which makes it readable. Any error except `DiskFull` fails the disk, because
+    /// without an entry the chunk could not be found until the next start.
     pub fn add_to_index(&self, name: ChunkName, entry: Entry) -> Result<()> {
         self.index
             .replace(name, entry)
             .map_err(|error| self.index_failed(&error))
     }
 
-    /// Makes a chunk readable that may have been acknowledged: waits until there is room for its entry, for as long as
-    /// the disk is not stopped. Whoever calls holds its claim, so it is found meanwhile.
+    /// Indexes a chunk that may have been acknowledged, retrying on `DiskFull` until the disk stops. The caller
+    /// holds the chunk's claim, so readers find it among the open chunks meanwhile.
     pub fn insist_on_entry(&self, name: ChunkName, entry: Entry) -> Result<()> {
         loop {
             match self.add_to_index(name, entry.clone()) {
@@ -107,18 +107,18 @@ impl Shared {
         }
     }
 
-    /// Whether what the disk should have of a chunk is a bad copy, or is missing.
+    /// Whether the replica is quarantined or missing.
     pub fn is_bad(&self, name: ChunkName) -> bool {
         self.quarantine.reason(name).is_some() || self.missing.contains(name)
     }
 
-    /// That a chunk is not here.
+    /// The error for a chunk that is not on this disk.
     pub fn missing(&self, name: ChunkName) -> Error {
         let text = format!("{name} is not on disk {}", self.identity.disk);
         Error::new(Code::ChunkMissing, text)
     }
 
-    /// That an id can not be used for a new chunk.
+    /// The error for a chunk id that was already used.
     pub fn used(&self, name: ChunkName) -> Error {
         let disk = self.identity.disk;
         let text = format!("{name} already exists or existed on disk {disk}: use another chunk id");
@@ -133,8 +133,8 @@ impl Shared {
         }
     }
 
-    /// The index could not be written. That there is no room passes; after anything else the database takes no more
-    /// writes until the next start.
+    /// Handles a failed index write. A lack of space is transient. Any other error fails the disk, because the
+    /// database accepts no more writes until the next start.
     pub fn index_failed(&self, error: &Error) -> Error {
         match error.code {
             Code::DiskFull => error.clone(),
@@ -162,7 +162,7 @@ impl Shared {
         self.file_system().map(drop)
     }
 
-    /// The room of the disk; trash counts as free.
+    /// The disk's space. The trash counts as free.
     pub fn space(&self) -> Result<Space> {
         let space = self.file_system()?;
         Ok(Space {
@@ -171,7 +171,7 @@ impl Shared {
         })
     }
 
-    /// Per mille of the disk that work which may leave so little free, leaves free.
+    /// Caps a free-space reserve, in per mille, at the reserve that applies to client writes.
     fn reserve(&self, permille: u16) -> u16 {
         permille.min(u16::from(self.free_percent) * 10)
     }
@@ -200,8 +200,9 @@ impl Shared {
         self.file_system()?.check(permille, len, &self.paths.root)
     }
 
-    /// Empties the trash until twice of what clients leave free is free, or nothing is left in it. Clients whose disk is on
-    /// the same file system can not empty it: they are not to be refused before this was looked at again.
+    /// Empties the trash until the free space is twice the reserve for client writes, or the trash is empty. Writes
+    /// to another disk on the same file system cannot empty this trash, so they need the margin until the next
+    /// call.
     pub fn reclaim_space(&self) -> Result<()> {
         let permille = (2 * u16::from(self.free_percent) * 10).min(1000);
         let lacking = self.file_system()?.lacking(permille, 0);
@@ -213,18 +214,18 @@ impl Shared {
         *lock(&self.active)
     }
 
-    /// Another segment is being written from now on, or none.
+    /// Sets or clears the segment that is being written.
     pub fn set_active_segment(&self, segment: Option<SegmentId>) {
         *lock(&self.active) = segment;
     }
 }
 
-/// Where the file of a chunk is.
+/// The path of a chunk's file.
 pub fn chunk_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
     paths.folder(name.folder()).join(name.file_name())
 }
 
-/// Where the file of a copy is until it is whole: beside the chunk file whose place it takes.
+/// The temporary path of an incomplete copy, next to the chunk file that it will replace.
 pub fn copy_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
     let file_name = name.file_name() + COPY_SUFFIX;
     paths.folder(name.folder()).join(file_name)
@@ -233,18 +234,18 @@ pub fn copy_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
 /// The file name suffix of an incomplete replica.
 pub const COPY_SUFFIX: &str = ".copy";
 
-/// Where a segment is.
+/// The path of a segment.
 pub fn segment_path(paths: &DiskPaths, segment: SegmentId) -> PathBuf {
     paths.segments.join(format!("{:08x}", segment.0))
 }
 
-/// The segment of a file name; exactly what [`segment_path`] writes.
+/// Parses a segment's file name. Accepts only the exact form that [`segment_path`] produces.
 pub fn parse_segment(text: &str) -> Option<SegmentId> {
     let segment = u32::from_str_radix(text, 16).ok()?;
     (format!("{segment:08x}") == text).then_some(SegmentId(segment))
 }
 
-/// What the records of a chunk on a disk must say.
+/// The owner that a chunk file's header, flush records and footer must name.
 pub fn owner(identity: DiskIdentity, name: ChunkName) -> Owner {
     Owner {
         cluster: identity.cluster,

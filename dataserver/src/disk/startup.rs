@@ -32,18 +32,18 @@ impl Disk {
         identity::inspect(path)
     }
 
-    /// Makes the empty or missing directory `path` the disk `identity`; durable when it returns. Blocks.
+    /// Durably formats the empty or missing directory `path` as the disk `identity`. Blocks.
     ///
     /// Errors: `NotEmpty`, those of [`Disk::inspect`], IO errors.
     pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
         identity::format(path, identity)
     }
 
-    /// Opens the disk at `path`, which must be one of `cluster`, and recovers what a crash left. Blocks: for
-    /// the listing of its chunk files, and as long as it takes to read what the index has not seen.
+    /// Opens the disk at `path`, which must belong to `cluster`, and runs crash recovery. Blocks while it lists the
+    /// chunk files and reads the data that is not indexed.
     ///
-    /// Errors: `NotFound` where no disk is, `Configuration` for another cluster's, `Busy` for one in use,
-    /// `TooNew`, `AccessDenied`, `ReadOnly`, IO errors; each text names the remedy.
+    /// Errors: `NotFound` if the path holds no disk, `Configuration` for another cluster's disk, `Busy` for one in
+    /// use, `TooNew`, `AccessDenied`, `ReadOnly`, IO errors; each text names the remedy.
     pub fn open(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Disk> {
         let identity = identity::expect(path, cluster)?;
         let root_id = identity::directory_id(path)?;

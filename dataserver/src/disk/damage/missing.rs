@@ -14,12 +14,12 @@ pub struct Missing(Mutex<State>);
 
 struct State {
     all: BTreeSet<ChunkName>,
-    /// Those of which nobody was told yet.
+    /// The chunks that have not been reported yet.
     untold: Vec<ChunkName>,
 }
 
 impl Missing {
-    /// Those that a start found.
+    /// Tracks the chunks that recovery found missing.
     pub fn new(found: Vec<ChunkName>) -> Missing {
         Missing(Mutex::new(State {
             all: found.iter().copied().collect(),
@@ -31,24 +31,24 @@ impl Missing {
         lock(&self.0)
     }
 
-    /// Whether a chunk is one of them.
+    /// Whether a chunk is missing.
     pub fn contains(&self, name: ChunkName) -> bool {
         self.state().all.contains(&name)
     }
 
-    /// All of them.
+    /// All missing chunks.
     pub fn names(&self) -> Vec<ChunkName> {
         self.state().all.iter().copied().collect()
     }
 
-    /// Takes up to `limit` of those of which nobody was told yet.
+    /// Takes up to `limit` chunks that have not been reported yet.
     pub fn take_untold(&self, limit: usize) -> Vec<ChunkName> {
         let untold = &mut self.state().untold;
         let rest = untold.len().saturating_sub(limit);
         untold.split_off(rest)
     }
 
-    /// The chunk is here again, or is not to be.
+    /// Stops tracking a chunk that was repaired or deleted.
     pub fn forget(&self, name: ChunkName) {
         self.state().all.remove(&name);
     }

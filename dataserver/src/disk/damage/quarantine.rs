@@ -18,14 +18,14 @@ use std::sync::{Mutex, MutexGuard};
 /// The quarantine markers of a disk.
 pub struct Quarantine {
     folder: PathBuf,
-    /// Held for a moment only: every read asks here.
+    /// Never locked during IO, because every read checks it.
     marks: Mutex<BTreeMap<ChunkName, String>>,
-    /// Held by whoever changes marks, over syncs.
+    /// Serializes changes to markers, including their syncs.
     changing: Mutex<()>,
 }
 
 impl Quarantine {
-    /// Reads the marks in `folder`.
+    /// Reads the markers in `folder`.
     pub fn open(folder: &Path) -> Result<Quarantine> {
         let mut marks = BTreeMap::new();
         for item in fs::read_dir(folder).map_err(|error| io_error("list", folder, error))? {
@@ -39,7 +39,7 @@ impl Quarantine {
                 tracing::warn!("ignoring {}: not a quarantine marker", path.display());
                 continue;
             };
-            // The name is what counts: a reason that a crash cut short changes nothing.
+            // The file name alone quarantines the chunk, so a reason that a crash truncated is harmless.
             let reason = fs::read(&path).map_err(|error| io_error("read", &path, error))?;
             marks.insert(name, String::from_utf8_lossy(&reason).into_owned());
         }
@@ -50,7 +50,7 @@ impl Quarantine {
         })
     }
 
-    /// Sets a chunk aside; durable when it returns.
+    /// Quarantines a chunk. The marker is durable on return.
     pub fn put(&self, name: ChunkName, reason: &str, health: &Health) -> Result<()> {
         let _changing = lock(&self.changing);
         if self.marks().contains_key(&name) {
@@ -69,8 +69,8 @@ impl Quarantine {
         Ok(())
     }
 
-    /// Forgets the mark of a chunk whose bad copy is gone, durably; durable when it returns. What took its
-    /// place is durable before: without the mark, the bad copy would be served again.
+    /// Durably removes a chunk's marker. The caller must first make the deletion or replacement of the bad copy
+    /// durable. Otherwise a crash could bring the bad copy back without its marker, and it would be served.
     pub fn remove(&self, name: ChunkName, health: &Health) -> Result<()> {
         let _changing = lock(&self.changing);
         if !self.marks().contains_key(&name) {
@@ -87,12 +87,12 @@ impl Quarantine {
         Ok(())
     }
 
-    /// Why a chunk was set aside, if it was.
+    /// Why a chunk is quarantined, if it is.
     pub fn reason(&self, name: ChunkName) -> Option<String> {
         self.marks().get(&name).cloned()
     }
 
-    /// Every chunk that was set aside.
+    /// All quarantined chunks.
     pub fn names(&self) -> Vec<ChunkName> {
         self.marks().keys().copied().collect()
     }

@@ -31,7 +31,7 @@ impl Disk {
     /// Reads a sealed chunk from the device, and returns whether it matches its checksums. A bad replica is quarantined.
     /// Also returns `false` for a chunk that is missing or already quarantined. Blocks.
     ///
-    /// Errors: those of the index, `DiskFailed`.
+    /// Errors: index errors, `DiskFailed`.
     pub fn verify(&self, pool: PoolId, chunk: ChunkId) -> Result<bool> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
@@ -82,7 +82,7 @@ impl Disk {
     ///
     /// A bad chunk is truncated to its longest flush that verifies, if that covers its first `needed` bytes.
     ///
-    /// Errors: those of the index, `DiskFailed`.
+    /// Errors: index errors, `DiskFailed`.
     pub fn reconsider(&self, pool: PoolId, chunk: ChunkId, needed: u32) -> Result<bool> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
@@ -136,7 +136,7 @@ impl Disk {
     /// The CRC of the first `len` bytes of a chunk; `None` if they are not durable here, or the replica is quarantined.
     /// Reads at most one block. Blocks.
     ///
-    /// Errors: `ChecksumMismatch` if that block is bad; those of the index.
+    /// Errors: `ChecksumMismatch` if that block is bad; index errors.
     pub fn prefix_crc(&self, pool: PoolId, chunk: ChunkId, len: u32) -> Result<Option<Crc>> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;

@@ -29,7 +29,7 @@ pub(in crate::disk) struct Contacts {
     pub(in crate::disk) metaservers: Vec<(ServerId, String)>,
 }
 
-/// Those that the disk at `root` knows; none where nothing was noted, or what was noted can not be read.
+/// The addresses stored on the disk at `root`. Empty if the file is missing or unreadable.
 pub fn read(root: &Path) -> Vec<(ServerId, String)> {
     let file = root.join(FILE);
     let read = match fs::read(&file) {
@@ -47,7 +47,7 @@ pub fn read(root: &Path) -> Vec<(ServerId, String)> {
     )
 }
 
-/// Notes them. Durable when it returns.
+/// Stores the addresses durably.
 ///
 /// # Errors
 /// `Io`.
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_noted_is_read_and_what_can_not_be_read_is_nothing() {
+    fn addresses_read_back_and_a_damaged_file_reads_as_empty() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(read(dir.path()), []);
         let metaservers = BTreeMap::from([(ServerId(4), "m:1".to_owned())]);

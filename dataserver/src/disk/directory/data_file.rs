@@ -49,7 +49,7 @@ impl Buffer {
         len
     }
 
-    /// Fills up to a multiple of `unit`, a divisor of the buffer's length, with zeros.
+    /// Pads with zeros to a multiple of `unit`, which must divide the buffer's capacity.
     pub fn pad_to(&mut self, unit: usize) {
         let padded = self.filled.next_multiple_of(unit);
         self.bytes[self.start + self.filled..self.start + padded].fill(0);
@@ -66,12 +66,12 @@ impl Buffer {
         self.filled == BUFFER_LEN
     }
 
-    /// What it holds.
+    /// The buffered bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes[self.start..self.start + self.filled]
     }
 
-    /// Forgets what it holds.
+    /// Empties the buffer.
     pub fn clear(&mut self) {
         self.filled = 0;
     }
@@ -90,7 +90,7 @@ impl Buffers {
         lock(&self.0).pop().unwrap_or_else(Buffer::new)
     }
 
-    /// Takes a buffer back.
+    /// Returns a buffer to the pool.
     pub fn give(&self, mut buffer: Buffer) {
         buffer.clear();
         let mut kept = lock(&self.0);
@@ -186,7 +186,7 @@ impl DataFile {
         Ok(())
     }
 
-    /// Cuts the file or lets it grow to `len` bytes.
+    /// Truncates or extends the file to `len` bytes.
     pub fn set_len(&self, len: u64, health: &Health) -> Result<()> {
         let _io = health.watchdog.begin();
         self.file
@@ -211,7 +211,7 @@ impl DataFile {
         }
     }
 
-    /// Makes what was written durable, with the length of the file. A failure is final for the disk.
+    /// Makes the file's data and length durable. An error fails the disk.
     pub fn sync(&self, health: &Health) -> Result<()> {
         let _io = health.watchdog.begin();
         #[cfg(test)]
@@ -233,8 +233,8 @@ fn options(direct_io: bool) -> OpenOptions {
     options
 }
 
-/// Makes the names in a directory durable; a failure is final for the disk, but for one of the process alone: that it has too many files
-/// open passes.
+/// Makes a directory's entries durable. An error fails the disk, unless the directory could not be opened for a
+/// transient reason, such as the open-file limit.
 pub fn sync_directory(path: &Path, health: &Health) -> Result<()> {
     let _io = health.watchdog.begin();
     let folder = File::open(path).map_err(|error| health.write_error("open", path, error))?;
@@ -243,7 +243,7 @@ pub fn sync_directory(path: &Path, health: &Health) -> Result<()> {
         .map_err(|error| health.sync_error(path, error))
 }
 
-/// Whether the file system of `dir` takes direct writes of a sector.
+/// Whether the file system of `dir` supports direct writes of one sector.
 pub fn takes_direct_io(dir: &Path) -> Result<bool> {
     let path = dir.join("direct-io.probe");
     let mut buffer = Buffer::new();

@@ -21,7 +21,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// `DiskFailed`, with the first failure, once there was one.
+    /// Returns `DiskFailed` with the first failure if the disk has failed.
     pub fn check(&self) -> Result<()> {
         match self.failure.get() {
             None => Ok(()),
@@ -47,7 +47,8 @@ impl Health {
         Error::new(Code::DiskFailed, why)
     }
 
-    /// What a failed change of `path` means: no space and too many open files pass, all else is final.
+    /// Classifies an error from modifying `path`. A lack of space, memory or file descriptors is transient. Any
+    /// other error fails the disk.
     pub fn write_error(&self, doing: &str, path: &Path, error: io::Error) -> Error {
         let text = format!("cannot {doing} {}: {error}", path.display());
         match error.kind() {
@@ -63,7 +64,7 @@ impl Health {
         }
     }
 
-    /// What a failed sync means: the disk failed, whatever the errno.
+    /// Fails the disk after a sync error, regardless of the errno.
     pub fn sync_error(&self, path: &Path, error: io::Error) -> Error {
         self.fail(format!("cannot sync {}: {error}", path.display()))
     }
@@ -77,16 +78,16 @@ pub fn is_out_of_files(error: &io::Error) -> bool {
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// Whether a place of the disk can not be read, while others may be.
+/// Whether the error indicates an unreadable sector. Other sectors may still be readable.
 pub fn is_bad_sector(error: &io::Error) -> bool {
     use rustix::io::Errno;
-    // The second is what a disk that knows of its damage says where the page cache is not asked.
+    // Direct IO reports a medium error as `ENODATA`.
     [Errno::IO, Errno::NODATA]
         .iter()
         .any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-/// An IO error outside the data path, where nothing was promised yet.
+/// Converts an IO error on which no acknowledgement depends. Does not fail the disk.
 pub fn io_error(doing: &str, path: &Path, error: io::Error) -> Error {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -120,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_many_open_files_say_nothing_of_a_disk() {
+    fn resource_exhaustion_is_reported_as_overload() {
         use rustix::io::Errno;
         for (errno, code) in [
             (Errno::MFILE, Code::Overloaded),

@@ -48,14 +48,14 @@ pub struct DiskPaths {
     pub segments: PathBuf,
     /// The index.
     pub index: PathBuf,
-    /// Marks of chunks that were set aside.
+    /// Quarantine markers.
     pub quarantine: PathBuf,
-    /// What is nobody's and will be removed.
+    /// Deleted files that await removal.
     pub trash: PathBuf,
 }
 
 impl DiskPaths {
-    /// Those of the disk at `root`.
+    /// The paths of the disk at `root`.
     pub fn of(root: &Path) -> DiskPaths {
         DiskPaths {
             root: root.to_path_buf(),
@@ -95,11 +95,11 @@ pub struct DiskIdentity {
 /// The result of inspecting a path before opening it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Nothing is there.
+    /// The path does not exist.
     Missing,
     /// An empty directory, or one whose formatting was interrupted: it can be formatted.
     Empty,
-    /// A directory with other things in it.
+    /// A directory with unrelated contents.
     Foreign,
     /// A disk that lost its identity file.
     Nameless,
@@ -107,7 +107,7 @@ pub enum State {
     Formatted(DiskIdentity),
 }
 
-/// What is at `path`.
+/// Returns the state of `path`.
 ///
 /// Errors: `NotDirectory` for a file, `AccessDenied`, `TooNew` for a newer format (with both numbers),
 /// `ChecksumMismatch` for a damaged identity; each text names the remedy.
@@ -151,7 +151,7 @@ pub fn inspect(path: &Path) -> Result<State> {
     }
 }
 
-/// Whether there is nothing in a directory but what an interrupted formatting leaves.
+/// Whether a directory is empty, apart from ignored entries and the remains of an interrupted format.
 fn is_empty(path: &Path) -> Result<bool> {
     let paths = DiskPaths::of(path);
     let ours: Vec<_> = paths
@@ -221,8 +221,8 @@ pub fn check_empty(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes the directory `path`, created if missing, the disk `identity`; durable when it returns.
-/// The identity comes last: a directory that has one is complete.
+/// Durably formats `path` as the disk `identity`, creating the directory if needed. The identity file is written
+/// last, so a directory that has one is fully formatted.
 ///
 /// Errors: those of [`check_empty`], and IO errors.
 pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
@@ -235,13 +235,13 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
     };
     let sync =
         |path: &Path| durable::sync_directory(path).map_err(|error| io_error("sync", path, error));
-    // With the parents that it lacks.
+    // Also creates missing parents.
     durable::create_directory(path).map_err(|error| io_error("create", path, error))?;
     paths.names().into_iter().try_for_each(make)?;
     (0..=255).try_for_each(|folder| make(&paths.folder(folder)))?;
     sync(&paths.chunks)?;
     sync(path)?;
-    // One that was there may be somebody's of just before.
+    // An existing directory may have just been created by another process, which did not sync its parent.
     if let Some(parent) = path
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())
@@ -253,10 +253,10 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
         .map_err(|error| io_error("write", &file, error))
 }
 
-/// The identity of the disk at `path`, which must be one of `cluster`.
+/// The identity of the disk at `path`, which must belong to `cluster`.
 ///
-/// Errors: those of [`inspect`]; `NotFound` where nothing or an empty directory is, `Configuration` for
-/// another cluster's disk; each text names the remedy.
+/// Errors: those of [`inspect`]; `NotFound` if the path holds no disk, `Configuration` for another cluster's disk;
+/// each text names the remedy.
 pub fn expect(path: &Path, cluster: ClusterId) -> Result<DiskIdentity> {
     let shown = path.display();
     match inspect(path)? {
@@ -291,7 +291,7 @@ pub fn expect(path: &Path, cluster: ClusterId) -> Result<DiskIdentity> {
     }
 }
 
-/// What to do about a disk without its identity.
+/// The error for a disk whose identity file is missing, with the remedy.
 pub fn nameless(path: &Path) -> Error {
     let shown = path.display();
     let text = format!(
@@ -301,7 +301,7 @@ pub fn nameless(path: &Path) -> Error {
     Error::new(Code::Configuration, text)
 }
 
-/// How a disk whose data is lost becomes a new one.
+/// Instructions for replacing a disk whose data is lost.
 pub fn replacing(path: &Path) -> String {
     let kept = match path.join(SERVER_DIRECTORY).exists() {
         true => format!(" (except for '{SERVER_DIRECTORY}')"),
@@ -342,7 +342,7 @@ impl Fingerprint {
 
 /// Locks the disk at `root` for this process until the file is dropped.
 ///
-/// Errors: `Busy` if another process, or this one, has it.
+/// Errors: `Busy` if it is already locked, even by this process.
 pub fn lock(root: &Path) -> Result<File> {
     let path = root.join(LOCK_FILE);
     let file = OpenOptions::new()
@@ -367,17 +367,17 @@ pub fn lock(root: &Path) -> Result<File> {
 /// The numbers of the last two starts of a disk. They are equal once the last one is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opens {
-    /// Of the last start that was registered; 0 if there was none or its number was lost.
+    /// The number of the last registered start; 0 if there was none or its number was lost.
     pub previous: OpenNumber,
-    /// Of this start.
+    /// The number of this start.
     pub current: OpenNumber,
 }
 
-/// Begins a new start of the disk at `root`, for which `fresh` is a random number; durable when it returns.
+/// Durably records a start of the disk at `root`, with the random open number `fresh`.
 ///
-/// The number is random, not counted: two clones of a disk must not choose the same one. A start that
-/// was not registered before the process died is begun again under its number: the metaservers
-/// know that number or the one before it, and would take a third for a clone's.
+/// A counter would not do, because two clones of a disk must choose different numbers. If the process died before
+/// the registration of the last start was confirmed, that start's number is reused. The metaservers know either
+/// that number or the previous one, and would mistake a third for a clone.
 pub fn start(root: &Path, fresh: OpenNumber) -> Result<Opens> {
     let path = root.join(OPEN_FILE);
     let opens = match read_opens(&path)? {
@@ -395,7 +395,7 @@ pub fn start(root: &Path, fresh: OpenNumber) -> Result<Opens> {
     Ok(opens)
 }
 
-/// Remembers that the metaservers have registered this start; durable when it returns.
+/// Durably records that the metaservers have registered this start.
 pub fn confirm(root: &Path, opens: Opens) -> Result<()> {
     let registered = Opens {
         previous: opens.current,
@@ -409,7 +409,7 @@ fn write_opens(path: &Path, opens: Opens) -> Result<()> {
         .map_err(|error| io_error("write", path, error))
 }
 
-/// `None`: never opened, or not to be read any more.
+/// Returns `None` if the disk was never opened or the file is damaged.
 fn read_opens(path: &Path) -> Result<Option<Opens>> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -420,7 +420,7 @@ fn read_opens(path: &Path) -> Result<Option<Opens>> {
         Ok(opens) => Ok(Some(opens)),
         Err(error) if error.code == Code::TooNew => Err(error.context(path.display())),
         Err(error) => {
-            // The disk then counts as rolled back, which is what a damaged file may mean.
+            // The damage may hide a rollback, so the disk is treated as rolled back.
             tracing::warn!(
                 "{}: {error}; treating the disk as restored from a copy",
                 path.display()
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn formatting_makes_a_disk_of_an_empty_directory_only() {
+    fn only_an_empty_directory_can_be_formatted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d");
         assert_eq!(inspect(&path).unwrap(), State::Missing);
@@ -514,9 +514,9 @@ mod tests {
         assert_eq!(start(11).previous, OpenNumber(0));
     }
 
-    /// Else a dataserver that is killed while it waits for the metaservers is refused for ever.
+    /// Otherwise a dataserver that is killed while it waits for the metaservers would be refused forever.
     #[test]
-    fn a_start_that_was_not_registered_is_begun_again_under_its_number() {
+    fn an_unregistered_start_reuses_its_open_number() {
         let dir = tempfile::tempdir().unwrap();
         let first = start(dir.path(), OpenNumber(5)).unwrap();
         confirm(dir.path(), first).unwrap();

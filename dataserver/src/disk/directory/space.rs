@@ -55,25 +55,25 @@ impl Drop for Reservation {
 /// A disk's space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Of its file system.
+    /// The size of the file system.
     pub total: u64,
     /// Free for the dataserver's user; trash counts as free.
     pub free: u64,
 }
 
 impl Space {
-    /// That of the file system of `path`, without trash.
+    /// The space of the file system of `path`. The trash counts as used here.
     pub fn of(path: &Path) -> Result<Space> {
         let found = rustix::fs::statvfs(path)
             .map_err(|error| io_error("get the free space of", path, error.into()))?;
-        // Root's reserve is not ours: what it holds back counts as used.
+        // Blocks reserved for root count as used.
         Ok(Space {
             total: found.f_blocks * found.f_frsize,
             free: found.f_bavail * found.f_frsize,
         })
     }
 
-    /// Bytes that are missing until so many per mille are free after `len` more bytes.
+    /// The bytes that must be freed so that `permille` of the disk is still free after writing `len` bytes.
     pub fn lacking(&self, permille: u16, len: u64) -> u64 {
         let reserve = self.reserve(permille);
         reserve.saturating_add(len).saturating_sub(self.free)
@@ -83,7 +83,7 @@ impl Space {
         self.total / 1000 * u64::from(permille)
     }
 
-    /// `DiskFull` if fewer than so many per mille would be free after `len` more bytes.
+    /// Returns `DiskFull` if less than `permille` of the disk would be free after writing `len` bytes.
     pub fn check(&self, permille: u16, len: u64, path: &Path) -> Result<()> {
         if self.lacking(permille, len) == 0 {
             return Ok(());

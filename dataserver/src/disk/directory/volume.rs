@@ -123,8 +123,8 @@ pub fn shares(disks: &[(Option<Volume>, Space)]) -> Vec<Space> {
     shares
 }
 
-/// Lowers the largest `field`s of `members` until their sum is at most `budget`. What a disk cannot use because of its
-/// quota goes to the others.
+/// Lowers the largest `field`s of `members` until their sum is at most `budget`. Space that a disk cannot use
+/// because of its quota goes to the others.
 fn limit(
     shares: &mut [Space],
     members: &[usize],

@@ -30,7 +30,7 @@ pub struct InFlight<'a> {
 }
 
 impl Watchdog {
-    /// Records the start of an operation that takes a working disk a moment.
+    /// Records the start of an operation that a healthy disk finishes quickly.
     pub fn begin(&self) -> InFlight<'_> {
         let mut state = lock(&self.state);
         let began = state.now;

@@ -35,7 +35,7 @@ pub struct Owner {
 /// The first sector of a chunk file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// Whose bytes these are.
+    /// The chunk and disk that the file belongs to.
     pub owner: Owner,
     /// The chunk grows to at most this many bytes.
     pub capacity: u32,
@@ -44,9 +44,9 @@ pub struct Header {
 /// Records that a prefix of the chunk is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushRecord {
-    /// Whose bytes these are.
+    /// The chunk and disk that the file belongs to.
     pub owner: Owner,
-    /// Which flush, from 0: the record stands in sector 1 + `sequence`.
+    /// The number of the flush, from 0. The record is in sector 1 + `sequence`.
     pub sequence: u32,
     /// Length of the prefix in bytes.
     pub len: u32,
@@ -59,7 +59,7 @@ pub struct FlushRecord {
 /// Records that the chunk is sealed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Footer {
-    /// Whose bytes these are.
+    /// The chunk and disk that the file belongs to.
     pub owner: Owner,
     /// Length of the chunk in bytes.
     pub len: u32,
@@ -112,7 +112,7 @@ impl Header {
         frame::encode(&HEADER, self)
     }
 
-    /// From the first sector of a file.
+    /// Decodes the first sector of a file.
     pub fn decode(sector: &[u8]) -> Result<Header> {
         frame::decode(&HEADER, sector)
     }
@@ -124,7 +124,7 @@ impl FlushRecord {
         frame::encode(&FLUSH, self)
     }
 
-    /// From a sector; a record that contradicts itself is refused.
+    /// Decodes a sector, and rejects an inconsistent record.
     pub fn decode(sector: &[u8]) -> Result<FlushRecord> {
         let record: FlushRecord = frame::decode(&FLUSH, sector)?;
         if record.sequence >= FLUSHES_MAX || !cuts_are_valid(&record.cuts, record.len) {
@@ -153,8 +153,8 @@ impl Footer {
         bytes
     }
 
-    /// From the last [`FOOTER_LEN_MAX`] bytes of a file (fewer if it is shorter); with how many bytes
-    /// at the end of the file are the footer's.
+    /// Decodes the last [`FOOTER_LEN_MAX`] bytes of a file, or all of a shorter one. Returns the footer and its
+    /// length on disk.
     pub fn decode_end(end: &[u8]) -> Result<(Footer, usize)> {
         let damaged = || {
             Error::new(
@@ -197,10 +197,10 @@ impl Footer {
         Ok((footer, footer_len))
     }
 
-    /// Whether a file that ends so was sealed once, even if its footer can not be decoded any more.
+    /// Whether the end of a file has traces of a footer, even one that can no longer be decoded.
     pub fn is_hinted(end: &[u8]) -> bool {
         end.last_chunk::<TRAILER_LEN>().is_some_and(|trailer| {
-            // Either of two far-apart traces is enough, so that one damaged place does not hide both.
+            // Either magic number is enough. They are far apart, so local damage does not erase both.
             trailer[..4] == TRAILER_MAGIC
         }) || end
             .chunks_exact(SECTOR_LEN)
@@ -392,7 +392,7 @@ mod tests {
                     bytes[at] = *value;
                 }
                 bytes.truncate(cut.index(bytes.len() + 1));
-                // Only that these return; what they return is checked above.
+                // Checks only for panics. The tests above check the results.
                 let _ = (Footer::decode_end(&bytes).is_ok(), FlushRecord::decode(&bytes).is_ok(), Header::decode(&bytes).is_ok(), Footer::is_hinted(&bytes));
             }
         }

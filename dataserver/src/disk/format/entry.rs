@@ -33,7 +33,7 @@ pub enum Entry {
         crc: Crc,
         /// The segment.
         segment: SegmentId,
-        /// Where its head is in the segment.
+        /// The offset of the record's head in the segment.
         at: u32,
     },
 }
@@ -58,7 +58,7 @@ impl Entry {
         codec::encode_record(VERSION, self)
     }
 
-    /// From a value of the index.
+    /// Decodes and validates an index value.
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
         let (entry, _): (Entry, usize) = codec::decode_record("disk index entry", VERSION, bytes)?;
         let valid = match &entry {

@@ -25,7 +25,7 @@ pub struct Kind {
     pub magic: [u8; 4],
     /// The format version.
     pub version: u8,
-    /// What a person calls it.
+    /// The name used in error messages.
     pub name: &'static str,
     /// A body is at most this long; checked before anything is read or allocated.
     pub body_len_max: usize,
@@ -46,7 +46,7 @@ pub fn encode<T: Serialize>(kind: &Kind, body: &T) -> Vec<u8> {
 
 /// Decodes a record at the start of `bytes`; what follows it is padding. The envelope is the same in every format.
 ///
-/// Errors: `TooNew` with both versions; `ChecksumMismatch` for everything that is no such record.
+/// Errors: `TooNew` with both versions; `ChecksumMismatch` if the bytes are not a valid record of this kind.
 pub fn decode<T: DeserializeOwned>(kind: &Kind, bytes: &[u8]) -> Result<T> {
     let damaged = |why: &str| Error::new(Code::ChecksumMismatch, format!("{}: {why}", kind.name));
     let head = bytes.get(..HEAD_LEN).ok_or_else(|| damaged("too short"))?;
@@ -55,7 +55,7 @@ pub fn decode<T: DeserializeOwned>(kind: &Kind, bytes: &[u8]) -> Result<T> {
     }
     let is_newer = head[4] > kind.version;
     let body_len = u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize;
-    // A newer format may have more; either way nothing is read beyond `bytes`.
+    // A newer format may allow a longer body. Reads are bounded by `bytes` in either case.
     if body_len > kind.body_len_max && !is_newer {
         return Err(damaged("invalid length"));
     }
@@ -66,7 +66,7 @@ pub fn decode<T: DeserializeOwned>(kind: &Kind, bytes: &[u8]) -> Result<T> {
         .get(covered.len()..covered.len() + 4)
         .and_then(|stored| stored.try_into().ok())
         .ok_or_else(|| damaged("truncated"))?;
-    // Before the version is believed: a damaged byte is no reason to use a newer program.
+    // Verify the CRC first, so that a corrupt version byte is not reported as a newer format.
     if Crc::of(covered) != Crc(u32::from_le_bytes(stored)) {
         return Err(damaged("checksum mismatch"));
     }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_every_cut_is_noticed() {
+    fn every_flipped_bit_and_truncation_is_detected() {
         let bytes = encode(&KIND, &(7u8, 300u32));
         for len in 0..bytes.len() {
             assert!(
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_version_is_no_newer_format() {
+    fn a_damaged_version_is_not_mistaken_for_a_newer_format() {
         let mut bytes = encode(&KIND, &1u8);
         bytes[4] = 9;
         let error = decode::<u8>(&KIND, &bytes).unwrap_err();

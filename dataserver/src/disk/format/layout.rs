@@ -33,7 +33,7 @@ pub struct Run {
     pub len: u32,
 }
 
-/// Whether `cuts` can be those of a chunk of `len` bytes: ascending, within it, not too many.
+/// Whether `cuts` are valid for a chunk of `len` bytes: ascending, within the chunk, and within the flush limit.
 pub fn cuts_are_valid(cuts: &[u32], len: u32) -> bool {
     len <= CHUNK_LEN_MAX
         && cuts.len() <= FLUSHES_MAX as usize
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_cut_the_data_goes_on_in_the_next_sector() {
+    fn data_continues_in_the_next_sector_after_a_cut() {
         let cuts = [100, 5000];
         assert_eq!(
             runs(&cuts, 50, 6000),

@@ -68,7 +68,7 @@ impl ChunkName {
         }
     }
 
-    /// The name in a file name; exactly what [`ChunkName::file_name`] writes.
+    /// Parses a file name. Accepts only the exact output of [`ChunkName::file_name`].
     pub fn parse(text: &str) -> Option<ChunkName> {
         let mut parts = text.split('-');
         let mut pool = PoolId(u16::from_str_radix(parts.next()?, 16).ok()?);
@@ -87,8 +87,8 @@ impl ChunkName {
         self.chunk.0 as u8
     }
 
-    /// The chunk's place in the order in which groups are listed: the bits of its hash in reverse, so that a
-    /// placement group is one run (`orders_of`).
+    /// The chunk's sort key in listings: its bit-reversed hash, so that a placement group is one contiguous range
+    /// (`orders_of`).
     pub fn order(self) -> u64 {
         hash_of(self.chunk).reverse_bits()
     }
@@ -97,7 +97,7 @@ impl ChunkName {
 /// The orders of the chunks of a placement group; `pg_count` is a power of two, and `pg` below it.
 pub fn orders_of(pg: PgId, pg_count: u32) -> RangeInclusive<u64> {
     let first = u64::from(pg.0).reverse_bits();
-    // Those of one group share the bits above the others.
+    // The orders of one group share their high bits. `others` masks the remaining bits.
     let others = u64::MAX.checked_shr(pg_count.trailing_zeros());
     first..=first | others.unwrap_or(0)
 }

@@ -37,7 +37,7 @@ pub struct SegmentHeader {
     pub disk: DiskId,
     /// The segment.
     pub segment: SegmentId,
-    /// Random; in each record's head.
+    /// A random number that each record's head repeats.
     pub nonce: u64,
 }
 
@@ -57,7 +57,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// From the first [`BATCHES_AT`] bytes of a segment: whichever copy is whole.
+    /// Decodes the first [`BATCHES_AT`] bytes of a segment, using whichever copy is intact.
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader> {
         frame::decode(&HEADER, bytes).or_else(|first| {
             bytes
@@ -72,7 +72,7 @@ impl SegmentHeader {
 const RECORD_MAGIC: [u8; 4] = *b"QSRc";
 const RECORD_VERSION: u8 = 1;
 
-/// What stands before the data of a record.
+/// The header that precedes a record's data.
 ///
 /// | bytes | field (integers little-endian) |
 /// | --- | --- |
@@ -134,11 +134,11 @@ impl RecordHead {
         bytes
     }
 
-    /// The head at the start of `bytes`, if one of the segment with `nonce` that stands at `at` is
-    /// there; nothing else is one.
+    /// Decodes the head at the start of `bytes`. Returns `None` unless it is intact, and was written at offset `at`
+    /// of the segment with `nonce`.
     pub fn decode(bytes: &[u8], nonce: u64, at: u64) -> Option<RecordHead> {
         let bytes: &[u8; Self::LEN] = bytes.first_chunk()?;
-        // First, since a scan asks this of every eighth byte.
+        // The cheapest check comes first, because a scan calls this at every eighth byte.
         if bytes[..4] != RECORD_MAGIC {
             return None;
         }
@@ -165,7 +165,7 @@ impl RecordHead {
 }
 
 impl SegmentHeader {
-    /// Whether this segment is `segment` of the disk that `owner` names.
+    /// Whether the header names this cluster, disk and segment.
     pub fn is(&self, cluster: ClusterId, disk: DiskId, segment: SegmentId) -> bool {
         (self.cluster, self.disk, self.segment) == (cluster, disk, segment)
     }
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_of_another_use_or_place_or_with_a_flipped_bit_is_none() {
+    fn a_head_with_a_wrong_nonce_or_offset_or_a_flipped_bit_is_rejected() {
         let bytes = HEAD.encode();
         assert_eq!(RecordHead::decode(&bytes, HEAD.nonce, 8192), Some(HEAD));
         assert_eq!(RecordHead::decode(&bytes, HEAD.nonce ^ 1, 8192), None);
@@ -262,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn anything_decodes_to_something_or_nothing(bytes in prop::collection::vec(any::<u8>(), 0..100), nonce: u64, at: u64) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..100), nonce: u64, at: u64) {
             let _ = (RecordHead::decode(&bytes, nonce, at), SegmentHeader::decode(&bytes).is_ok());
         }
     }

@@ -46,7 +46,7 @@ impl Index {
         }
     }
 
-    /// The entries that lead into a segment, by position. Reads the entries of all small chunks.
+    /// The entries that point into a segment, ordered by offset. Reads the entries of all small chunks.
     pub fn records_in(&self, wanted: SegmentId) -> Result<Vec<(ChunkName, Entry)>> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);

@@ -110,7 +110,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn what_is_live_in_a_segment_is_counted_and_the_last_one_lets_it_go() {
+fn live_bytes_are_counted_and_only_a_dead_segment_can_be_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let small = |segment| Entry::Small {
         len: 100,
@@ -126,7 +126,7 @@ fn what_is_live_in_a_segment_is_counted_and_the_last_one_lets_it_go() {
     index.remove(name(1)).unwrap();
     assert_eq!(index.live_in(SegmentId(4)), 144);
     assert!(index.forget_segment(SegmentId(4)).is_err());
-    // Moved: out of one and into the other.
+    // Move a record from one segment to the other.
     let entries = [(name(2), small(5))];
     index
         .put_segment(&[name(2)], &entries, SegmentId(5), 12_288)
@@ -184,7 +184,7 @@ fn a_chunk_that_is_replaced_is_never_missing() {
 }
 
 #[test]
-fn a_removed_entry_may_come_back_until_a_flush_that_began_after_it_is_over() {
+fn a_removal_is_durable_only_after_a_later_flush_completes() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(dir.path(), IDENTITY_1).unwrap();
     index
@@ -195,7 +195,7 @@ fn a_removed_entry_may_come_back_until_a_flush_that_began_after_it_is_over() {
     index.remove(name(2)).unwrap();
     let look = |index: &Index| {
         assert!(index.may_come_back(name(1)) && index.may_come_back(name(2)));
-        // Once more, while the flush is on its way.
+        // Remove it again during the flush.
         index.put(&[(name(2), file(7))]).unwrap();
         index.remove(name(2)).unwrap();
     };
@@ -207,7 +207,7 @@ fn a_removed_entry_may_come_back_until_a_flush_that_began_after_it_is_over() {
 }
 
 #[test]
-fn no_room_and_too_many_open_files_are_no_damage() {
+fn resource_exhaustion_is_not_index_damage() {
     let code = |text| passing(text).map(|error| error.code);
     for (text, expected) in [
         (
@@ -248,7 +248,7 @@ fn the_index_of_another_disk_is_refused() {
 }
 
 #[test]
-fn a_group_is_listed_in_its_order_from_any_place() {
+fn a_group_is_listed_in_order_from_any_position() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(dir.path(), IDENTITY_1).unwrap();
     let all: Vec<(ChunkName, Entry)> = (0..500).map(|i| (name(i), file(i as u32))).collect();
@@ -286,7 +286,7 @@ fn a_group_is_listed_in_its_order_from_any_place() {
 }
 
 #[test]
-fn keys_keep_their_parts() {
+fn keys_round_trip() {
     let name = ChunkName {
         pool: PoolId(0xfffe),
         chunk: ChunkId(0x1234_5678_9abc_def0),

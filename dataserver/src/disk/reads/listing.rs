@@ -20,7 +20,7 @@ pub struct Page {
 }
 
 impl Disk {
-    /// What the disk knows of a chunk: `None` if nothing.
+    /// Information about a chunk, or `None` if the disk does not know it.
     pub fn stat(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkInfo>> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
@@ -28,7 +28,7 @@ impl Disk {
             Some(durable) => (true, durable),
             None => (false, shared.index.get(name)?.map(Arc::new)),
         };
-        // A bad copy counts as nothing else while it is replaced.
+        // A bad copy is still reported as bad while repair has it open to replace it.
         let state = match shared.is_bad(name) {
             true => ChunkState::SetAside,
             false if open => ChunkState::Open,
@@ -38,15 +38,15 @@ impl Disk {
         Ok(Some(ChunkInfo::new(entry.as_deref(), state)))
     }
 
-    /// Every chunk of the disk, in no order that means anything: the open and the set-aside ones in memory,
-    /// the sealed ones as they were when this was called. Blocks.
+    /// Every chunk of the disk, in no particular order. Open and quarantined chunks come from memory, and sealed
+    /// ones from the index. Blocks.
     pub fn chunks(&self) -> impl Iterator<Item = Result<(ChunkName, ChunkInfo)>> {
         let shared = &self.0.shared;
         let open =
             shared.open_chunks.all().into_iter().map(|(name, durable)| {
                 (name, ChunkInfo::new(durable.as_deref(), ChunkState::Open))
             });
-        // Bad copies without an entry are known by their marks alone.
+        // A bad copy without an index entry is known only by its quarantine marker.
         let quarantine = shared.quarantine.names().into_iter().filter_map(|name| {
             match shared.index.contains(name) {
                 Ok(true) => None,
@@ -65,11 +65,11 @@ impl Disk {
         open.map(Ok).chain(quarantine).chain(sealed)
     }
 
-    /// Up to `limit` chunks of a group in any state, from `from` on: open ones with their durable length,
-    /// set-aside ones as such. Whatever was durable when this was called is in it. Blocks.
+    /// Lists up to `limit` chunks of a placement group in any state, starting at `from`. Open chunks have their
+    /// durable length. No chunk in the page's range that was durable at the time of the call is omitted. Blocks.
     ///
     /// # Errors
-    /// Those of the index.
+    /// Index errors.
     pub fn group(
         &self,
         pool: PoolId,
@@ -86,7 +86,8 @@ impl Disk {
                 && (name.order(), name.chunk) >= from
         };
         let mut found: BTreeMap<(u64, ChunkId), ChunkInfo> = BTreeMap::new();
-        // Open chunks before the index: a chunk that is sealed meanwhile is found in one of them.
+        // Read the open chunks first. A writer indexes its chunk before it releases its claim, so a chunk that is
+        // sealed meanwhile appears in at least one of the two.
         for (name, durable) in shared.open_chunks.all() {
             if is_ours(&name) {
                 let info = ChunkInfo::new(durable.as_deref(), ChunkState::Open);
@@ -113,7 +114,8 @@ impl Disk {
                 },
             };
             let known = found.entry((name.order(), name.chunk)).or_insert(info);
-            // Being moved, replaced or deleted: what is there counts until it is not.
+            // A sealed chunk that is claimed for a move, replacement or deletion is listed as sealed while it has
+            // its index entry.
             if known.state == ChunkState::Open && known.len <= info.len {
                 *known = info;
             }
@@ -130,7 +132,7 @@ impl Disk {
     /// The groups of a pool of which the disk has sealed chunks. Blocks.
     ///
     /// # Errors
-    /// Those of the index.
+    /// Index errors.
     pub fn groups(&self, pool: PoolId, pg_count: u32) -> Result<Vec<PgId>> {
         self.0.shared.index.groups(pool, pg_count)
     }
@@ -138,7 +140,7 @@ impl Disk {
     /// The indexes under which the disk has fragments of a pool, in any state, ascending. Blocks.
     ///
     /// # Errors
-    /// Those of the index.
+    /// Index errors.
     pub fn fragment_indexes(&self, pool: PoolId) -> Result<Vec<u8>> {
         let shared = &self.0.shared;
         // Open chunks before the index: a fragment that is sealed meanwhile is found in one of them.
@@ -160,7 +162,7 @@ impl Disk {
     /// unless the map shows that the pool is replicated.
     ///
     /// # Errors
-    /// Those of the index.
+    /// Index errors.
     pub(crate) fn stored_pools(&self, map: &ClusterMap, pool: PoolId) -> Result<Vec<PoolId>> {
         let mut pools = vec![pool];
         let known = map.topology.pools.get(&pool);
@@ -171,7 +173,7 @@ impl Disk {
         Ok(pools)
     }
 
-    /// Every chunk that was set aside; not those that are missing.
+    /// All quarantined chunks. Excludes those that are only missing.
     pub fn bad_copies(&self) -> Vec<ChunkName> {
         self.0.shared.quarantine.names()
     }

@@ -32,8 +32,8 @@ pub struct ChunkData {
 
 /// Reads the blocks that cover `offset..offset + len`.
 ///
-/// Errors: `ChunkMissing` if the chunk, or so much of it, is not here; `ChecksumMismatch` if it can not be read, or is not what
-/// the index says; `Malformed` for an impossible range.
+/// Errors: `ChunkMissing` if the chunk is absent or too short; `ChecksumMismatch` if it is unreadable or
+/// inconsistent with its entry; `Malformed` for an invalid range.
 pub fn read(
     shared: &Shared,
     buffers: &Arc<ReadBuffers>,
@@ -117,16 +117,16 @@ pub struct ChunkLayout {
     pub len: u32,
     /// CRC of the chunk.
     pub crc: Crc,
-    /// Where its bytes stand in the file, in order.
+    /// The file ranges that hold its bytes, in order.
     pub runs: Vec<Run>,
     /// The CRC of each block.
     pub crcs: Vec<Crc>,
 }
 
-/// What the file of a sealed large chunk holds; `None` for an open chunk, whose file still changes, and
-/// for a small one, which has no file of its own.
+/// The file layout of a sealed large chunk. `None` for an open chunk, whose file still changes, and for a small
+/// one, which has no file of its own.
 ///
-/// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside.
+/// Errors: `ChunkMissing`; `ChecksumMismatch` if it is quarantined.
 pub fn layout(shared: &Shared, name: ChunkName) -> Result<Option<ChunkLayout>> {
     check_good(shared, name)?;
     if shared.open_chunks.get(name).is_some() {
@@ -150,13 +150,13 @@ pub fn layout(shared: &Shared, name: ChunkName) -> Result<Option<ChunkLayout>> {
 
 /// Opens the file of a chunk, for reading only.
 ///
-/// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside or can not be opened.
+/// Errors: `ChunkMissing`; `ChecksumMismatch` if it is quarantined or cannot be opened.
 pub fn open_file(shared: &Shared, name: ChunkName) -> Result<File> {
     check_good(shared, name)?;
     File::open(shared.chunk_path(name)).map_err(|error| unreadable(name, error))
 }
 
-/// `ChecksumMismatch` for a chunk that was set aside, `ChunkMissing` for one that a start did not find.
+/// Returns `ChecksumMismatch` for a quarantined chunk, and `ChunkMissing` for one that recovery found missing.
 pub fn check_good(shared: &Shared, name: ChunkName) -> Result<()> {
     if shared.missing.contains(name) {
         return Err(shared.missing(name));
@@ -167,18 +167,18 @@ pub fn check_good(shared: &Shared, name: ChunkName) -> Result<()> {
     }
 }
 
-/// What the index says of a chunk.
+/// The index entry of a chunk, or `ChunkMissing`.
 fn sealed(shared: &Shared, name: ChunkName) -> Result<Entry> {
     let entry = shared.index.get(name)?;
     entry.ok_or_else(|| shared.missing(name))
 }
 
-/// Whether the bytes of a chunk are what its entry says, read from the disk and not from the page cache.
+/// Verifies a chunk's data against its entry. Evicts its cached pages first, to read from the device.
 ///
-/// Errors: `ChecksumMismatch` if they are not, or can not be read; `ChunkMissing` if the file is gone.
+/// Errors: `ChecksumMismatch` if the data is corrupt or unreadable; `ChunkMissing` if the file is missing.
 pub fn verify(path: &Path, name: ChunkName, entry: &Entry) -> Result<()> {
     let file = File::open(path).map_err(|error| unreadable(name, error))?;
-    // A hint: where it is not taken, what is checked may be what is in memory.
+    // Eviction is only a hint. If the kernel ignores it, this may verify cached pages.
     let forget = |at: u64, len: u32| {
         let len = std::num::NonZeroU64::new(u64::from(len));
         let _taken = rustix::fs::fadvise(&file, at, len, rustix::fs::Advice::DontNeed);
@@ -214,8 +214,8 @@ pub fn verify(path: &Path, name: ChunkName, entry: &Entry) -> Result<()> {
     }
 }
 
-/// The CRC of the first `len` bytes of a chunk that has at least so many: from the stored ones, but for a
-/// block that is cut, which is read.
+/// The CRC of the first `len` bytes of a chunk, which must be at least that long. Combines the stored block CRCs,
+/// and reads a block only if `len` ends inside it.
 ///
 /// Errors: as [`verify`].
 pub fn prefix_crc(path: &Path, name: ChunkName, entry: &Entry, len: u32) -> Result<Crc> {
@@ -260,7 +260,7 @@ pub fn prefix_crc(path: &Path, name: ChunkName, entry: &Entry, len: u32) -> Resu
     }
 }
 
-/// Reads the bytes of a chunk file from `from` of the chunk on.
+/// Fills `bytes` from a chunk file, starting at chunk offset `from`.
 fn read_runs(file: &File, cuts: &[u32], from: u32, bytes: &mut [u8]) -> io::Result<()> {
     let mut rest = bytes;
     for run in layout::runs(cuts, from, rest.len() as u32) {
@@ -271,7 +271,7 @@ fn read_runs(file: &File, cuts: &[u32], from: u32, bytes: &mut [u8]) -> io::Resu
     Ok(())
 }
 
-/// Reads the data of a record of a segment, whose head must be that of the chunk.
+/// Reads the data of a segment record, and checks that its head matches the chunk.
 pub fn read_record(file: &File, name: ChunkName, len: u32, crc: Crc, at: u32) -> Result<Bytes> {
     let mut bytes = vec![0; RecordHead::LEN + len as usize];
     file.read_exact_at(&mut bytes, u64::from(at))

@@ -38,17 +38,17 @@ const _: () = assert!(WINDOW_LEN > 2 * (RecordHead::LEN + SMALL_CHUNK_LEN_MAX));
 #[derive(Default)]
 pub struct Stuck(pub BTreeMap<SegmentId, u64>);
 
-/// How far the live records of a segment were copied.
+/// The outcome of copying a segment's live records.
 enum Moved {
-    /// As far as they are whole, but for so many that are others' at this moment.
+    /// All intact records were copied, except for `busy` ones that other tasks have claimed.
     All { busy: usize },
-    /// Not all of the segment can be read.
+    /// Part of the segment is unreadable.
     Unreadable(Error),
 }
 
-/// What compaction does with a record.
+/// The outcome of trying to move one record.
 pub(in crate::disk) enum Move {
-    /// It is on its way.
+    /// It is queued for the segment writer.
     Begun(oneshot::Receiver<Result<()>>),
     /// The chunk is being deleted or replaced.
     Busy,
@@ -57,11 +57,11 @@ pub(in crate::disk) enum Move {
 }
 
 impl Disk {
-    /// Compacts the segment with the most dead space, if one is mostly dead: which one it was. Blocks for as long as it
-    /// takes to copy half a segment.
+    /// Compacts one segment that is mostly dead, if there is one, and returns its id. Prefers the most dead space.
+    /// Blocks for as long as it takes to copy half a segment.
     ///
     /// # Errors
-    /// `DiskFull` with less than 0.5 % free, `DiskFailed`, `Stopping`; errors when it is moved to the trash.
+    /// `DiskFull` with less than 0.5 % free, `DiskFailed`, `Stopping`; IO errors from the move to the trash.
     pub fn compact(&self) -> Result<Option<SegmentId>> {
         let shared = &self.0.shared;
         shared.health.check()?;
@@ -69,13 +69,14 @@ impl Disk {
             return Ok(None);
         }
         let mut stuck = self.0.stuck();
-        // In this order, so that a segment that is opened in between is not taken for a closed one.
+        // List the segments first, so that one that is opened between the two reads is not mistaken for a closed
+        // one.
         let segments = shared.index.segments();
         let active = shared.active_segment();
         let Some((segment, live)) = choose(segments, active, &stuck.0) else {
             return Ok(None);
         };
-        // A wholly dead segment needs no room.
+        // Compacting a segment without live records needs no space.
         if live > 0 {
             shared.check_collect_space(live)?;
         }
@@ -88,7 +89,7 @@ impl Disk {
         };
         let left = shared.index.live_in(segment);
         match moved {
-            // Somebody deletes or replaces a chunk at this moment: there is another attempt soon.
+            // Another task is deleting or replacing a chunk. The next pass retries.
             Moved::All { busy } if busy > 0 => return Ok(None),
             Moved::All { .. } if left == 0 => {}
             // Bad copies are left.
@@ -96,14 +97,15 @@ impl Disk {
                 stuck.0.insert(segment, left);
                 return Ok(None);
             }
-            // What it holds is for a person to look at, and keeps no other segment from being compacted.
+            // Keep the segment for an operator to inspect, and mark it as stuck so that others are still compacted.
             Moved::Unreadable(error) => {
                 tracing::warn!("cannot compact segment {:08x}: {error}", segment.0);
                 stuck.0.insert(segment, left);
                 return Ok(None);
             }
         }
-        // Durably, before the segment goes: an index that has read more than there is is built anew.
+        // Flush the index before removing the segment. If the index still covered a missing segment after a crash,
+        // recovery would have to rebuild it.
         let forgotten = shared.index.forget_segment(segment);
         forgotten.map_err(|error| shared.index_failed(&error))?;
         shared.retired.forget(segment);
@@ -128,7 +130,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Copies every live record of a segment, and turns the index to the copies.
+    /// Copies every live record of a segment, and points the index to the copies.
     fn move_live(&self, segment: SegmentId) -> Result<Moved> {
         let mut records = match Records::open(&self.0.shared.segment_path(segment)) {
             Ok(records) => records,
@@ -153,7 +155,7 @@ impl Disk {
         }
     }
 
-    /// Sends a record to the segment writer, if it is what the index leads to and is whole.
+    /// Sends a record to the segment writer, if the index points to it and it is intact.
     pub(in crate::disk) fn begin_move(
         &self,
         segment: SegmentId,
@@ -176,7 +178,7 @@ impl Disk {
         {
             return Ok(Move::No);
         }
-        // Until the move is over nobody deletes or replaces the chunk, and it is read here.
+        // The claim prevents deletion and replacement until the move ends. Readers use the old record meanwhile.
         let look = || shared.index.get(name);
         let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
             return Ok(Move::Busy);
@@ -203,7 +205,7 @@ impl Disk {
     }
 }
 
-/// Waits until all of `moves` are durable and what the index leads to.
+/// Waits until all `moves` are durable and indexed.
 pub(in crate::disk) fn finish(moves: &mut Vec<oneshot::Receiver<Result<()>>>) -> Result<()> {
     moves.drain(..).try_for_each(|moved| {
         moved
@@ -212,8 +214,8 @@ pub(in crate::disk) fn finish(moves: &mut Vec<oneshot::Receiver<Result<()>>>) ->
     })
 }
 
-/// The segment with the most dead space of those that are mostly dead, with its live bytes; first those that are wholly
-/// dead. Not the `active` one, which is being written, and none that could not be emptied and is as it was then.
+/// Picks a segment that is mostly dead, and returns it with its live bytes. Prefers segments without live records,
+/// and then the most dead space. Skips the `active` segment, and `stuck` ones whose live bytes have not changed.
 fn choose(
     segments: BTreeMap<SegmentId, SegmentState>,
     active: Option<SegmentId>,
@@ -244,10 +246,10 @@ pub(in crate::disk) struct Records {
 }
 
 impl Records {
-    /// Those of the segment at `path`.
+    /// Opens the segment at `path`.
     ///
     /// # Errors
-    /// IO errors; those of the header.
+    /// IO errors; an invalid header.
     pub(in crate::disk) fn open(path: &Path) -> Result<Records> {
         let failed = |error| io_error("read", path, error);
         let file = File::open(path).map_err(failed)?;
@@ -266,7 +268,7 @@ impl Records {
         })
     }
 
-    /// The next head that is whole, with its data, whether that verifies or not.
+    /// The next record with an intact head. Its data is not verified.
     pub(in crate::disk) fn next(&mut self) -> Result<Option<(RecordHead, Bytes)>> {
         while self.at + RecordHead::LEN as u64 <= self.end {
             let filled = self.fill();
@@ -283,7 +285,7 @@ impl Records {
         Ok(None)
     }
 
-    /// Sees to it that a whole record that begins here is in the window, as far as the file goes.
+    /// Refills the window if needed, so that it holds any record at the current offset, up to the end of the file.
     fn fill(&mut self) -> std::io::Result<()> {
         let wanted_until = self
             .end
@@ -302,9 +304,9 @@ impl Records {
 mod tests {
     use super::*;
 
-    /// It needs no room: a full disk has no other way to get some.
+    /// Compacting it needs no space, and a full disk has no other way to reclaim any.
     #[test]
-    fn a_segment_that_is_wholly_dead_goes_first() {
+    fn a_segment_without_live_records_is_compacted_first() {
         let state = |read_until, live| SegmentState { read_until, live };
         let segments = BTreeMap::from([
             (SegmentId(1), state(64 << 20, 5 << 20)),

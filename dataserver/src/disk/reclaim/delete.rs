@@ -8,8 +8,9 @@ use quarry_common::{Code, Error, Result};
 
 /// Deletes a chunk; see [`crate::disk::Disk::delete`].
 ///
-/// The file goes first: an entry without a file is asked about after the next start, a file without an entry would be
-/// found again. The mark of a bad copy goes last, when the copy is gone durably.
+/// The order matters after a crash. The file is removed before its entry: recovery reports an entry without a file
+/// to the metaservers, but would index a file without an entry again. A quarantine marker is removed last, once the
+/// deletion is durable, so that a bad copy cannot come back without it.
 pub fn delete(shared: &Shared, name: ChunkName, allowed: impl FnOnce() -> bool) -> Result<bool> {
     shared.health.check()?;
     if shared.trash.hold.keeps_all() {
@@ -20,7 +21,7 @@ pub fn delete(shared: &Shared, name: ChunkName, allowed: impl FnOnce() -> bool) 
         let text = format!("{name} is being written on disk {}", shared.identity.disk);
         Error::new(Code::Busy, text)
     };
-    // Nothing of it counts from here on: nobody can confirm it any more who has not done so before.
+    // Under this claim the chunk has no durable bytes, so the disk can no longer confirm that it has the chunk.
     let claim = shared.open_chunks.claim_again(name, || Ok(None))?;
     let claim = claim.ok_or_else(busy)?;
     let entry = shared.index.get(name)?;

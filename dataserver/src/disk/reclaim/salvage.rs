@@ -67,7 +67,7 @@ impl Salvage {
     /// are skipped. Blocks.
     ///
     /// # Errors
-    /// Those of the index.
+    /// Index errors.
     pub fn step(&mut self, limit: usize) -> Result<Vec<DeletedChunk>> {
         let mut found = Vec::new();
         for _ in 0..limit {
@@ -126,7 +126,7 @@ impl Disk {
     /// Restores a deleted chunk if its first `len` bytes have the CRC `crc`, and returns whether it did.
     ///
     /// # Errors
-    /// `Busy` while the chunk is being written; `DiskFull`; those of the disk.
+    /// `Busy` while the chunk is being written; `DiskFull`; disk errors.
     pub async fn undelete(&self, deleted: DeletedChunk, len: u32, crc: Crc) -> Result<bool> {
         let (disk, DeletedChunk { name, remains }) = (self.clone(), deleted);
         let data = match remains {

@@ -35,9 +35,9 @@ pub struct Trash {
 struct Contents {
     /// Oldest first.
     items: VecDeque<Item>,
-    /// Bytes on the disk of all of them.
+    /// The disk space of all items in bytes.
     len: u64,
-    /// How many this start has put here. One that was not registered may have begun under its number.
+    /// The last sequence number used with this open number, including by earlier starts that were not registered.
     count: u64,
 }
 
@@ -49,7 +49,7 @@ struct Item {
 }
 
 impl Trash {
-    /// That in `folder`; names of this start are made with `open_number`.
+    /// Opens the trash in `folder`. The names of new items include `open_number`.
     pub fn open(folder: &Path, open_number: OpenNumber) -> Result<Trash> {
         let opened = (SystemTime::now(), Instant::now());
         let mut items = Vec::new();
@@ -98,7 +98,7 @@ impl Trash {
     }
 
     fn put_at(&self, path: &Path, since: SystemTime) -> Result<()> {
-        // Before the move: a crash between the two leaves a file with a wrong time where times mean nothing.
+        // Set the mtime before the move. A crash in between is harmless, because mtimes matter only in the trash.
         File::open(path)
             .and_then(|file| file.set_modified(since))
             .map_err(|error| io_error("set the modification time of", path, error))?;
@@ -133,7 +133,7 @@ impl Trash {
         state.len = state.items.iter().map(|item| item.len).sum();
     }
 
-    /// Removes what came here before `time`.
+    /// Removes the items that entered the trash before `time`.
     pub fn remove_older(&self, time: SystemTime) -> Result<()> {
         let is_due = |item: &Item| item.since < time && !self.hold.keeps_old_trash();
         while let Some(item) = self.take_if(is_due) {
@@ -142,7 +142,7 @@ impl Trash {
         Ok(())
     }
 
-    /// Removes the oldest until so many bytes are freed, or nothing is left.
+    /// Removes the oldest items until `len` bytes are freed or the trash is empty.
     pub fn free(&self, len: u64) -> Result<()> {
         let mut freed = 0;
         while freed < len
@@ -154,7 +154,7 @@ impl Trash {
         Ok(())
     }
 
-    /// Takes the oldest out of the list, if it is so; its file is the caller's, without a lock held.
+    /// Pops the oldest item if `wanted` accepts it. The caller then removes its file without holding the lock.
     fn take_if(&self, wanted: impl FnOnce(&Item) -> bool) -> Option<Item> {
         let mut state = self.state();
         let is_wanted = !self.hold.keeps_all() && state.items.front().is_some_and(wanted);
@@ -164,12 +164,12 @@ impl Trash {
     }
 }
 
-/// What stands between the name of a file and its number in a start.
+/// The text between an item's original name and its sequence number.
 fn suffix(open_number: OpenNumber) -> String {
     format!(".{:016x}.", open_number.0)
 }
 
-/// The number that a start of that number gave to what is at `path`.
+/// The sequence number of the item at `path`, if it was trashed under `open_number`.
 fn count_of(path: &Path, open_number: OpenNumber) -> Option<u64> {
     let name = path.file_name()?.to_str()?;
     let (_, count) = name.rsplit_once(&suffix(open_number))?;
@@ -194,7 +194,7 @@ fn remove(path: &Path) -> Result<()> {
         fs::remove_file(path)
     };
     match removed {
-        // A person emptied it.
+        // An operator has already removed it.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.map_err(|error| io_error("remove", path, error)),
     }
@@ -206,7 +206,7 @@ mod tests {
 
     const LEN: u64 = 1 << 20;
 
-    /// A trash with three files, which came an hour apart.
+    /// A trash with three files, added an hour apart.
     fn filled() -> (tempfile::TempDir, Trash, SystemTime) {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("trash");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_old_goes_also_after_a_restart() {
+    fn old_files_expire_across_restarts() {
         let (_dir, trash, began) = filled();
         assert!(trash.len() >= 3 * LEN);
         trash.remove_older(began).unwrap();
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_goes_first_when_room_is_short_and_no_more_than_needed() {
+    fn freeing_space_removes_the_oldest_files_and_no_more_than_needed() {
         let (_dir, trash, _) = filled();
         trash.free(0).unwrap();
         assert_eq!(left(&trash), "abc");
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_under_the_same_number_takes_no_name_that_is_there() {
+    fn reusing_an_open_number_does_not_reuse_file_names() {
         let (dir, trash, _) = filled();
         let put = |trash: &Trash| {
             let path = dir.path().join("index");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_counts_and_goes_with_all_that_is_in_it() {
+    fn a_directory_is_counted_and_removed_recursively() {
         let (dir, trash, _) = filled();
         trash.free(u64::MAX).unwrap();
         fs::create_dir_all(dir.path().join("index/a")).unwrap();

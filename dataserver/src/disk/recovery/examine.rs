@@ -16,20 +16,20 @@ use std::path::Path;
 /// The result of examining a chunk file.
 pub enum FileState {
     Sealed(Entry),
-    /// More may have been acknowledged than the bytes up to a flush, which verify. The file is left as it is.
+    /// The data verifies up to a flush, but more may have been acknowledged. The file is not modified.
     Part(Entry),
-    /// Not sealed, and this much verifies.
+    /// The file is not sealed, and this prefix verifies.
     Open(Prefix),
-    /// Nothing of it was ever durable.
+    /// The file has no trace of a flush or seal.
     Nothing,
-    /// Something of it may have been acknowledged, and can not be read.
+    /// The file may hold acknowledged data that cannot be recovered.
     Damaged(String),
 }
 
-/// The entry of a chunk file whose bytes are not what its entry says: up to the longest flush that verifies.
+/// The entry for the longest flushed prefix that verifies, for a chunk file that does not match its index entry.
 ///
-/// After a power cut in the middle of a seal that entry may come from a footer before which the data never reached the
-/// disk; what was acknowledged before is whole.
+/// A power cut during a seal can persist the footer without the data before it, and recovery builds the index entry
+/// from that footer. The data of earlier, acknowledged flushes is still intact.
 pub fn part_of(path: &Path, owner: Owner) -> Result<Option<Entry>> {
     let failed = |error| io_error("read", path, error);
     let file = File::open(path).map_err(failed)?;
@@ -43,7 +43,8 @@ pub fn part_of(path: &Path, owner: Owner) -> Result<Option<Entry>> {
     Ok(prefix.map(|prefix| prefix.entry()))
 }
 
-/// The flush records in the `front` of a chunk file, the longest first; whose file it is if it is another's.
+/// The flush records in the `front` of a chunk file, longest first. If a record names another owner, returns that
+/// owner as the inner error.
 fn flush_records(
     path: &Path,
     front: &[u8],
@@ -66,7 +67,7 @@ fn flush_records(
     Ok(Ok(records))
 }
 
-/// Finds out what a chunk file is that has no entry.
+/// Determines the state of a chunk file that has no index entry.
 pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     let failed = |error| io_error("read", path, error);
     let of_another = |owner: Owner| {
@@ -108,9 +109,10 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
                     "its length does not match its footer".into(),
                 ));
             }
-            // A power cut while it was sealed may have left the footer and not the data before it. Whole blocks
-            // are checked when they are read; one that is in part from before a flush and in part from after
-            // it has one checksum, and must not take with it what was acknowledged.
+            // A power cut during the seal may have persisted the footer but not the data before it. Readers detect
+            // that block by block. But a block that spans a flush has one checksum, so losing its tail would also
+            // make its acknowledged bytes unreadable. Verify such blocks now, and fall back to the longest intact
+            // flush.
             let mut block = vec![0; BLOCK_LEN];
             for record in &records {
                 let (inside, first) =
@@ -141,7 +143,8 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     }
 
     if let Some(prefix) = longest(&file, &records).map_err(failed)? {
-        // A damaged footer, or another flush that is damaged or whose bytes are: who has the file may still get them back.
+        // If the footer, another flush record or its data is damaged, more may have been acknowledged. Do not
+        // truncate the file then, so that an operator can still recover the rest.
         let was_longer = records.first().is_some_and(|first| first.len > prefix.len);
         return Ok(
             match was_longer || has_damaged_record(&front) || Footer::is_hinted(&end) {
@@ -159,7 +162,8 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
         Ok(header) if header.owner != owner => of_another(header.owner),
         Err(error) if error.code == Code::TooNew => Err(error.context(path.display())),
         _ if Footer::is_hinted(&end) => Ok(FileState::Damaged("its footer is damaged".into())),
-        // It may also be torn, and was then never acknowledged: nothing refers to the chunk, and collection removes it.
+        // The record may just be torn, and so never acknowledged. In that case no file refers to the chunk, and
+        // garbage collection removes it.
         _ if has_damaged_record(&front) => Ok(FileState::Damaged(
             "none of its flush records is intact".into(),
         )),
@@ -167,7 +171,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     }
 }
 
-/// Whether there is something where a flush record stands that is none.
+/// Whether a flush record's sector is neither all zeros nor a valid record.
 fn has_damaged_record(front: &[u8]) -> bool {
     let sector_of = |sequence| {
         let at = layout::flush_record_at(sequence) as usize;
@@ -189,7 +193,7 @@ fn longest(file: &File, records: &[FlushRecord]) -> std::io::Result<Option<Prefi
     Ok(None)
 }
 
-/// The prefix that a flush record names, if the bytes are still those.
+/// The prefix that a flush record describes, if the data matches the record's CRC.
 fn verify(file: &File, record: &FlushRecord) -> std::io::Result<Option<Prefix>> {
     let mut blocks = Vec::new();
     let mut block = vec![0; BLOCK_LEN];
@@ -212,13 +216,13 @@ fn verify(file: &File, record: &FlushRecord) -> std::io::Result<Option<Prefix>> 
     }))
 }
 
-/// Fills `rest` with the bytes of the chunk from `from` on; false if the file is too short, or they can not be read.
+/// Fills `rest` from chunk offset `from`. Returns `false` if the file is too short or has a bad sector there.
 fn read_data(file: &File, cuts: &[u32], from: u32, mut rest: &mut [u8]) -> std::io::Result<bool> {
     for run in layout::runs(cuts, from, rest.len() as u32) {
         let (part, after) = rest.split_at_mut(run.len as usize);
         match file.read_exact_at(part, run.file_at) {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(false),
-            // One bad sector does not take what is before it.
+            // A shorter prefix that ends before the bad sector may still verify.
             Err(error) if is_bad_sector(&error) => return Ok(false),
             result => result?,
         }

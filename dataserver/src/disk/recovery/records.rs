@@ -6,7 +6,8 @@ use crate::disk::format::name::ChunkName;
 use crate::disk::format::segment_format::RecordHead;
 use quarry_common::checksum::Crc;
 
-/// Reads by `read` what stands at `at`, in small pieces where a disk has bad sectors, which stay zeros; how many pieces.
+/// Fills `bytes` from offset `at` using `read`. Retries a failed part sector by sector, and fills bad sectors with
+/// zeros. Returns the number of bad sectors.
 pub fn read_with_gaps(
     bytes: &mut [u8],
     at: u64,
@@ -59,10 +60,10 @@ impl Found {
     }
 }
 
-/// The records in `bytes`, those of a segment from the batch at `from` on.
+/// Finds the records in `bytes`, the part of a segment that starts with the batch at offset `from`.
 ///
-/// A record whose data does not verify is torn if no whole one follows, and then left out: it was never
-/// acknowledged. Otherwise it was, and is damaged.
+/// Records that fail verification after the last intact one are treated as a torn write, which was never
+/// acknowledged, and are omitted. Earlier ones may have been acknowledged, and are returned as damaged.
 pub fn scan(bytes: &[u8], nonce: u64, from: u64) -> Vec<Found> {
     let mut found: Vec<Found> = Vec::new();
     let mut at = 0;
@@ -77,7 +78,7 @@ pub fn scan(bytes: &[u8], nonce: u64, from: u64) -> Vec<Found> {
                 });
                 at += head.record_len();
             }
-            // Zeros at the end of a batch, or a damaged head: the next one is somewhere further on.
+            // Batch padding or a damaged head. Keep searching for the next head.
             None => at += RecordHead::ALIGN,
         }
     }
@@ -98,7 +99,7 @@ mod tests {
 
     const NONCE: u64 = 0x1234_5678_9abc_def0;
 
-    /// Batches of records, as the segment writer makes them; with where each record ends.
+    /// Builds batches as the segment writer does. Also returns the end offset of each record.
     fn segment(batches: &[&[usize]]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut ends) = (Vec::new(), Vec::new());
         for batch in batches {
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_cut_at_every_byte_keeps_the_records_before() {
+    fn a_segment_truncated_at_any_byte_keeps_earlier_records() {
         let (bytes, ends) = segment(&[&[100, 5], &[4096], &[1, 70, 3]]);
         for cut in 0..bytes.len() {
             let whole: Vec<_> = (0..ends.len() as u64)
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_takes_no_other_record_with_it() {
+    fn a_flipped_bit_damages_at_most_one_record() {
         let (bytes, ends) = segment(&[&[100, 5], &[200], &[1, 70, 3]]);
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
@@ -165,14 +166,14 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_sector_takes_only_what_stands_in_it() {
+    fn a_bad_sector_loses_only_the_records_in_it() {
         let (bytes, ends) = segment(&[&[100, 5], &[60_000], &[4000; 700], &[1, 70, 3]]);
         let at_sector = 3 * PART_LEN / 2 / SECTOR_LEN;
         let bad = at_sector * SECTOR_LEN..(at_sector + 1) * SECTOR_LEN;
         let read = |part: &mut [u8], at: u64| {
             let at = (at - BATCHES_AT) as usize;
             let end = at + part.len();
-            // What a failed read leaves in its buffer means nothing.
+            // Fill the buffer even on failure, to check that the caller discards it.
             part.copy_from_slice(&bytes[at..end]);
             match at < bad.end && bad.start < end {
                 true => Err(rustix::io::Errno::IO.into()),
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_an_older_use_are_none() {
+    fn records_with_a_wrong_nonce_or_offset_are_ignored() {
         let (mut bytes, _) = segment(&[&[100], &[100]]);
         assert_eq!(scan(&bytes, NONCE ^ 1, BATCHES_AT), []);
         // The second batch copied over the first: right nonce, wrong place.

@@ -85,7 +85,7 @@ async fn no_chunk_of_a_batch_is_acknowledged_without_its_sync() {
 }
 
 #[tokio::test]
-async fn a_batch_read_leaves_out_what_is_not_an_intact_record_of_that_length() {
+async fn a_batch_read_returns_only_intact_records_of_the_requested_length() {
     let dir = formatted();
     let disk = open(&dir);
     write_batch(&disk, 1..=3, 100).await;

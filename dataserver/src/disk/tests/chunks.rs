@@ -6,7 +6,7 @@ use quarry_common::ids::PgId;
 use quarry_common::limits::FLUSHES_MAX;
 
 #[tokio::test]
-async fn what_was_sealed_reads_back_also_after_a_restart() {
+async fn sealed_chunks_read_back_across_a_restart() {
     let dir = formatted();
     let lens = [
         1,
@@ -80,7 +80,7 @@ async fn a_read_covers_whole_blocks() {
 }
 
 #[tokio::test]
-async fn an_id_is_used_once_whatever_became_of_it() {
+async fn a_chunk_id_cannot_be_reused_in_any_state() {
     let dir = formatted();
     let disk = open(&dir);
     let refused = |disk: &Disk, chunk| {
@@ -188,7 +188,7 @@ async fn a_chunk_without_flushes_left_can_still_be_sealed() {
 }
 
 #[tokio::test]
-async fn a_writer_that_goes_away_leaves_the_last_flush_or_nothing() {
+async fn a_dropped_writer_leaves_its_last_flush_or_nothing() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 2 << 20);
@@ -223,7 +223,7 @@ async fn a_writer_that_goes_away_leaves_the_last_flush_or_nothing() {
 }
 
 #[tokio::test]
-async fn a_seal_or_flush_of_other_bytes_is_refused() {
+async fn a_seal_or_flush_that_does_not_match_the_data_is_refused() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 1000);
@@ -266,14 +266,14 @@ async fn a_seal_or_flush_of_other_bytes_is_refused() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_final_and_reads_go_on() {
+async fn a_failed_sync_is_final_and_reads_continue() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 100_000);
     write(&disk, 1, &data).await.unwrap();
     let front = data.slice(..50_000);
     let mut writers = Vec::new();
-    // One ends with a seal, one is let go.
+    // One writer tries to seal, and the other is dropped.
     for chunk in [2, 6] {
         let held = disk.create_chunk(POOL, ChunkId(chunk), 100_000).unwrap();
         append(&held, 0, front.clone()).await.unwrap();
@@ -306,9 +306,9 @@ async fn a_failed_sync_is_final_and_reads_go_on() {
     assert_eq!(
         code(disk.read(POOL, ChunkId(3), 0, 1)),
         Code::ChunkMissing,
-        "what was not acknowledged is not shown"
+        "unacknowledged data is not served"
     );
-    // What was, is.
+    // Acknowledged data is still readable and listed.
     let listed = disk.group(POOL, (PgId(0), 1), None, 10).unwrap().chunks;
     for chunk in [2, 6] {
         same(read(&disk, chunk).unwrap(), &front);
@@ -374,9 +374,9 @@ async fn a_full_disk_refuses_writes_and_is_not_failed() {
     assert!(space.free > 0 && space.free <= space.total);
 }
 
-/// Its clients go to other disks then.
+/// Failing the disk sends its clients to other disks.
 #[tokio::test]
-async fn a_disk_whose_directory_has_gone_is_failed() {
+async fn a_disk_fails_when_its_directory_disappears() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 100)).await.unwrap();
@@ -391,7 +391,7 @@ async fn a_disk_whose_directory_has_gone_is_failed() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_was_set_aside_is_read_only_by_who_wants_what_is_left() {
+async fn a_quarantined_chunk_is_served_only_by_read_quarantined() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 100_000)).await.unwrap();
@@ -476,11 +476,11 @@ async fn a_damaged_block_is_noticed_by_the_reader() {
 }
 
 #[tokio::test]
-async fn small_chunks_that_wait_take_no_room_from_large_ones() {
+async fn queued_small_chunks_do_not_count_against_the_large_chunk_limit() {
     let dir = formatted();
     let disk = open(&dir);
     let shared = &disk.0.shared;
-    // As many as may wait in all, and more.
+    // Open more small chunks than the limit for large ones.
     let open_chunks: Vec<_> = (1_000..1_000 + OPEN_CHUNKS_MAX as u64 + 300)
         .map(|chunk| {
             let name = ChunkName {
@@ -498,7 +498,7 @@ async fn small_chunks_that_wait_take_no_room_from_large_ones() {
         .collect();
     let refused = create(999).err().unwrap();
     assert_eq!(refused.code, Code::Overloaded);
-    // One is over: sealed, or given up.
+    // Sealing or abandoning a chunk releases its permit.
     let data = bytes(0, 70_000);
     let first = writers.remove(0);
     append(&first, 0, data.clone()).await.unwrap();

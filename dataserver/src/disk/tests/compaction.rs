@@ -6,7 +6,7 @@ use crate::disk::format::segment_format::SegmentId;
 const LEN: usize = 20_000;
 const COUNT: u64 = 300;
 
-/// The chunks that stay.
+/// Whether a chunk is kept when the others are deleted.
 fn stays(chunk: u64) -> bool {
     chunk.is_multiple_of(5)
 }
@@ -87,7 +87,7 @@ async fn a_mostly_dead_segment_is_emptied_and_goes_to_the_trash() {
 }
 
 #[tokio::test]
-async fn a_segment_without_anything_live_goes_at_once_and_others_stay() {
+async fn a_segment_without_live_records_is_removed_and_others_are_kept() {
     let dir = formatted();
     let disk = open(&dir);
     write_all(&disk).await;
@@ -97,7 +97,7 @@ async fn a_segment_without_anything_live_goes_at_once_and_others_stay() {
     for chunk in rest() {
         disk.delete(POOL, ChunkId(chunk), || true).unwrap();
     }
-    assert_eq!(compact(&disk).await.unwrap(), None, "and goes on to be");
+    assert_eq!(compact(&disk).await.unwrap(), None, "it is still active");
     for chunk in rest() {
         let chunk = chunk + COUNT;
         write_small(&disk, chunk, &bytes(chunk, LEN)).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_segment_without_anything_live_goes_at_once_and_others_stay() {
     write_small(&disk, 1_000, &bytes(7, 100)).await.unwrap();
     disk.stop().unwrap();
     drop(disk);
-    // Segment 1 has little dead space; of segment 0 nothing is left alive.
+    // Segment 1 has little dead space, and segment 0 has no live records.
     let disk = open(&dir);
     for chunk in rest().map(|chunk| chunk + COUNT) {
         same(read(&disk, chunk).unwrap(), bytes(chunk, LEN));
@@ -120,7 +120,7 @@ async fn a_segment_without_anything_live_goes_at_once_and_others_stay() {
     assert!(segment_path(&dir, 1).exists() && !segment_path(&dir, 2).exists());
 }
 
-/// With an index as of before the compaction, as of after it, or none; and with both segments, or the new one alone.
+/// Covers an index from before or after the compaction, or none, with both segments or only the new one.
 #[tokio::test]
 async fn a_crash_during_a_compaction_loses_no_live_chunk() {
     let (dir, disk) = mostly_dead().await;
@@ -146,14 +146,14 @@ async fn a_crash_during_a_compaction_loses_no_live_chunk() {
         let was_rebuilt = disk.report().index_rebuilt;
         assert!(!was_rebuilt, "{old_index:?}");
         check_live(&disk);
-        // Deleted ones may be there again, whole, and are found and deleted again.
+        // Deleted chunks may reappear intact, and can be deleted again.
         for chunk in (0..COUNT).filter(|chunk| !stays(*chunk)) {
             if disk.stat(POOL, ChunkId(chunk)).unwrap().is_some() {
                 same(read(&disk, chunk).unwrap(), bytes(chunk, LEN));
                 disk.delete(POOL, ChunkId(chunk), || true).unwrap();
             }
         }
-        // Whichever of the two segments has less to lose goes first.
+        // Either segment may be compacted first, depending on its dead space.
         while compact(&disk).await.unwrap().is_some() {}
         check_all(&disk);
         disk.stop().unwrap();
@@ -178,7 +178,7 @@ async fn a_damaged_record_keeps_its_segment_until_it_is_replaced_or_deleted() {
     for chunk in (0..COUNT).filter(|chunk| stays(*chunk) && *chunk != 10) {
         same(read(&disk, chunk).unwrap(), bytes(chunk, LEN));
     }
-    // It is not read again and again.
+    // Compaction does not keep rereading the stuck segment.
     assert!(disk.0.stuck().0.contains_key(&SegmentId(0)));
     assert_eq!(compact(&disk).await.unwrap(), None);
     disk.delete(POOL, ChunkId(10), || true).unwrap();
@@ -186,7 +186,7 @@ async fn a_damaged_record_keeps_its_segment_until_it_is_replaced_or_deleted() {
 }
 
 #[tokio::test]
-async fn a_segment_without_a_readable_header_is_left_for_a_person() {
+async fn a_segment_with_an_unreadable_header_is_kept() {
     let (dir, disk) = mostly_dead().await;
     disk.stop().unwrap();
     drop(disk);
@@ -195,12 +195,12 @@ async fn a_segment_without_a_readable_header_is_left_for_a_person() {
     let disk = open(&dir);
     assert_eq!(compact(&disk).await.unwrap(), None);
     assert!(segment_path(&dir, 0).exists());
-    // Its records can be read all the same, and none of them is lost by that.
+    // All its records are still readable.
     check_live(&disk);
 }
 
 #[tokio::test]
-async fn a_segment_that_can_not_be_read_keeps_no_other_from_being_compacted() {
+async fn an_unreadable_segment_does_not_block_compaction_of_others() {
     let (dir, disk) = mostly_dead().await;
     for chunk in (0..COUNT).map(|chunk| chunk + COUNT) {
         write_small(&disk, chunk, &bytes(chunk, LEN)).await.unwrap();
@@ -208,7 +208,7 @@ async fn a_segment_that_can_not_be_read_keeps_no_other_from_being_compacted() {
     disk.stop().unwrap();
     drop(disk);
     let disk = open(&dir);
-    // Less is dead than in the first one, which is chosen before it.
+    // This segment has less dead space, so the first one is chosen before it.
     for chunk in (100..COUNT).map(|chunk| chunk + COUNT) {
         disk.delete(POOL, ChunkId(chunk), || true).unwrap();
     }
@@ -220,13 +220,13 @@ async fn a_segment_that_can_not_be_read_keeps_no_other_from_being_compacted() {
     assert_eq!(compact(&disk).await.unwrap(), None);
     fs::rename(&away, &path).unwrap();
     check_live(&disk);
-    // What was deleted there since makes it worth another look.
+    // A further deletion makes compaction retry the segment.
     disk.delete(POOL, ChunkId(0), || true).unwrap();
     assert_eq!(compact(&disk).await.unwrap(), Some(0));
 }
 
 #[tokio::test]
-async fn a_chunk_that_is_somebody_elses_for_a_moment_keeps_its_segment_for_a_moment() {
+async fn a_claimed_chunk_delays_compaction_until_it_is_released() {
     let (_dir, disk) = mostly_dead().await;
     let name = ChunkName {
         pool: POOL,
@@ -274,12 +274,12 @@ async fn chunks_are_read_written_and_deleted_while_their_segment_is_compacted() 
         .values()
         .map(|state| state.live)
         .sum();
-    assert_eq!(live, 50 * 344, "what is live is counted exactly");
+    assert_eq!(live, 50 * 344, "live bytes are counted exactly");
     assert_eq!(disk.0.shared.index.live_in(SegmentId(0)), 0);
 }
 
 #[tokio::test]
-async fn the_trash_is_kept_for_a_day_unless_clients_lack_the_room() {
+async fn the_trash_is_kept_for_a_day_unless_clients_need_space() {
     let (dir, disk) = mostly_dead().await;
     write(&disk, 5_000, &bytes(1, 300_000)).await.unwrap();
     assert!(disk.delete(POOL, ChunkId(5_000), || true).unwrap());
@@ -294,7 +294,7 @@ async fn the_trash_is_kept_for_a_day_unless_clients_lack_the_room() {
     assert!(disk.trash_len() > 300_000);
     disk.stop().unwrap();
     drop(disk);
-    // However much is free, clients lack some.
+    // With a reserve of 100 %, client writes always lack space.
     let options = DiskOptions {
         free_percent: 100,
         ..OPTIONS
@@ -303,7 +303,7 @@ async fn the_trash_is_kept_for_a_day_unless_clients_lack_the_room() {
     let refused = disk.create_chunk(POOL, ChunkId(6_000), 1_000).map(|_| ());
     assert_eq!(code(refused), Code::DiskFull);
     assert_eq!((trashed(&dir).len(), disk.trash_len()), (0, 0));
-    // Compaction goes on where clients do not.
+    // Compaction continues when client writes are refused.
     delete_stayers_but_few(&disk);
     tidy(&disk).await.unwrap();
     assert!(!segment_path(&dir, 1).exists());
@@ -313,7 +313,7 @@ async fn the_trash_is_kept_for_a_day_unless_clients_lack_the_room() {
 }
 
 #[tokio::test]
-async fn the_trash_is_emptied_before_clients_of_another_disk_lack_room() {
+async fn the_trash_is_emptied_before_clients_of_another_disk_run_out_of_space() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 100_000)).await.unwrap();
@@ -323,7 +323,7 @@ async fn the_trash_is_emptied_before_clients_of_another_disk_lack_room() {
     let space = disk.space().unwrap();
     disk.stop().unwrap();
     drop(disk);
-    // A little more than half of what is free; others use the same disk.
+    // Reserve a little over half of the free space, with a margin for other processes on the file system.
     let free_percent = (space.free * 50 / space.total) as u8 + 2;
     let options = DiskOptions {
         free_percent,
@@ -331,12 +331,12 @@ async fn the_trash_is_emptied_before_clients_of_another_disk_lack_room() {
     };
     let disk = Disk::open(dir.path(), CLUSTER, options).unwrap();
     write(&disk, 2, &bytes(2, 100_000)).await.unwrap();
-    assert_eq!(trashed(&dir).len(), 1, "clients had room");
+    assert_eq!(trashed(&dir).len(), 1, "clients had enough space");
     disk.tidy().unwrap();
     assert_eq!(trashed(&dir).len(), 0);
 }
 
-/// Leaves chunk 0 alone.
+/// Deletes the remaining chunks except chunk 0.
 fn delete_stayers_but_few(disk: &Disk) {
     for chunk in (1..COUNT).filter(|chunk| stays(*chunk)) {
         assert!(disk.delete(POOL, ChunkId(chunk), || true).unwrap());

@@ -11,7 +11,7 @@ fn is_listed(disk: &Disk, chunk: u64) -> bool {
         .any(|item| item.unwrap().0.chunk == ChunkId(chunk))
 }
 
-/// Chunk 1 has a file, 2 is in a segment; both twice, 3 and 4 stay.
+/// Chunks 1 and 3 have files, and 2 and 4 are in a segment. The tests keep 3 and 4.
 async fn filled() -> (TempDir, Disk) {
     let dir = formatted();
     let disk = open(&dir);
@@ -47,7 +47,7 @@ async fn a_deleted_chunk_is_gone_and_stays_gone_after_a_stop() {
     assert!(delete(&disk, 1).unwrap() && delete(&disk, 2).unwrap());
     check_gone(&disk);
     assert!(!chunk_path(&dir, 1).exists());
-    assert!(!delete(&disk, 1).unwrap(), "there is nothing any more");
+    assert!(!delete(&disk, 1).unwrap(), "it is already deleted");
     disk.stop().unwrap();
     drop(disk);
     let disk = open(&dir);
@@ -59,14 +59,14 @@ async fn a_deleted_chunk_is_gone_and_stays_gone_after_a_stop() {
 }
 
 #[tokio::test]
-async fn after_a_crash_a_deleted_chunk_is_gone_or_whole() {
+async fn after_a_crash_a_deleted_chunk_is_absent_or_intact() {
     let (dir, disk) = filled().await;
     disk.stop().unwrap();
     drop(disk);
     let disk = open(&dir);
     delete(&disk, 1).unwrap();
     delete(&disk, 2).unwrap();
-    // The index has forgotten the deletions, the folders have not.
+    // The crash loses the index changes, but keeps the move to the trash.
     let copy = crashed(&dir);
     let again = open(&copy);
     let dropped = Report {
@@ -74,13 +74,13 @@ async fn after_a_crash_a_deleted_chunk_is_gone_or_whole() {
         ..Report::default()
     };
     assert_eq!(again.report(), dropped);
-    // It may as well have been lost: those who are asked will say that it is to be deleted.
+    // The disk cannot distinguish deletion from loss, so the metaservers must decide.
     let missing = again.stat(POOL, ChunkId(1)).unwrap().unwrap();
     assert_eq!(missing.state, ChunkState::SetAside);
     same(read(&again, 2).unwrap(), bytes(2, 700));
     assert!(delete(&again, 1).unwrap() && delete(&again, 2).unwrap());
     check_gone(&again);
-    // The index has not, the folders have: a power cut took the move to the trash back.
+    // The reverse case: the index changes are durable, but a power cut undid the move to the trash.
     drop(again);
     disk.stop().unwrap();
     let copy = crashed(&dir);
@@ -94,14 +94,14 @@ async fn after_a_crash_a_deleted_chunk_is_gone_or_whole() {
 }
 
 #[tokio::test]
-async fn a_bad_copy_is_deleted_with_its_mark() {
+async fn deleting_a_bad_copy_removes_its_marker() {
     for chunk in [1, 2] {
         let (dir, disk) = filled().await;
         disk.quarantine(POOL, ChunkId(chunk), "test").unwrap();
         assert!(delete(&disk, chunk).unwrap());
         assert_eq!(disk.stat(POOL, ChunkId(chunk)).unwrap(), None);
         assert!(!is_listed(&disk, chunk));
-        // At once, without a stop: the mark does not go before the copy.
+        // Crash without a clean stop. The bad copy must not outlive its marker.
         let copy = crashed(&dir);
         let again = open(&copy);
         assert_eq!(again.stat(POOL, ChunkId(chunk)).unwrap(), None);
@@ -124,7 +124,7 @@ async fn a_bad_copy_is_deleted_with_its_mark() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_is_being_written_is_not_deleted_and_who_may_not_deletes_nothing() {
+async fn deletion_is_refused_for_an_open_chunk_or_when_not_allowed() {
     let (_dir, disk) = filled().await;
     let writer = disk.create_chunk(POOL, ChunkId(9), 100_000).unwrap();
     assert_eq!(code(delete(&disk, 9)), Code::Busy);
@@ -135,7 +135,7 @@ async fn a_chunk_that_is_being_written_is_not_deleted_and_who_may_not_deletes_no
     }
     same(read(&disk, 1).unwrap(), bytes(1, 200_000));
     same(read(&disk, 2).unwrap(), bytes(2, 700));
-    // While it is asked, nothing of the chunk counts, and nobody else gets at it.
+    // While `allowed` runs, the chunk has no durable bytes and no other task can claim it.
     let asked = disk.delete(POOL, ChunkId(1), || {
         assert_eq!(code(disk.read(POOL, ChunkId(1), 0, 1)), Code::ChunkMissing);
         assert_eq!(code(delete(&disk, 1)), Code::Busy);

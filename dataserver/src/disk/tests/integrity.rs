@@ -81,7 +81,7 @@ async fn intact_chunks_of_every_shape_pass_with_and_without_direct_io() {
             .unwrap();
     }
     disk.delete(POOL, ChunkId(9), || true).unwrap();
-    // A chunk that a crash ends at its flush.
+    // A chunk that crash recovery seals at its last flush.
     let (writer, data) = (
         disk.create_chunk(POOL, ChunkId(99), 1 << 20).unwrap(),
         bytes(99, 777),
@@ -154,7 +154,7 @@ async fn truncated_deleted_and_swapped_files_are_found() {
 }
 
 #[tokio::test]
-async fn a_damaged_segment_gives_up_its_good_records_and_is_removed() {
+async fn a_damaged_segment_is_salvaged_and_removed() {
     const SECOND: u64 = BATCHES_AT + SECTOR_LEN as u64;
     type Damage = fn(&Path);
     let cases: [(Damage, &[u64]); 7] = [

@@ -52,7 +52,7 @@ fn open(dir: &TempDir) -> Disk {
     Disk::open(dir.path(), CLUSTER, OPTIONS).unwrap()
 }
 
-/// A copy of a disk as it is this moment: what a crash would leave, if everything written were durable.
+/// Copies a disk's current files, to simulate a crash in which all completed writes survive.
 fn crashed(dir: &TempDir) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     copy_folder(dir.path(), copy.path());
@@ -77,7 +77,7 @@ fn copy_folder(from: &Path, to: &Path) {
     }
 }
 
-/// Bytes that differ from place to place and from seed to seed.
+/// Test data that varies with the offset and the seed.
 fn bytes(seed: u64, len: usize) -> Bytes {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(len + 8);
@@ -125,7 +125,7 @@ async fn write_small(disk: &Disk, chunk: u64, data: &Bytes) -> Result<()> {
         .await
 }
 
-/// Reads a whole chunk as a client does: every block is checked, and the whole.
+/// Reads a whole chunk as a client does, verifying the CRC of each block and of the chunk.
 fn read(disk: &Disk, chunk: u64) -> Result<Vec<u8>> {
     let info = disk
         .stat(POOL, ChunkId(chunk))?
@@ -153,7 +153,7 @@ fn read(disk: &Disk, chunk: u64) -> Result<Vec<u8>> {
     Ok(whole)
 }
 
-/// That bytes are the expected ones, without printing them.
+/// Asserts that bytes are equal, without printing them.
 #[track_caller]
 fn same(found: impl AsRef<[u8]>, expected: impl AsRef<[u8]>) {
     let (found, expected) = (found.as_ref(), expected.as_ref());
@@ -175,7 +175,7 @@ fn check(part: &ChunkData) -> Result<()> {
     }
 }
 
-/// Waits until every writer that was let go has ended.
+/// Waits until the threads of all dropped writers have released their chunks.
 async fn settled(disk: &Disk) {
     for _ in 0..5_000 {
         if disk.open_count() == 0 {

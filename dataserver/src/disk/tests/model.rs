@@ -5,10 +5,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
-/// What must be there: the bytes of each chunk, `None` for a chunk that was set aside.
+/// The expected contents: the bytes of each chunk, or `None` for a quarantined one.
 type Model = BTreeMap<u64, Option<Bytes>>;
 
-/// What was deleted may be back after a crash, whole or as one that is missing, and is deleted again.
+/// A deleted chunk may reappear after a crash, intact or listed as missing, and is then deleted again.
 fn delete_again(disk: &Disk, deleted: &BTreeMap<u64, Bytes>) {
     for (chunk, data) in deleted {
         let found = disk.stat(POOL, ChunkId(*chunk)).unwrap();
@@ -101,7 +101,7 @@ async fn run(seed: u64) {
                     writer.seal(len as u32, Crc::of(&data)).await.unwrap();
                     flushed = len;
                 } else if random.random_bool(0.5) {
-                    // A crash: the copy goes on, without whatever the old process does next.
+                    // Simulate a crash by continuing on a copy, which the old disk's later writes do not reach.
                     let copy = crashed(&dir);
                     drop(writer);
                     drop(disk);
@@ -130,7 +130,7 @@ async fn run(seed: u64) {
                 let chosen = random.random_range(0..model.len().max(1));
                 if let Some(chunk) = model.keys().nth(chosen).copied() {
                     assert!(disk.delete(POOL, ChunkId(chunk), || true).unwrap());
-                    // A bad copy goes durably, with its mark.
+                    // Deleting a bad copy is durable, and removes its marker.
                     if let Some(data) = model.remove(&chunk).unwrap() {
                         deleted.insert(chunk, data);
                     }

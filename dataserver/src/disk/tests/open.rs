@@ -9,7 +9,7 @@ fn refused(path: &Path, cluster: ClusterId) -> Error {
 }
 
 #[test]
-fn each_registered_start_has_a_new_number_and_knows_the_one_before() {
+fn each_registered_start_has_a_new_number_and_records_the_previous_one() {
     let dir = formatted();
     let first = open(&dir);
     assert_eq!(first.previous_open_number(), OpenNumber(0));
@@ -23,7 +23,7 @@ fn each_registered_start_has_a_new_number_and_knows_the_one_before() {
 }
 
 #[test]
-fn a_disk_in_use_is_refused_and_free_again_after() {
+fn a_disk_is_locked_until_it_is_closed() {
     let dir = formatted();
     let disk = open(&dir);
     let error = refused(dir.path(), CLUSTER);
@@ -96,7 +96,7 @@ fn an_empty_or_missing_directory_or_a_file_is_refused_with_the_remedy() {
 
 #[test]
 fn a_damaged_identity_is_refused() {
-    // Its format among them.
+    // Offset 4 is the format version.
     for at in [20, 4] {
         let dir = formatted();
         flip(&dir.path().join("identity"), at);

@@ -31,11 +31,11 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
         }
         let mut writers = Vec::new();
         let unsynced = PathBuf::from(format!("{mount}/unsynced-{round}"));
-        // Nothing syncs after the last one, which is of another kind in each round.
+        // No later sync covers the last write, whose kind differs in each round.
         for i in 0..40 + round {
             let chunk = round * 1000 + i;
             let data = bytes(chunk, 40_000 * (i as usize + 1));
-            // In one round the last one is the first small chunk of its start.
+            // In one round, the last write is the first small chunk since the disk was opened.
             let kind = if round == 2 && i < 41 && i % 4 == 1 {
                 0
             } else {
@@ -71,7 +71,7 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
         run(&format!("umount {mount} && mount -o loop {image} {mount}"));
         lost += usize::from(!unsynced.exists());
     }
-    assert!(lost > 0, "the cut was none");
+    assert!(lost > 0, "the power cut lost no unsynced data");
     let disk = Disk::open(&root, CLUSTER, OPTIONS).unwrap();
     for (chunk, data) in &kept {
         same(read(&disk, *chunk).unwrap(), data);
@@ -80,9 +80,9 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
     run(&format!("umount {mount}"));
 }
 
-/// Nothing else gives such a disk room again.
+/// Such a disk has no other way to reclaim space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_gives_back_the_room_of_small_chunks_that_are_all_deleted() {
+async fn a_full_disk_reclaims_segments_whose_chunks_are_all_deleted() {
     let place = tempfile::tempdir().unwrap();
     let mount = place.path().join("mount");
     fs::create_dir(&mount).unwrap();
@@ -108,7 +108,7 @@ async fn a_full_disk_gives_back_the_room_of_small_chunks_that_are_all_deleted() 
     }
     let mut filling = fs::File::create(mount.join("filling")).unwrap();
     while std::io::Write::write_all(&mut filling, &[1; 4096]).is_ok() {}
-    // The index needs a little, less than compaction leaves free.
+    // The index needs some space, but less than compaction leaves free.
     let len = filling.metadata().unwrap().len();
     filling.set_len(len - 200_000).unwrap();
     let compacting = disk.clone();
@@ -119,7 +119,7 @@ async fn a_full_disk_gives_back_the_room_of_small_chunks_that_are_all_deleted() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_keeps_its_index_and_serves_when_there_is_room_again() {
+async fn a_full_disk_keeps_its_index_and_serves_once_space_is_freed() {
     let place = tempfile::tempdir().unwrap();
     let mount = place.path().join("mount");
     fs::create_dir(&mount).unwrap();
@@ -147,7 +147,7 @@ async fn a_full_disk_keeps_its_index_and_serves_when_there_is_room_again() {
     same(read(&disk, 7).unwrap(), &data);
     fs::remove_file(mount.join("filling")).unwrap();
     drop(disk);
-    // A start makes room of the trash, and finds its index as it was.
+    // Startup frees space by emptying the trash, and keeps the index.
     fill();
     let disk = match Disk::open(&root, CLUSTER, options) {
         Ok(disk) => disk,

@@ -93,7 +93,7 @@ async fn an_older_index_is_brought_up_to_date() {
 }
 
 #[tokio::test]
-async fn an_index_that_knows_more_than_the_disk_is_not_believed() {
+async fn an_index_that_is_ahead_of_the_disk_is_rebuilt() {
     let dir = filled().await;
     let before = crashed(&dir);
     let disk = open(&dir);
@@ -138,7 +138,7 @@ async fn a_chunk_whose_file_is_gone_is_a_bad_copy_until_it_is_replaced_or_delete
         assert_eq!(of.map(|of| of.1), disk.stat(POOL, ChunkId(chunk)).unwrap());
         of.map(|(_, info)| (info.len, info.state))
     };
-    // Each start tells whoever repairs.
+    // Every start reports the missing chunks to repair.
     for _ in 0..2 {
         let disk = open(&dir);
         assert_eq!((missing(&disk), missing(&disk)), (vec![1, 2], vec![]));
@@ -168,9 +168,9 @@ async fn a_chunk_whose_file_is_gone_is_a_bad_copy_until_it_is_replaced_or_delete
     assert_eq!((missing(&disk), state(&disk, 2)), (vec![], None));
 }
 
-/// Nothing else knows of them.
+/// The old index is the disk's only record of these chunks.
 #[tokio::test]
-async fn chunks_whose_files_are_gone_are_bad_copies_also_when_the_index_is_built_anew() {
+async fn missing_chunks_stay_bad_after_an_index_rebuild() {
     let dir = filled().await;
     let disk = open(&dir);
     disk.0.shared.index.spoil_folder(0xff);
@@ -249,14 +249,14 @@ async fn recovery_takes_the_longest_flush_that_verifies() {
             .unwrap(),
         &data[..120_000],
     );
-    // Nor did its record.
+    // The flush record is lost too.
     same(
         recovered(&|path| flip(path, 3 * SECTOR_LEN + 20))
             .0
             .unwrap(),
         &data[..120_000],
     );
-    // A damaged header changes nothing, whatever it says of its format.
+    // A damaged header does not affect recovery, even if the damage is in its format version.
     for at in [20, 4] {
         same(
             recovered(&|path| flip(path, at)).0.unwrap(),
@@ -277,7 +277,7 @@ async fn recovery_takes_the_longest_flush_that_verifies() {
     drop(writer);
 }
 
-/// Somebody has to mend it, or to say that nothing refers to it.
+/// It must stay listed until repair replaces it or garbage collection finds it unreferenced.
 #[tokio::test]
 async fn a_chunk_whose_only_flush_record_is_damaged_is_a_bad_copy_until_it_is_deleted() {
     let dir = formatted();
@@ -372,9 +372,9 @@ async fn damage_to_a_sealed_file_is_never_served_when_the_index_is_lost() {
 
 /// A power cut may keep the footer of a chunk that was being sealed, and lose data before it.
 #[tokio::test]
-async fn a_footer_without_its_data_does_not_take_with_it_what_was_flushed() {
+async fn a_footer_without_its_data_does_not_lose_flushed_bytes() {
     let data = bytes(9, 300_000);
-    // In a block, and between two: there the blocks before are whole anyway.
+    // Flush inside a block, and at a block boundary, where the earlier blocks are unaffected anyway.
     for flushed in [100_001, 2 * BLOCK_LEN] {
         let dir = formatted();
         let disk = open(&dir);
@@ -390,7 +390,7 @@ async fn a_footer_without_its_data_does_not_take_with_it_what_was_flushed() {
         drop(disk);
         remove_index(&dir);
         let whole = crashed(&dir);
-        // The first byte after the flush stands in a sector of its own.
+        // The data after the flush starts in a new sector.
         flip(
             &chunk_path(&dir, 9),
             DATA_AT as usize + flushed.next_multiple_of(SECTOR_LEN),
@@ -404,9 +404,9 @@ async fn a_footer_without_its_data_does_not_take_with_it_what_was_flushed() {
     }
 }
 
-/// Without its entry nobody knows how long it was; who has the whole file may still get its end back.
+/// Without its entry the chunk's length is unknown, but an operator may still recover the tail from the file.
 #[tokio::test]
-async fn a_chunk_whose_footer_is_damaged_is_served_up_to_a_flush_and_its_file_stays_as_it_is() {
+async fn a_chunk_with_a_damaged_footer_is_served_up_to_a_flush_and_not_modified() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(9, 400_000);
@@ -500,9 +500,10 @@ async fn a_torn_segment_keeps_all_earlier_records_and_takes_new_ones() {
     let segment = fs::read(segment_path(&dir, 0)).unwrap();
     let last_at = 8192 + 2 * SECTOR_LEN;
     let record_len = RecordHead::record_len_of(100);
-    // Every byte: see `scan` in recovery.rs. Here the whole disk, at the places that differ.
+    // The tests of `scan` in recovery/records.rs cover every offset. This tests a whole disk at representative
+    // ones.
     for cut in [0, 39, 139, record_len] {
-        // Cut short, and cut by zeros or by garbage as a torn write leaves it.
+        // Truncate the record, or overwrite its tail with zeros or garbage as a torn write would.
         let variants = [segment[..last_at + cut].to_vec(), {
             let mut torn = segment.clone();
             torn[last_at + cut..].fill(0);
@@ -530,7 +531,7 @@ async fn a_torn_segment_keeps_all_earlier_records_and_takes_new_ones() {
 }
 
 #[tokio::test]
-async fn a_damaged_record_takes_no_other_with_it() {
+async fn a_damaged_record_does_not_affect_others() {
     let dir = filled().await;
     remove_index(&dir);
     for (at, what) in [
@@ -554,11 +555,11 @@ async fn a_damaged_record_takes_no_other_with_it() {
 }
 
 #[tokio::test]
-async fn a_record_inside_the_data_of_a_user_is_never_read_as_one() {
+async fn user_data_is_never_mistaken_for_a_record() {
     let dir = formatted();
     let disk = open(&dir);
     write_small(&disk, 1, &bytes(1, 100)).await.unwrap();
-    // The best forgery: a copy of a true record, of this disk; it even knows the nonce.
+    // The strongest forgery is a copy of a real record of this disk, with the right nonce.
     let forged = Bytes::from(fs::read(segment_path(&dir, 0)).unwrap()[8192..8192 + 144].to_vec());
     write_small(&disk, 2, &forged).await.unwrap();
     disk.stop().unwrap();
@@ -571,7 +572,7 @@ async fn a_record_inside_the_data_of_a_user_is_never_read_as_one() {
 }
 
 #[tokio::test]
-async fn strangers_in_the_folders_are_left_alone() {
+async fn unknown_files_are_ignored() {
     let dir = filled().await;
     let strangers = [
         "chunks/01/letter",
@@ -589,7 +590,7 @@ async fn strangers_in_the_folders_are_left_alone() {
 }
 
 #[tokio::test]
-async fn an_index_that_turns_out_damaged_in_use_is_rebuilt_at_the_next_start() {
+async fn index_damage_at_runtime_causes_a_rebuild_at_the_next_start() {
     let dir = filled().await;
     for item in fs::read_dir(dir.path().join("index")).unwrap() {
         let path = item.unwrap().path();
@@ -618,7 +619,7 @@ async fn an_index_that_turns_out_damaged_in_use_is_rebuilt_at_the_next_start() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_in_the_way_is_neither_overwritten_nor_thrown_away() {
+async fn a_conflicting_file_is_neither_overwritten_nor_discarded() {
     let dir = formatted();
     let disk = open(&dir);
     fs::write(chunk_path(&dir, 1), "somebody's").unwrap();
@@ -628,9 +629,9 @@ async fn a_file_that_is_in_the_way_is_neither_overwritten_nor_thrown_away() {
     write(&disk, 2, &bytes(2, 100)).await.unwrap();
 }
 
-/// Not that a chunk is missing or bad: others would do without it.
+/// The error must not look like a missing or bad chunk, or other members would proceed without that chunk.
 #[tokio::test]
-async fn a_disk_whose_index_turns_out_damaged_in_use_has_failed() {
+async fn index_damage_at_runtime_fails_the_disk() {
     let dir = filled().await;
     let disk = open(&dir);
     disk.0.shared.index.spoil(ChunkName {
@@ -644,7 +645,7 @@ async fn a_disk_whose_index_turns_out_damaged_in_use_has_failed() {
         code(write(&disk, 3, &bytes(3, 100)).await),
         Code::DiskFailed
     );
-    // What needs no entry that is damaged is read on.
+    // Chunks with intact entries are still readable.
     same(read(&disk, 2).unwrap(), bytes(2, 1 << 20));
     disk.stop().unwrap();
     drop(disk);

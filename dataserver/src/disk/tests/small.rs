@@ -50,7 +50,7 @@ async fn small_chunks_of_every_length_read_back_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn many_that_wait_share_their_syncs() {
+async fn concurrent_writes_share_syncs() {
     let dir = formatted();
     let disk = open(&dir);
     write_many(&disk, 0, &[100; 200]).await;
@@ -66,7 +66,7 @@ async fn many_that_wait_share_their_syncs() {
 }
 
 #[tokio::test]
-async fn more_than_a_disk_may_be_handed_is_refused_and_the_rest_is_written() {
+async fn writes_beyond_the_queue_limit_are_refused_and_the_rest_succeed() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(0, SMALL_CHUNK_LEN_MAX);
@@ -94,7 +94,7 @@ async fn more_than_a_disk_may_be_handed_is_refused_and_the_rest_is_written() {
 }
 
 #[tokio::test]
-async fn a_chunk_of_the_disk_is_read_while_its_id_is_refused_to_a_writer() {
+async fn a_chunk_stays_readable_while_a_duplicate_write_is_refused() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 100);
@@ -103,7 +103,7 @@ async fn a_chunk_of_the_disk_is_read_while_its_id_is_refused_to_a_writer() {
         pool: POOL,
         chunk: ChunkId(1),
     });
-    // Nobody has looked yet whether the id may be used.
+    // The id is reserved, but has not been checked against the index yet.
     same(read(&disk, 1).unwrap(), data.clone());
     drop(claim.unwrap());
     assert_eq!(code(write_small(&disk, 1, &data).await), Code::ChunkUsed);

@@ -16,7 +16,7 @@ use std::path::Path;
 pub struct Prefix {
     /// Length in bytes.
     pub len: u32,
-    /// CRC of all of them.
+    /// CRC of the whole prefix.
     pub crc: Crc,
     /// CRC of each block; the last may not be full.
     pub blocks: Vec<Crc>,
@@ -25,8 +25,8 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// The prefix with `len` more bytes, whose CRCs were made of pieces that end at each end of a block and
-    /// at the last byte.
+    /// Extends the prefix by `len` bytes. `crcs` has one CRC for each piece of them, split at the chunk's block
+    /// boundaries.
     pub fn extend(&mut self, len: usize, crcs: &[Crc]) -> Result<()> {
         let refuse = || {
             Error::malformed(format!(
@@ -48,7 +48,7 @@ impl Prefix {
         for crc in crcs {
             let piece_len = end.min((at / BLOCK_LEN + 1) * BLOCK_LEN) - at;
             match self.blocks.last_mut() {
-                // The block goes on after a flush in the middle of it.
+                // This piece continues a block that a flush left partly filled.
                 Some(last) if !at.is_multiple_of(BLOCK_LEN) => {
                     *last = last.then(*crc, piece_len as u64)
                 }
@@ -88,7 +88,7 @@ pub struct ChunkFile {
     owner: Owner,
     capacity: u32,
     buffer: Buffer,
-    /// Where the first byte of the buffer goes.
+    /// The file offset of the buffer's first byte.
     buffer_at: u64,
     received: Prefix,
     durable: Option<Prefix>,
@@ -97,7 +97,7 @@ pub struct ChunkFile {
 }
 
 impl ChunkFile {
-    /// Creates the file, with its space and its header. Nothing is durable yet.
+    /// Creates and preallocates the file, and writes its header. Nothing is durable yet.
     pub fn create(
         path: &Path,
         owner: Owner,
@@ -107,7 +107,7 @@ impl ChunkFile {
         health: &Health,
     ) -> Result<ChunkFile> {
         let file = DataFile::create(path, direct_io, health)?;
-        // With the footer: a chunk that is filled needs no change of its length when it is sealed.
+        // Preallocate the footer too, so that sealing a full chunk need not change the file's length.
         let footer_len = Footer {
             owner,
             len: capacity,
@@ -135,7 +135,7 @@ impl ChunkFile {
         Ok(this)
     }
 
-    /// Goes on with a file that was found with the durable `prefix` and no footer, to finish it there.
+    /// Reopens a file that recovery found without a footer, to seal it at its durable `prefix`.
     pub fn resume(
         path: &Path,
         owner: Owner,
@@ -161,7 +161,7 @@ impl ChunkFile {
 
     /// Receives the next bytes.
     ///
-    /// Errors: `Malformed` if they pass the capacity or the CRCs do not fit; IO errors.
+    /// Errors: `Malformed` if they exceed the capacity or the number of CRCs is wrong; IO errors.
     pub fn append(&mut self, pieces: &[Bytes], crcs: &[Crc], health: &Health) -> Result<()> {
         let len: usize = pieces.iter().map(Bytes::len).sum();
         if len > (self.capacity - self.received.len) as usize {
@@ -183,9 +183,9 @@ impl ChunkFile {
         pieces.iter().try_for_each(|piece| self.push(piece, health))
     }
 
-    /// Makes what was received durable, with a record of it.
+    /// Writes a flush record, and syncs it together with the received data.
     ///
-    /// Errors: `Malformed` if `len` and `crc` are not what was received; `FlushesUsedUp`; IO errors.
+    /// Errors: `Malformed` if `len` and `crc` do not match the received data; `FlushesUsedUp`; IO errors.
     pub fn flush(&mut self, len: u32, crc: Crc, health: &Health) -> Result<()> {
         self.received.expect("a flush", len, crc)?;
         if self
@@ -205,7 +205,7 @@ impl ChunkFile {
             ));
         }
         if !self.buffer.len().is_multiple_of(SECTOR_LEN) {
-            // The rest of this sector stays empty: it holds acknowledged bytes from now on.
+            // Leave the rest of this sector unused, so that no later torn write can damage its acknowledged bytes.
             self.received.cuts.push(len);
         }
         self.end_data(health)?;
@@ -225,7 +225,8 @@ impl ChunkFile {
         )?;
         self.buffer_at = data_at;
         self.flushes += 1;
-        // One sync for both: recovery believes the record only if the bytes verify.
+        // One sync covers the data and the record. They may reach the disk in any order, because recovery trusts
+        // the record only if the data matches its CRC.
         self.file.sync(health)?;
         self.durable = Some(self.received.clone());
         Ok(())
@@ -240,7 +241,7 @@ impl ChunkFile {
         self.finish(health)
     }
 
-    /// Ends the chunk at its last flush, or says that it had none.
+    /// Seals the chunk at its last flush. Returns `None` if it was never flushed.
     pub fn finish_at_flush(&mut self, health: &Health) -> Result<Option<Entry>> {
         let Some(durable) = self.durable.clone() else {
             return Ok(None);
@@ -251,17 +252,17 @@ impl ChunkFile {
         self.finish(health).map(Some)
     }
 
-    /// Gives the buffer back, and the space that was reserved and not used if the file is to be thrown away.
+    /// Closes the file, and returns its buffer to the pool.
     pub fn close(self, buffers: &Buffers) {
         buffers.give(self.buffer);
     }
 
-    /// What is durable: as far as the last flush.
+    /// The durable prefix, which ends at the last flush.
     pub fn durable(&self) -> Option<&Prefix> {
         self.durable.as_ref()
     }
 
-    /// Frees what was reserved beyond what was written.
+    /// Frees the preallocated space beyond the written data.
     pub fn free_reserved(&mut self, health: &Health) -> Result<()> {
         self.file.set_len(self.buffer_at, health)
     }
@@ -285,8 +286,8 @@ impl ChunkFile {
             health,
         )?;
         self.write_out(health)?;
-        // The cut loses nothing that was acknowledged: flushes end before the footer. If a power cut
-        // leaves the new length without the footer, recovery goes by the flush records.
+        // Truncation loses no acknowledged data, because all flushes end before the footer. If a power cut persists
+        // the new length without the footer, recovery uses the flush records.
         if self.file_len != self.buffer_at {
             self.file.set_len(self.buffer_at, health)?;
             self.file_len = self.buffer_at;
@@ -306,7 +307,7 @@ impl ChunkFile {
         Ok(())
     }
 
-    /// Writes what the buffer holds, the last sector filled up with zeros.
+    /// Pads the buffer's last sector with zeros, and writes the buffer if that fills it.
     fn end_data(&mut self, health: &Health) -> Result<()> {
         self.buffer.pad_to(SECTOR_LEN);
         if self.buffer.is_full() {
@@ -343,7 +344,7 @@ mod tests {
     use quarry_common::checksum;
 
     #[test]
-    fn crcs_of_pieces_become_those_of_blocks() {
+    fn piece_crcs_combine_into_block_crcs() {
         let bytes: Vec<u8> = (0..300_000u32).map(|i| ((i * 7) >> 2) as u8).collect();
         let mut prefix = Prefix::default();
         for end in [10, 100, 65_536, 65_537, 200_000, 200_000, 300_000] {

@@ -18,12 +18,11 @@ pub struct OpenChunks(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// What of each is durable: an entry as if it had been sealed at its last flush.
+    /// The durable prefix of each open chunk, as the entry that it would have if sealed at its last flush.
     open: HashMap<ChunkName, Option<Arc<Entry>>>,
-    /// Nobody writes them any more, and they could not be ended: only the next start can say more of them than what was
-    /// durable.
+    /// The durable prefixes of chunks whose writers ended but could not seal them. The next start recovers them.
     kept: HashMap<ChunkName, Arc<Entry>>,
-    /// Taken, and perhaps on the disk already: nobody has looked.
+    /// Claimed ids that have not been looked up in the index yet, and so may already be on the disk.
     reserved: HashSet<ChunkName>,
     spent: HashSet<ChunkName>,
     spent_order: VecDeque<ChunkName>,
@@ -34,8 +33,8 @@ impl OpenChunks {
         lock(&self.0)
     }
 
-    /// Takes a chunk for a writer, or `None` if it is or was another's. It is open once it is known that the disk does not
-    /// have it: [`ChunkGuard::open`].
+    /// Reserves an id for a writer. Returns `None` if it is claimed or was abandoned. The caller checks that the
+    /// disk does not have the chunk, and then calls [`ChunkGuard::open`].
     pub fn reserve(self: &Arc<Self>, name: ChunkName) -> Option<ChunkGuard> {
         let mut state = self.state();
         if state.is_taken(name) || state.spent.contains(&name) {
@@ -48,8 +47,11 @@ impl OpenChunks {
         })
     }
 
-    /// Takes a chunk that the disk has, or had, for whoever deletes or replaces it: a given-up id as well. `None`
-    /// while it is another's. Until the claim ends the chunk counts as what `look` finds durable, once nobody else changes it.
+    /// Claims a chunk to delete or replace it, even if its id was abandoned. Returns `None` if it is already
+    /// claimed.
+    ///
+    /// `look` runs under the claim, so no other task can make its result stale. Readers see that result as the
+    /// chunk's durable state until the claim is released.
     ///
     /// # Errors
     /// Those of `look`.
@@ -93,7 +95,7 @@ impl OpenChunks {
         open.chain(kept).collect()
     }
 
-    /// How many chunks somebody writes.
+    /// The number of chunks that are being written.
     pub fn count(&self) -> usize {
         self.state().open.len()
     }
@@ -125,12 +127,12 @@ pub struct ChunkGuard {
 }
 
 impl ChunkGuard {
-    /// Which chunk.
+    /// The claimed chunk.
     pub fn name(&self) -> ChunkName {
         self.name
     }
 
-    /// The disk does not have the chunk: from now on it is an open one, of which nothing is durable.
+    /// Turns a reservation into an open chunk without durable data. The caller has checked that the id is unused.
     pub fn open(&self) {
         self.open_with(None);
     }
@@ -142,12 +144,12 @@ impl ChunkGuard {
         }
     }
 
-    /// What of the chunk is durable.
+    /// The chunk's durable prefix.
     pub fn durable(&self) -> Option<Arc<Entry>> {
         self.open_chunks.get(self.name).flatten()
     }
 
-    /// What of the chunk is durable now.
+    /// Publishes a new durable prefix to readers.
     pub fn set_durable(&self, entry: Entry) {
         self.open_chunks
             .state()
@@ -155,13 +157,13 @@ impl ChunkGuard {
             .insert(self.name, Some(Arc::new(entry)));
     }
 
-    /// The chunk was given up: its id stays refused.
+    /// Abandons the chunk. New writes with its id are refused.
     pub fn spend(self) {
         self.open_chunks.state().spend(self.name);
     }
 
-    /// The chunk can not be ended here. What of it is durable may have been acknowledged: it stays open, and is read and
-    /// listed, until the process ends. If nothing is, it was given up.
+    /// Releases a chunk that cannot be sealed. Its durable prefix may have been acknowledged, so it stays open for
+    /// reads and listings until the process ends. A chunk without durable data is abandoned.
     pub fn keep(self) {
         let mut state = self.open_chunks.state();
         match state.open.remove(&self.name).flatten() {
@@ -185,7 +187,7 @@ mod tests {
     use quarry_common::ids::{ChunkId, PoolId};
 
     #[test]
-    fn a_chunk_has_one_writer_and_a_spent_one_none() {
+    fn a_claimed_or_abandoned_id_cannot_be_reserved() {
         let open_chunks = Arc::new(OpenChunks::default());
         let name = ChunkName {
             pool: PoolId(1),
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_can_not_be_ended_stays_open_as_far_as_it_is_durable() {
+    fn a_chunk_that_cannot_be_sealed_keeps_its_durable_prefix_open() {
         let open_chunks = Arc::new(OpenChunks::default());
         let name = |chunk| ChunkName {
             pool: PoolId(1),
@@ -238,14 +240,14 @@ mod tests {
         assert_eq!(open_chunks.get(name(1)), Some(found.clone()));
         assert_eq!(open_chunks.get(name(2)), None);
         assert_eq!(open_chunks.all(), [(name(1), found)]);
-        assert_eq!(open_chunks.count(), 0, "nobody writes it");
+        assert_eq!(open_chunks.count(), 0, "the chunk has no writer");
         let again = |name| open_chunks.claim_again(name, || Ok(None)).unwrap();
         assert!(again(name(1)).is_none() && again(name(2)).is_some());
     }
 
-    /// Else what it finds might be older than what another one has just written.
+    /// Otherwise the lookup could return an entry that another task has just replaced.
     #[test]
-    fn who_claims_a_chunk_again_looks_at_it_when_it_is_nobody_elses() {
+    fn claim_again_runs_its_lookup_under_the_claim() {
         let open_chunks = Arc::new(OpenChunks::default());
         let name = ChunkName {
             pool: PoolId(1),
@@ -256,7 +258,7 @@ mod tests {
             assert_eq!(
                 open_chunks.get(name),
                 None,
-                "whoever reads goes by the index"
+                "readers use the index during the lookup"
             );
             Ok(None)
         });

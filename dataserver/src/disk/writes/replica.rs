@@ -29,19 +29,19 @@ pub struct CopyWriter {
 }
 
 enum Kind {
-    /// In a file.
+    /// Streamed to a file.
     File(ChunkWriter),
-    /// All of it, for a segment.
+    /// Buffered in memory, and then written to a segment.
     Small(BytesMut),
 }
 
 impl Disk {
-    /// Begins to write a copy of a chunk of `len` bytes, which the disk may have in any state but open. Blocks:
-    /// looks at the free space, empties the trash if it must, and looks into the index.
+    /// Begins to write a copy of a chunk of `len` bytes. The disk may already have the chunk, unless it is open.
+    /// Blocks to check the free space and the index, and to empty the trash if needed.
     ///
     /// # Errors
     /// `Busy` while it is being written or deleted; `DiskFull` with less than 2 % free, `DiskFailed`,
-    /// `Overloaded`, `Stopping`; `Malformed` for an impossible length.
+    /// `Overloaded`, `Stopping`; `Malformed` for an invalid length.
     pub fn create_copy(&self, pool: PoolId, chunk: ChunkId, len: u32) -> Result<CopyWriter> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
@@ -51,7 +51,7 @@ impl Disk {
             )));
         }
         shared.check_repair_space(u64::from(len))?;
-        // What a file holds is replaced by a file: one rename decides.
+        // A file is always replaced by a file, so that one rename makes the switch atomic.
         let has_file = shared.chunk_path(name).exists();
         let kind = match len as usize <= SMALL_CHUNK_LEN_MAX && !has_file {
             true => Kind::Small(BytesMut::with_capacity(len as usize)),
@@ -84,7 +84,7 @@ impl Disk {
         claim.ok_or_else(busy)
     }
 
-    /// Takes a chunk for a copy in a segment; `None` if the disk has these bytes already. Blocks.
+    /// Claims a chunk for a copy in a segment. Returns `None` if the disk already has these bytes. Blocks.
     fn claim_small_copy(
         &self,
         name: ChunkName,
@@ -106,7 +106,7 @@ impl Disk {
 }
 
 impl CopyWriter {
-    /// Hands over the next bytes; see [`ChunkWriter::append`].
+    /// Appends the next bytes; see [`ChunkWriter::append`].
     ///
     /// # Errors
     /// As [`ChunkWriter::append`].
@@ -129,11 +129,11 @@ impl CopyWriter {
         }
     }
 
-    /// Ends the copy at `len` bytes with CRC `crc`. When it returns, the copy is durable, was read back, and is
-    /// what the disk has of the chunk; the mark of a bad copy is gone.
+    /// Seals the copy at `len` bytes with CRC `crc`. On return it is durable, has been read back, and has replaced
+    /// any bad or shorter replica. Any quarantine marker is removed.
     ///
     /// # Errors
-    /// `Malformed` if the bytes are not those; those of the disk, which has failed if they do not read back.
+    /// `Malformed` if the data does not match `len` and `crc`; disk errors. A mismatch on read-back fails the disk.
     pub async fn seal(self, len: u32, crc: Crc) -> Result<()> {
         let disk = self.disk.clone();
         disk.unless_hung(Box::pin(self.store(len, crc))).await
@@ -155,13 +155,13 @@ impl CopyWriter {
         let Some(claim) = claim.await? else {
             return Ok(());
         };
-        // It was read back before the index turned to it.
+        // The segment writer reads the record back before it points the index to it.
         disk.store_small(claim, data, crc, true).await?;
         blocking(move || unmark(&disk.0.shared, name)).await
     }
 }
 
-/// Work on a disk that may hang, on a thread for such work: there are no more of them than copies at a time.
+/// Runs disk IO, which may hang, on the blocking pool. Each copy in progress occupies at most one thread.
 pub(in crate::disk) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -170,8 +170,9 @@ pub(in crate::disk) async fn blocking<T: Send + 'static>(
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
-/// Whether the disk has these bytes in a good copy, which may be longer: then that one stays. The caller holds the
-/// claim, so nothing changes. It may have been written since somebody found that it was missing.
+/// Whether the disk already has a good replica that starts with these bytes. One may have been written since repair
+/// found the chunk missing, and it must be kept because it may be longer. The caller holds the claim, so the result
+/// stays valid.
 fn is_superfluous(shared: &Shared, name: ChunkName, len: u32, crc: Crc) -> Result<bool> {
     if shared.is_bad(name) {
         return Ok(false);
@@ -187,12 +188,14 @@ fn is_superfluous(shared: &Shared, name: ChunkName, len: u32, crc: Crc) -> Resul
     }
 }
 
-/// Lets the whole, durable and verified copy at `path` take the place of what the disk has of the chunk, whose
-/// claim the caller holds.
+/// Replaces the disk's replica with the complete, durable and verified file at `path`. The caller holds the claim.
 ///
-/// A crash at any moment leaves one of the two, with an entry that is its own or none, so that the next start
-/// finds out which: so the entry of an old file goes durably before the file changes, also if it was removed before. That
-/// of a record stays, since nothing would lead to the record without it: at a start the longer file wins.
+/// Invariant: a crash leaves the old or the new file, with its own index entry or none. Recovery trusts an existing
+/// entry, and rebuilds a missing one from the file. So the removal of an old file's entry is flushed before the
+/// rename, even if an earlier deletion removed it.
+///
+/// The entry of an old segment record stays until after the rename, because recovery would not find the record
+/// without it. If recovery finds both, the file wins because it is longer.
 pub fn take_place(shared: &Shared, name: ChunkName, path: &Path, entry: Entry) -> Result<()> {
     if is_superfluous(shared, name, entry.len(), entry.crc())? {
         return shared.trash.put(path);
@@ -211,7 +214,7 @@ pub fn take_place(shared: &Shared, name: ChunkName, path: &Path, entry: Entry) -
         std::fs::rename(path, &to).map_err(|error| shared.health.write_error("rename", path, error))
     });
     if let Err(error) = renamed {
-        // It stays what the disk has.
+        // The old file is still in place, so restore its entry.
         if let Some(old @ Entry::File { .. }) = old {
             shared.insist_on_entry(name, old)?;
         }
@@ -222,7 +225,8 @@ pub fn take_place(shared: &Shared, name: ChunkName, path: &Path, entry: Entry) -
     unmark(shared, name)
 }
 
-/// Forgets that a chunk had a bad copy, or was missing, after its entry is that of a good one, durably.
+/// Clears a chunk's missing or quarantined state once its entry points to a good replica. Flushes the index before
+/// removing a marker, so that a crash cannot restore the bad copy's entry without it.
 pub fn unmark(shared: &Shared, name: ChunkName) -> Result<()> {
     shared.missing.forget(name);
     if shared.quarantine.reason(name).is_none() {

@@ -47,9 +47,9 @@ pub struct SmallWrite {
     pub data: Bytes,
     /// Their CRC.
     pub crc: Crc,
-    /// Whether it may take the place of what the disk has of the chunk.
+    /// Whether it may replace an existing replica.
     pub replaces: bool,
-    /// Where the outcome goes.
+    /// Receives the result.
     pub reply: oneshot::Sender<Result<()>>,
 }
 
@@ -58,9 +58,9 @@ struct Active {
     file: DataFile,
     segment: SegmentId,
     nonce: u64,
-    /// Where the next batch goes.
+    /// The offset of the next batch.
     at: u64,
-    /// Up to where zeros were written.
+    /// The offset up to which zeros were written.
     zeroed_until: u64,
     /// The bytes of all its records, live or deleted.
     written: u64,
@@ -92,7 +92,7 @@ impl SegmentWriter {
         }
     }
 
-    /// Writes what comes until the queue is closed.
+    /// Writes queued chunks until the queue is closed.
     pub fn run(mut self, mut queue: mpsc::Receiver<Vec<SmallWrite>>) {
         while let Some(first) = self.left.take().or_else(|| queue.blocking_recv()) {
             self.close_if_dying();
@@ -106,7 +106,7 @@ impl SegmentWriter {
                 tracing::warn!("writing {} small chunks failed: {error}", batch.len());
             }
             for SmallWrite { claim, reply, .. } in batch {
-                // Before the answer: whoever got it may ask for the chunk at once.
+                // Release the claim before replying, because the caller may read the chunk immediately.
                 match &result {
                     Ok(()) => drop(claim),
                     Err(_) => claim.spend(),
@@ -164,8 +164,8 @@ impl SegmentWriter {
         batch
     }
 
-    /// Those of a batch that may be written; the others are answered. A chunk that replaces nothing must be new to
-    /// the disk, and is a client's.
+    /// Returns the writes that may proceed, and fails the others. A write that replaces nothing comes from a
+    /// client, so it needs an unused id and must leave the reserve for client writes free.
     fn admit(&self, batch: Vec<SmallWrite>) -> Vec<SmallWrite> {
         let new = batch.iter().filter(|write| !write.replaces);
         let len: u64 = new.map(|write| write.data.len() as u64).sum();
@@ -244,11 +244,11 @@ impl SegmentWriter {
         let end = active.at + self.buffer.len() as u64;
         let mut written = active.put(self.buffer.bytes(), end, &self.shared);
         if written.is_ok() && batch.iter().any(|write| write.replaces) {
-            // Before what it was copied from is let go.
+            // Verify the copies before the index points to them, because their sources may be deleted afterwards.
             written = active.read_back(self.buffer.bytes(), &self.shared);
         }
         if let Err(error) = written {
-            // Half a batch may be there: nothing goes after it, and the next one goes elsewhere.
+            // The batch may be torn, and nothing may follow a torn batch. The next one opens a new segment.
             self.active = None;
             self.shared.set_active_segment(None);
             return Err(error);
@@ -292,12 +292,13 @@ impl Active {
         self.file.sync(&shared.health)
     }
 
-    /// Whether the batch that was written last is what the disk has. A disk that changes what it was given has failed.
+    /// Reads back the last batch and compares it with `bytes`. A mismatch fails the disk.
     fn read_back(&self, bytes: &[u8], shared: &Shared) -> Result<()> {
         let path = shared.segment_path(self.segment);
         let failed = |error| crate::disk::directory::health::io_error("read back", &path, error);
         let file = File::open(&path).map_err(failed)?;
-        // A hint, for a file system that takes no direct IO: not what is in memory.
+        // Without direct IO the batch is still cached. Ask the kernel to evict it, so that the read reaches the
+        // device.
         let len = std::num::NonZeroU64::new(bytes.len() as u64);
         let _taken = rustix::fs::fadvise(&file, self.at, len, rustix::fs::Advice::DontNeed);
         let mut found = vec![0; bytes.len()];
@@ -351,7 +352,7 @@ fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
     }
 }
 
-/// That a small write can not be answered any more.
+/// The error for a write to a disk that is stopping.
 pub fn stopped() -> Error {
     Error::new(Code::Stopping, "the disk is stopping")
 }

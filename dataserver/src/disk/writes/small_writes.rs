@@ -22,7 +22,7 @@ pub struct SmallChunk {
     pub crc: Crc,
 }
 
-/// The segment writer's answer for one chunk.
+/// The segment writer's reply for one chunk.
 struct Answer(oneshot::Receiver<Result<()>>);
 
 impl Answer {
@@ -72,7 +72,7 @@ impl Disk {
             }));
         }
         self.enqueue(group).await;
-        // The writer answers in order, so waiting for the last chunk first costs one wake-up for all.
+        // The writer replies in order, so waiting for the last chunk first costs one wake-up for all.
         let mut results = Vec::with_capacity(admitted.len());
         while let Some(last) = admitted.pop() {
             results.push(match last {
@@ -117,7 +117,7 @@ impl Disk {
         answer.wait().await
     }
 
-    /// Queues a group. If the writer has stopped, the group is dropped, which fails each of its answers.
+    /// Queues a group. If the writer has stopped, the group is dropped, which fails each of its writes.
     async fn enqueue(&self, group: Vec<SmallWrite>) {
         if let Ok(queue) = self.small_writes() {
             drop(queue.send(group).await);

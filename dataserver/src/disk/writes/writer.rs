@@ -51,8 +51,8 @@ pub struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    /// Starts the writer of a claimed chunk. Returns at once; a failure to create the file is the answer of
-    /// the first call that notices it. `room` is given back when the chunk is over.
+    /// Starts the writer of a claimed chunk, and returns immediately. If the file cannot be created, a later call
+    /// returns the error. The permit `room` is released when the writer ends.
     pub(in crate::disk) fn start(
         shared: Arc<Shared>,
         claim: ChunkGuard,
@@ -84,14 +84,14 @@ impl ChunkWriter {
         Ok(ChunkWriter { commands, failure })
     }
 
-    /// Hands over the next bytes, which the caller has checked; waits while the queue is full.
+    /// Queues the next bytes, which the caller has verified. Waits while the queue is full.
     ///
-    /// `crcs` are those of the bytes cut at each end of a block *of the chunk* and at their last byte, so
-    /// after a flush in the middle of a block the first one covers the rest of that block. That the bytes
-    /// were taken says nothing about durability; a failure may be reported by a later call.
+    /// `crcs` has one CRC for each piece of the bytes, split at the block boundaries *of the chunk*. After a flush
+    /// inside a block, the first CRC therefore covers the rest of that block. Success does not imply durability,
+    /// and a later call may report a failure.
     ///
-    /// Errors: `Malformed` for more than a frame; whatever failed the chunk earlier. Cancel-safe: nothing
-    /// was taken.
+    /// Errors: `Malformed` for more than a frame; any earlier failure of the chunk. A cancelled call queues
+    /// nothing.
     pub async fn append(&self, pieces: Vec<Bytes>, crcs: &[Crc]) -> Result<()> {
         if pieces.iter().map(Bytes::len).sum::<usize>() > FRAME_LEN_MAX {
             return Err(Error::malformed(format!(
@@ -105,18 +105,18 @@ impl ChunkWriter {
         .await
     }
 
-    /// Makes everything so far durable: the bytes, a record of it and the file's name. `len` and `crc` are
-    /// those of the chunk so far.
+    /// Makes the data so far durable, with a flush record and the file's directory entry. `len` and `crc` describe
+    /// all data appended so far.
     ///
-    /// Errors: `Malformed` if they are not; `FlushesUsedUp` after `FLUSHES_MAX`, which leaves the chunk as it
-    /// is; `DiskFull`, `DiskFailed`.
+    /// Errors: `Malformed` if they do not match it; `FlushesUsedUp` after `FLUSHES_MAX` flushes, which leaves the
+    /// chunk unchanged; `DiskFull`, `DiskFailed`.
     pub async fn flush(&self, len: u32, crc: Crc) -> Result<()> {
         let (reply, answer) = oneshot::channel();
         self.send(Command::Flush { len, crc, reply }).await?;
         answer.await.unwrap_or_else(|_| Err(self.failure()))
     }
 
-    /// Ends the chunk at `len` bytes with CRC `crc`, durably; it can be read when this returns.
+    /// Seals the chunk at `len` bytes with CRC `crc`. It is durable and readable on return.
     ///
     /// Errors: as [`ChunkWriter::flush`].
     pub async fn seal(self, len: u32, crc: Crc) -> Result<()> {
@@ -145,8 +145,8 @@ impl ChunkWriter {
 pub(in crate::disk) enum Purpose {
     /// A client writes it.
     New,
-    /// Repair copies it from another disk: it is nothing until it is whole, was read back, and takes the place
-    /// of whatever was here.
+    /// Repair copies it from another disk. The copy is invisible until it is complete and read back, and then
+    /// replaces the existing replica.
     Copy,
 }
 
@@ -165,7 +165,7 @@ impl Task {
         let mut file = match created {
             Ok(file) => file,
             Err(error) => {
-                // A file that was there before is not ours to throw away, and a failed disk is left as it is.
+                // Never discard a file that this writer did not create, and never modify a failed disk.
                 let ours =
                     !matches!(error.code, Code::ChunkUsed | Code::DiskFailed) && path.exists();
                 self.record(outcome, error);
@@ -178,7 +178,8 @@ impl Task {
         match self.serve(&mut file, queue, outcome) {
             Some(reply) => {
                 file.close(&self.shared.buffers);
-                // Before the reply: its receiver sees the chunk sealed, and may begin another or close the disk.
+                // Release the claim, permit and disk before replying. The caller must see the chunk as sealed, and
+                // may immediately begin another or close the disk.
                 drop(self);
                 answer(reply, Ok(()));
             }
@@ -199,7 +200,7 @@ impl Task {
         let shared = &self.shared;
         let owner: Owner = shared.owner(name);
         if self.purpose == Purpose::Copy && self.path().exists() {
-            // Left by an attempt that could not throw it away.
+            // An earlier attempt failed to remove its file.
             remove(&self.path())?;
         }
         let file = ChunkFile::create(
@@ -210,15 +211,16 @@ impl Task {
             &shared.buffers,
             &shared.health,
         )?;
-        // Now, while the first data is still being received, and not at the first flush.
+        // The directory entry must be durable before the first acknowledgement. Syncing it now overlaps with
+        // receiving the first data.
         if self.purpose == Purpose::New {
             sync_directory(&shared.paths.folder(name.folder()), &shared.health)?;
         }
         Ok(file)
     }
 
-    /// Carries out commands until the chunk is sealed, and returns who is to be told; `None` if it was given
-    /// up or failed.
+    /// Runs commands until the chunk is sealed, and returns the seal's reply channel. Returns `None` if the write
+    /// was abandoned or failed.
     fn serve(
         &self,
         file: &mut ChunkFile,
@@ -271,7 +273,7 @@ impl Task {
         None
     }
 
-    /// The file is sealed and durable.
+    /// Indexes a file that is sealed and durable. A copy is first read back and renamed into place.
     fn make_readable(&self, entry: Entry) -> Result<()> {
         let name = self.claim.name();
         match self.purpose {
@@ -285,7 +287,8 @@ impl Task {
         }
     }
 
-    /// A copy can not be read back. A disk that changes what it was given has failed: else the copy would be made on and on.
+    /// Handles a failed read-back of a copy. Corruption fails the disk, because repair would otherwise repeat the
+    /// copy forever.
     fn not_read_back(&self, error: Error) -> Error {
         match error.kind() {
             Kind::Corrupt => {
@@ -307,12 +310,13 @@ impl Task {
         outcome.get_or_init(|| error);
     }
 
-    /// The chunk ends without a seal: at its last flush, or nowhere.
+    /// Ends an unfinished write: seals the chunk at its last flush, or discards it if it is a copy or was never
+    /// flushed.
     fn give_up(self, mut file: ChunkFile, path: &Path) {
         let shared = Arc::clone(&self.shared);
         if shared.health.check().is_err() {
-            // The next start decides by what it finds. Until then what was acknowledged is read and listed: a member that is
-            // filled from this disk would else be without it.
+            // The next start recovers the file. Until then the acknowledged prefix must stay readable and listed,
+            // or a member that backfills from this disk would miss it.
             return self.keep();
         }
         let name = self.claim.name();
@@ -339,7 +343,8 @@ impl Task {
         }
     }
 
-    /// The chunk stays open with what of it is durable. Of one that a copy was to replace, the index may know.
+    /// Keeps the chunk's durable prefix open, unless the index has an entry, such as that of the replica that a
+    /// copy was to replace.
     fn keep(self) {
         let name = self.claim.name();
         if !matches!(self.shared.index.contains(name), Ok(true)) {
@@ -350,7 +355,7 @@ impl Task {
     fn throw_away(self, path: &Path) {
         let thrown_away = match self.purpose {
             Purpose::New => self.shared.trash.put(path),
-            // Nobody wants a copy back that is not whole, and all the room that it was to take is reserved.
+            // An unfinished copy skips the trash: it has no value, and occupies all its preallocated space.
             Purpose::Copy => remove(path),
         };
         if let Err(error) = thrown_away {
@@ -366,7 +371,7 @@ fn remove(path: &Path) -> Result<()> {
     std::fs::remove_file(path).map_err(|error| io_error("remove", path, error))
 }
 
-/// Answers a caller who may have gone away; what was done stays done.
+/// Sends a reply. The operation stays in effect even if the caller has stopped waiting.
 fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
     if reply.send(result).is_err() {
         tracing::debug!("the caller stopped waiting for the reply");

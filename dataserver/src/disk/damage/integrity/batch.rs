@@ -13,13 +13,13 @@ use quarry_common::wire::meta::CommittedChunk;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// A batch ends after this many bytes: what a restart may have to read again.
+/// A batch ends after this many bytes, which bounds the work that is repeated after a restart.
 const BATCH_LEN: u64 = 256 << 20;
 
-/// The least that a chunk counts for, which limits a batch to 4,096 chunks.
+/// The minimum cost of a chunk in bytes, which limits a batch to 4,096 chunks.
 const CHUNK_COST_MIN: u64 = 64 << 10;
 
-/// What a disk stores in a range of orders.
+/// The chunks and segments of a disk in a range of orders.
 #[derive(Debug, Default)]
 pub struct Batch {
     /// The last order that the batch covers.
@@ -53,7 +53,7 @@ impl Disk {
     /// The first batch of a range of orders. Blocks.
     ///
     /// # Errors
-    /// Those of the index; `DiskFailed`.
+    /// Index errors; `DiskFailed`.
     pub(crate) fn scrub_batch(
         &self,
         pools: &[PoolId],

@@ -17,7 +17,7 @@ use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 /// and the footer, so they count as much as the data.
 ///
 /// # Errors
-/// `ChecksumMismatch` or `ChunkMissing` for a damaged replica; others say nothing about it.
+/// `ChecksumMismatch` or `ChunkMissing` for a damaged replica; other errors do not imply damage.
 pub fn verify(
     shared: &Shared,
     name: ChunkName,
@@ -94,7 +94,7 @@ pub fn read_record(
     }
 }
 
-/// Whether a sealed chunk's file has no room for a footer after its data, or more than one could take.
+/// Whether the space after a sealed chunk's data differs from both possible footer lengths.
 pub fn has_wrong_len(entry: &Entry, file_len: u64) -> bool {
     let Entry::File { len, cuts, .. } = entry else {
         return false;

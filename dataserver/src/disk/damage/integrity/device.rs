@@ -103,7 +103,7 @@ impl Window<'_> {
     /// `len` bytes at offset `at`; `len` is at most a megabyte. Ascending offsets read the file once.
     ///
     /// # Errors
-    /// `ChecksumMismatch` if the file is too short or unreadable; those of the pace.
+    /// `ChecksumMismatch` if the file is too short or unreadable; errors from `pace`.
     pub fn get(&mut self, at: u64, len: usize) -> Result<&[u8]> {
         let end = at + len as u64;
         if at < self.at || end > self.at + self.filled as u64 {
@@ -153,7 +153,7 @@ impl Window<'_> {
 
 fn failure(what: &str, error: io::Error) -> Error {
     match error.kind() {
-        // These hold for every file of the disk, and must not get all of them quarantined.
+        // These errors affect every file of the disk, and must not get all of them quarantined.
         io::ErrorKind::InvalidInput | io::ErrorKind::PermissionDenied => {
             Error::new(Code::Io, format!("cannot read {what}: {error}"))
         }

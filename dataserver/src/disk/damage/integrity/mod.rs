@@ -42,11 +42,11 @@ const PROGRESS: Kind = Kind {
     body_len_max: 128 << 10,
 };
 
-/// How often, and at which interval, a damaged chunk is claimed again while something else has it.
+/// The number of attempts to claim a damaged chunk that another task holds, and the interval between them.
 const CLAIM_ATTEMPTS: usize = 50;
 const CLAIM_EVERY: Duration = Duration::from_millis(20);
 
-/// What a scrub has verified and found.
+/// The results of a scrub.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// How many chunks were verified.
@@ -59,7 +59,7 @@ impl Disk {
     /// Verifies a sealed chunk, and quarantines it if it is damaged. Skips one that is absent or known to be bad. Blocks.
     ///
     /// # Errors
-    /// Those that say nothing about the chunk: of the index, of the reader's pace, `Busy`, `DiskFailed`.
+    /// Errors that do not imply a bad replica: from the index or the reader's `pace`, `Busy`, `DiskFailed`.
     pub(crate) fn scrub_chunk(
         &self,
         name: ChunkName,
@@ -110,7 +110,7 @@ impl Disk {
     /// bytes, and without one only the length of its file. Blocks.
     ///
     /// # Errors
-    /// Those that say nothing about the chunk.
+    /// Errors that do not imply a bad replica.
     pub(crate) fn check(
         &self,
         pool: PoolId,
@@ -124,7 +124,7 @@ impl Disk {
             Err(error) if is_of_chunk(&error) => Ok(Verdict::Corrupt),
             verdict => verdict,
         };
-        // The chunk may have been moved or replaced during the first look.
+        // Retry once, because the chunk may have been moved or replaced during the first check.
         match look()? {
             Verdict::Good => Ok(Verdict::Good),
             _ => look(),

@@ -1,7 +1,7 @@
 //! Verifies a segment with one sequential read, and salvages a damaged one.
 //!
 //! The index knows how many bytes of each segment are live. The segment is intact if the records that verify, and that
-//! the index leads to, add up to that number. This also notices records that were erased without a trace.
+//! the index points to, add up to that number. This also notices records that were erased without a trace.
 //!
 //! A damaged segment is *retired*: nothing more is written to it, its good records move to another segment, and its bad
 //! ones are quarantined. Compaction removes it once those are repaired.

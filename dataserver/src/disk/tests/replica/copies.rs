@@ -5,7 +5,7 @@ use super::*;
 use std::sync::atomic::AtomicBool;
 
 #[tokio::test]
-async fn a_copy_of_a_new_chunk_is_there_and_stays() {
+async fn a_copy_of_a_new_chunk_is_readable_and_durable() {
     let dir = formatted();
     let disk = open(&dir);
     let lens = [1, 500, 65_536, 65_537, 3_000_001];
@@ -16,9 +16,9 @@ async fn a_copy_of_a_new_chunk_is_there_and_stays() {
     }
     assert_eq!(disk.counts().files + disk.counts().small, 5);
     assert_eq!(copies_left(&dir), 0);
-    // Nobody else may write it.
+    // The id is now refused to other writers.
     assert_eq!(code(write(&disk, 4, &bytes(4, 10)).await), Code::ChunkUsed);
-    // At once: what was sealed is durable. And without an index.
+    // The sealed copy survives an immediate crash, even without the index.
     for indexed in [true, false] {
         let after = crashed(&dir);
         if !indexed {
@@ -32,7 +32,7 @@ async fn a_copy_of_a_new_chunk_is_there_and_stays() {
 }
 
 #[tokio::test]
-async fn a_copy_takes_the_place_of_a_bad_one() {
+async fn a_copy_replaces_a_bad_replica() {
     let dir = formatted();
     let disk = open(&dir);
     for (chunk, len) in [(1, 200_000), (2, 700)] {
@@ -47,14 +47,14 @@ async fn a_copy_takes_the_place_of_a_bad_one() {
         copy(&disk, chunk, &data).await.unwrap();
         same(read(&disk, chunk).unwrap(), &data);
         assert_eq!(disk.bad_copies(), []);
-        // Without a stop: the mark did not go before the good copy was durable in the index too.
+        // Crash without a clean stop. The good copy's entry was flushed before the marker was removed.
         let after = crashed(&dir);
         let again = open(&after);
         same(read(&again, chunk).unwrap(), &data);
         assert_eq!(again.bad_copies(), []);
     }
     assert_eq!((disk.counts().files, disk.counts().small), (1, 1));
-    // A lost index finds the small one twice, and serves a good one.
+    // An index rebuild finds two records of the small chunk, and uses the good one.
     flip(&segment_path(&dir, 0), 8192 + 40 + 5);
     drop(disk);
     remove_index(&dir);
@@ -80,9 +80,9 @@ async fn a_short_copy_of_a_chunk_that_has_a_file_is_a_file_too() {
     }
 }
 
-/// It may have been written between the moment at which it was found missing and the copy.
+/// The good replica may have been written after repair found the chunk missing.
 #[tokio::test]
-async fn a_copy_never_takes_the_place_of_a_good_one_that_has_more() {
+async fn a_copy_never_replaces_a_longer_good_replica() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 300_000);
@@ -98,13 +98,13 @@ async fn a_copy_never_takes_the_place_of_a_good_one_that_has_more() {
     }
     assert_eq!(copies_left(&dir), 0);
     assert_eq!((disk.counts().files, disk.counts().small), (1, 1));
-    // One that has other bytes is none.
+    // A replica with different bytes does not count as good, and is replaced.
     copy(&disk, 1, &bytes(9, 100_000)).await.unwrap();
     same(read(&disk, 1).unwrap(), bytes(9, 100_000));
 }
 
 #[tokio::test]
-async fn a_copy_that_is_not_sealed_or_is_another_leaves_nothing() {
+async fn an_unsealed_or_mismatched_copy_leaves_nothing_behind() {
     let dir = formatted();
     let disk = open(&dir);
     let good = bytes(1, 200_000);
@@ -135,10 +135,10 @@ async fn a_copy_that_is_not_sealed_or_is_another_leaves_nothing() {
         .unwrap();
     assert!(writer.seal(5, Crc(7)).await.is_err());
     assert_eq!(copies_left(&dir), 0);
-    assert_eq!(disk.trash_len(), 0, "nor does it keep any room");
+    assert_eq!(disk.trash_len(), 0, "the copy occupies no space");
     same(read(&disk, 1).unwrap(), &good);
     assert_eq!(disk.chunks().count(), 1);
-    // The id of a client's chunk that was given up can be copied.
+    // Repair can copy a chunk whose client write was abandoned.
     drop(disk.create_chunk(POOL, ChunkId(4), 100_000).unwrap());
     settled(&disk).await;
     assert_eq!(code(write(&disk, 4, &good).await), Code::ChunkUsed);
@@ -146,7 +146,7 @@ async fn a_copy_that_is_not_sealed_or_is_another_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn repair_goes_on_where_clients_have_to_stop() {
+async fn repair_continues_on_a_disk_too_full_for_clients() {
     let dir = formatted();
     let space = open(&dir).space().unwrap();
     let percent = (space.free * 100 / space.total) as u8;
@@ -170,7 +170,7 @@ async fn repair_goes_on_where_clients_have_to_stop() {
 }
 
 #[tokio::test]
-async fn a_copy_that_does_not_read_back_leaves_what_was_there_and_fails_the_disk() {
+async fn a_failed_read_back_keeps_the_old_replica_and_fails_the_disk() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 5_000_000);
@@ -183,7 +183,7 @@ async fn a_copy_that_does_not_read_back_leaves_what_was_there_and_fails_the_disk
         at += frame.len();
         writer.append(vec![frame], &crcs).await.unwrap();
     }
-    // What has been written is changed before the end.
+    // Corrupt the written data before the seal.
     let path = shared::copy_path(&disk.0.shared.paths, name_of(1));
     let first = layout::DATA_AT as usize + 7;
     let is_written = || fs::read(&path).is_ok_and(|file| file.get(first) == Some(&data[7]));
@@ -204,11 +204,11 @@ async fn a_copy_that_does_not_read_back_leaves_what_was_there_and_fails_the_disk
 }
 
 #[tokio::test]
-async fn a_copy_that_can_not_take_its_place_leaves_the_entry_of_what_was_there() {
+async fn a_failed_rename_keeps_the_old_entry() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 100_000)).await.unwrap();
-    // Nothing can be renamed to where a directory is.
+    // A directory at the destination makes the rename fail.
     fs::remove_file(chunk_path(&dir, 1)).unwrap();
     fs::create_dir(chunk_path(&dir, 1)).unwrap();
     let copied = copy(&disk, 1, &bytes(1, 200_000)).await;
@@ -219,7 +219,7 @@ async fn a_copy_that_can_not_take_its_place_leaves_the_entry_of_what_was_there()
 }
 
 #[tokio::test]
-async fn a_copy_waits_for_a_disk_that_hangs_and_keeps_nobody_from_going_on() {
+async fn a_copy_on_a_hung_disk_does_not_block_the_runtime() {
     let dir = formatted();
     let disk = open(&dir);
     write_small(&disk, 1, &bytes(1, 700)).await.unwrap();
@@ -230,7 +230,7 @@ async fn a_copy_waits_for_a_disk_that_hangs_and_keeps_nobody_from_going_on() {
         tokio::spawn(async move { copy(&disk, 1, &bytes(1, 600)).await })
     };
     let went_on = Arc::new(AtomicBool::new(false));
-    // Whether this thread hangs or not, it is let go.
+    // Another thread ends the hang, in case this one is blocked by it.
     let releasing = {
         let went_on = Arc::clone(&went_on);
         std::thread::spawn(move || {
@@ -247,7 +247,7 @@ async fn a_copy_waits_for_a_disk_that_hangs_and_keeps_nobody_from_going_on() {
     assert!(!copying.is_finished());
     went_on.store(true, Ordering::Release);
     let in_time = tokio::task::spawn_blocking(|| releasing.join().unwrap());
-    assert!(in_time.await.unwrap(), "it took the thread of all others");
+    assert!(in_time.await.unwrap(), "the copy blocked the runtime");
     copying.await.unwrap().unwrap();
     same(read(&disk, 1).unwrap(), bytes(1, 600));
 }

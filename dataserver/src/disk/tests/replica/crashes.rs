@@ -4,7 +4,7 @@ use super::*;
 use crate::disk::format::segment_format::SegmentId;
 
 #[tokio::test]
-async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {
+async fn a_crash_during_replacement_leaves_the_old_or_the_new_replica() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 300_000);
@@ -20,7 +20,7 @@ async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {
     let before = crashed(&dir);
     drop(disk);
     let disk = open(&dir);
-    // The shorter one is served until the longer one is whole.
+    // The shorter replica is served until the longer one is complete.
     let mut writer = disk.create_copy(POOL, ChunkId(1), 300_000).unwrap();
     let crcs = frame_crcs(0, &data);
     writer.append(vec![data.clone()], &crcs).await.unwrap();
@@ -29,18 +29,18 @@ async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {
     writer.seal(300_000, Crc::of(&data)).await.unwrap();
     same(read(&disk, 1).unwrap(), &data);
     assert_eq!(copies_left(&dir), 0);
-    // Finished: the entry of the old one went durably, that of the new one need not be there yet.
+    // Crash after the seal: the removal of the old entry is durable, but the new entry may not be.
     let finished = crashed(&dir);
     let again = open(&finished);
     same(read(&again, 1).unwrap(), &data);
     assert_eq!(again.counts().files, 1);
-    // Unfinished: the old one, and nothing of the copy.
+    // Crash before the seal: the old replica remains, and the copy is removed.
     assert_eq!(copies_left(&unfinished), 1);
     let again = open(&unfinished);
     same(read(&again, 1).unwrap(), &data[..100_000]);
     assert_eq!((copies_left(&unfinished), again.trash_len()), (0, 0));
     assert_eq!(again.counts().files, 1);
-    // The entry of the old one is gone, the file is not exchanged yet; and it is, without its entry.
+    // Crash without an entry, just before and just after the rename.
     for file in [&before, &dir] {
         let between = crashed(&before);
         fs::copy(chunk_path(file, 1), chunk_path(&between, 1)).unwrap();
@@ -53,7 +53,8 @@ async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {
         };
         same(read(&again, 1).unwrap(), &data[..len]);
     }
-    // The take-over itself: the old entry is durably gone before the file changes, so this can not be.
+    // The new file with the old entry. No crash leaves this, because the entry is durably removed before the
+    // rename.
     let wrong = crashed(&before);
     fs::copy(chunk_path(&dir, 1), chunk_path(&wrong, 1)).unwrap();
     let again = open(&wrong);
@@ -61,7 +62,7 @@ async fn a_crash_between_a_good_copy_and_its_entry_ends_with_one_of_the_two() {
     assert!(found.is_err() || found.unwrap() == data[..100_000]);
 }
 
-/// The index is written out now and then only: after a crash it may be that of long ago.
+/// Restarts the disk to flush its index. Flushes are rare, so a later crash rolls the index back to this point.
 async fn flushed(dir: &TempDir, disk: Disk) -> Disk {
     disk.stop().unwrap();
     drop(disk);
@@ -75,7 +76,7 @@ async fn compact(disk: &Disk) -> Option<SegmentId> {
 }
 
 #[tokio::test]
-async fn the_last_record_of_a_chunk_counts_after_a_crash_with_an_old_index_or_none() {
+async fn the_latest_record_wins_after_a_crash_with_a_stale_or_missing_index() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 60_000);
@@ -91,12 +92,12 @@ async fn the_last_record_of_a_chunk_counts_after_a_crash_with_an_old_index_or_no
         let again = open(&after);
         same(read(&again, 1).unwrap(), &data);
         assert_eq!((again.counts().small, again.counts().len), (1, 60_000));
-        // Both records were read: what is live is counted right, and the old segment goes.
+        // Recovery read both records and counts only one as live, so compaction removes the old segment.
         while compact(&again).await.is_some() {}
         assert!(!segment_path(&after, 0).exists());
         same(read(&again, 1).unwrap(), &data);
     }
-    // Twice in one segment as well.
+    // The same holds for two records in one segment.
     let data = bytes(2, 50_000);
     write_small(&disk, 2, &data.slice(..20_000)).await.unwrap();
     copy(&disk, 2, &data).await.unwrap();
@@ -104,7 +105,7 @@ async fn the_last_record_of_a_chunk_counts_after_a_crash_with_an_old_index_or_no
 }
 
 #[tokio::test]
-async fn a_mark_goes_only_with_a_copy_that_came_after_the_bad_one() {
+async fn only_a_newer_copy_clears_a_quarantine_marker() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 60_000);
@@ -120,7 +121,7 @@ async fn a_mark_goes_only_with_a_copy_that_came_after_the_bad_one() {
     let disk = open(&dir);
     assert_eq!(code(read(&disk, 1)), Code::ChecksumMismatch);
     assert_eq!(disk.stat(POOL, ChunkId(1)).unwrap().unwrap().len, 60_000);
-    // A crash before the mark of a bad copy went.
+    // Crash before the quarantine marker is removed.
     let before = crashed(&dir);
     copy(&disk, 1, &data).await.unwrap();
     let after = crashed(&dir);
@@ -132,15 +133,15 @@ async fn a_mark_goes_only_with_a_copy_that_came_after_the_bad_one() {
     assert_eq!(again.bad_copies(), []);
 }
 
-/// As a leaver's, that becomes a member again.
+/// This happens when a disk leaves a placement group and later rejoins it.
 #[tokio::test]
-async fn a_chunk_that_was_deleted_can_be_copied_again_and_no_crash_takes_the_copy() {
+async fn a_new_copy_of_a_deleted_chunk_survives_crashes() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 50_000);
     let chunks = [1, 2, 3, 4];
     for chunk in [1, 2] {
-        // Ended at a flush: shorter than what others have.
+        // Sealed at a flush, so it is shorter than the other replicas.
         let writer = disk.create_chunk(POOL, ChunkId(chunk), 100_000).unwrap();
         append(&writer, 0, data.slice(..30_000)).await.unwrap();
         writer
@@ -151,7 +152,7 @@ async fn a_chunk_that_was_deleted_can_be_copied_again_and_no_crash_takes_the_cop
     }
     settled(&disk).await;
     write_small(&disk, 3, &data.slice(..300)).await.unwrap();
-    // With a tail that nobody else has.
+    // This replica has a tail that the others lack.
     write(&disk, 4, &bytes(1, 100_000)).await.unwrap();
     let disk = flushed(&dir, disk).await;
     let file = fs::read(chunk_path(&dir, 2)).unwrap();
@@ -161,7 +162,7 @@ async fn a_chunk_that_was_deleted_can_be_copied_again_and_no_crash_takes_the_cop
     }
     for indexed in [true, false] {
         let after = crashed(&dir);
-        // That the file of one went to the trash was undone.
+        // The crash undid one file's move to the trash.
         fs::write(chunk_path(&after, 2), &file).unwrap();
         if !indexed {
             remove_index(&after);
@@ -171,7 +172,7 @@ async fn a_chunk_that_was_deleted_can_be_copied_again_and_no_crash_takes_the_cop
             same(read(&again, chunk).unwrap(), &data);
         }
         assert_eq!((again.counts().files, again.counts().small), (0, 4));
-        // It has become durable.
+        // The recovered state is durable.
         again.stop().unwrap();
         drop(again);
         let again = open(&after);
@@ -182,7 +183,7 @@ async fn a_chunk_that_was_deleted_can_be_copied_again_and_no_crash_takes_the_cop
 }
 
 #[tokio::test]
-async fn a_shorter_copy_of_a_deleted_chunk_is_not_measured_by_an_entry_that_a_crash_brings_back() {
+async fn a_crash_does_not_restore_a_deleted_entry_over_a_shorter_copy() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 300_000);
@@ -197,20 +198,20 @@ async fn a_shorter_copy_of_a_deleted_chunk_is_not_measured_by_an_entry_that_a_cr
 }
 
 #[tokio::test]
-async fn a_record_stays_until_a_file_has_taken_its_place() {
+async fn a_record_is_kept_until_a_file_has_replaced_it() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 300_000);
     write_small(&disk, 1, &data.slice(..40_000)).await.unwrap();
     let disk = flushed(&dir, disk).await;
-    // The rename fails, as if the power had gone before it.
+    // The rename fails, which simulates a power cut just before it.
     fs::create_dir(chunk_path(&dir, 1)).unwrap();
     copy(&disk, 1, &data).await.unwrap_err();
     let after = crashed(&dir);
     fs::remove_dir(chunk_path(&after, 1)).unwrap();
     let again = open(&after);
     same(read(&again, 1).unwrap(), &data[..40_000]);
-    // And with it: of the two the file counts, with an index of before.
+    // After a successful rename the file wins over the record, even with an old index.
     copy(&again, 1, &data).await.unwrap();
     for indexed in [true, false] {
         let after = crashed(&after);
@@ -233,7 +234,7 @@ async fn copies_deletions_and_compaction_of_the_same_chunks_lose_nothing() {
         write_small(&disk, chunk, &bytes(chunk, len)).await.unwrap();
     }
     let disk = flushed(&dir, disk).await;
-    // Two in three go; a good copy takes the place of each bad one meanwhile.
+    // Delete two of every three chunks, while good copies replace the bad ones.
     let goes = |chunk: u64| !chunk.is_multiple_of(3);
     let is_bad = |chunk: u64| chunk.is_multiple_of(12);
     for chunk in (0..count).filter(|chunk| is_bad(*chunk)) {

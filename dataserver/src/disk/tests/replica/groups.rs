@@ -6,7 +6,7 @@ use quarry_common::ids::PgId;
 use quarry_common::map::pg_of;
 
 #[tokio::test]
-async fn a_group_lists_what_is_open_sealed_and_bad_page_by_page() {
+async fn a_group_lists_open_sealed_and_bad_chunks_in_pages() {
     let dir = formatted();
     let disk = open(&dir);
     for chunk in 0..40 {
@@ -66,7 +66,7 @@ async fn a_group_lists_what_is_open_sealed_and_bad_page_by_page() {
     assert_eq!(count, 51);
     let other = disk.group(PoolId(2), (PgId(0), 4), None, 10).unwrap();
     assert_eq!(other, Page::default());
-    // While it is replaced, what is there counts.
+    // The existing replica is listed while it is being replaced.
     let copying = disk.create_copy(POOL, ChunkId(0), 70_000).unwrap();
     let all: Vec<_> = (0..4).flat_map(|pg| listed(pg, 9)).collect();
     let found = all.iter().find(|(chunk, _)| *chunk == ChunkId(0)).unwrap();
@@ -75,7 +75,7 @@ async fn a_group_lists_what_is_open_sealed_and_bad_page_by_page() {
 }
 
 #[tokio::test]
-async fn a_chunk_that_is_moved_is_sealed_and_a_bad_copy_that_is_replaced_is_bad() {
+async fn a_chunk_keeps_its_listed_state_while_it_is_moved_or_replaced() {
     let dir = formatted();
     let disk = open(&dir);
     write_small(&disk, 1, &bytes(1, 700)).await.unwrap();

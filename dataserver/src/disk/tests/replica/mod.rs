@@ -37,7 +37,7 @@ fn copies_left(dir: &TempDir) -> usize {
     left
 }
 
-/// A file that hangs: what is in its place can not be opened for reading until the end, and then not be read.
+/// Simulates a hung file with a FIFO. Opening it for reading blocks until `end`, and the read then fails.
 struct Hanging {
     path: PathBuf,
     kept: PathBuf,
@@ -55,10 +55,10 @@ impl Hanging {
         Hanging { path, kept, fifo }
     }
 
-    /// The file is there again; whoever had begun to open it gets an error.
+    /// Restores the file. Readers that were blocked on opening it get an error.
     fn end(self) {
         fs::rename(&self.kept, &self.path).unwrap();
-        // Waits for nobody, and lets go who waits.
+        // Opening a FIFO for both reading and writing does not block, and wakes the blocked readers.
         let opened = fs::File::options().read(true).write(true).open(&self.fifo);
         drop(opened.unwrap());
     }

@@ -32,7 +32,7 @@ async fn every_prefix_has_the_crc_of_its_bytes() {
         (crc(1, 300_001), crc(2, 501), crc(3, 1)),
         (None, None, None)
     );
-    // A damaged block is not believed.
+    // No CRC is computed from a damaged block.
     flip(&chunk_path(&dir, 1), layout::DATA_AT as usize + 10);
     assert_eq!(
         code(disk.prefix_crc(POOL, ChunkId(1), 100)),
@@ -43,7 +43,7 @@ async fn every_prefix_has_the_crc_of_its_bytes() {
 }
 
 #[tokio::test]
-async fn a_look_at_a_damaged_chunk_sets_it_aside() {
+async fn verification_quarantines_a_damaged_chunk() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 300_000)).await.unwrap();
@@ -59,9 +59,9 @@ async fn a_look_at_a_damaged_chunk_sets_it_aside() {
     assert!(!verify(1), "it stays so");
 }
 
-/// A power cut in the middle of a seal may leave the same on every member.
+/// A power cut during a seal may leave the same damage on every member.
 #[tokio::test]
-async fn a_look_at_a_chunk_whose_end_is_damaged_keeps_what_was_flushed() {
+async fn a_chunk_with_a_damaged_tail_keeps_its_flushed_prefix() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(1, 400_000);
@@ -85,11 +85,11 @@ async fn a_look_at_a_chunk_whose_end_is_damaged_keeps_what_was_flushed() {
         assert!(!reconsider(len as u32 + 1));
         assert!(reconsider(len as u32));
         same(read(&disk, 1).unwrap(), &data[..len]);
-        assert!(verify(), "what is left is good");
+        assert!(verify(), "the prefix is intact");
         assert_eq!((disk.counts().files, disk.counts().len), (1, len as u64));
     }
     assert_eq!(disk.bad_copies(), []);
-    // What repair brings takes its place.
+    // A copy from repair replaces it.
     copy(&disk, 1, &data).await.unwrap();
     same(read(&disk, 1).unwrap(), &data);
     copy(&disk, 2, &data).await.unwrap();
@@ -99,7 +99,7 @@ async fn a_look_at_a_chunk_whose_end_is_damaged_keeps_what_was_flushed() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_gone_is_a_bad_copy() {
+async fn a_missing_file_is_a_bad_copy() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 70_000)).await.unwrap();
@@ -112,7 +112,7 @@ async fn a_file_that_is_gone_is_a_bad_copy() {
 }
 
 #[tokio::test]
-async fn an_error_that_passes_makes_no_bad_copy() {
+async fn a_transient_error_does_not_quarantine_a_chunk() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 200_000)).await.unwrap();
@@ -122,7 +122,7 @@ async fn an_error_that_passes_makes_no_bad_copy() {
         std::thread::spawn(move || disk.verify(POOL, ChunkId(1)))
     };
     std::thread::sleep(Duration::from_millis(300));
-    // The first look has begun, and fails when the file is there again.
+    // The first read is blocked, and fails when the file is restored.
     hanging.end();
     assert!(verifying.join().unwrap().unwrap());
     assert_eq!(disk.bad_copies(), []);
@@ -130,7 +130,7 @@ async fn an_error_that_passes_makes_no_bad_copy() {
 }
 
 #[tokio::test]
-async fn a_bad_copy_is_reconsidered_and_its_mark_goes_if_all_of_it_is_good() {
+async fn a_quarantined_chunk_is_released_if_it_verifies() {
     let dir = formatted();
     let disk = open(&dir);
     write(&disk, 1, &bytes(1, 200_000)).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_bad_copy_is_reconsidered_and_its_mark_goes_if_all_of_it_is_good() {
     }
     disk.stop().unwrap();
     drop(disk);
-    // So it is with one whose file somebody has brought back.
+    // The same holds for a missing chunk whose file an operator has restored.
     let kept = dir.path().join("kept");
     fs::rename(chunk_path(&dir, 1), &kept).unwrap();
     let disk = open(&dir);
