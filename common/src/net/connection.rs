@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::task::JoinSet;
 
-/// What a stream is for: its first byte. Numbers are stable on the wire.
+/// The purpose of a stream, sent as its first byte. Numbers are stable on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum StreamType {
@@ -32,7 +32,7 @@ pub enum StreamType {
     ReadChunk = 4,
     /// Raft between metaservers.
     Raft = 5,
-    /// From a server to who dialled it.
+    /// An invalidation stream, on which a server notifies the client that dialled it.
     Push = 6,
     /// A snapshot of a shard's state between metaservers.
     RaftSnapshot = 7,
@@ -43,7 +43,7 @@ pub enum StreamType {
 }
 
 impl StreamType {
-    /// Every kind.
+    /// All stream types.
     pub const ALL: [StreamType; 9] = [
         StreamType::MetaRequests,
         StreamType::DataRequests,
@@ -82,15 +82,15 @@ impl StreamType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(super) enum EndCode {
-    /// Nothing is wrong.
+    /// A normal close.
     Done = 0,
-    /// The stream's first byte is unknown, or did not come.
+    /// The stream's first byte is unknown, or did not arrive.
     UnknownStream = 1,
     /// The peer broke the protocol on this stream.
     Malformed = 2,
     /// The peer may not connect here.
     NotAllowed = 3,
-    /// Too many at once.
+    /// A concurrency limit was reached.
     Overloaded = 4,
 }
 
@@ -103,10 +103,10 @@ impl From<EndCode> for VarInt {
 /// The minimum interval between warnings that peers refuse this server.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The first byte of a stream comes this soon or the stream is refused.
+/// A stream is refused unless its first byte arrives within this time.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The opening of a stream gives up after this long: the peer has all that it allows open already.
+/// How long opening a stream waits while the peer's stream limit is reached.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An authenticated connection. Cheap to clone; the QUIC connection ends when it is closed, or when
@@ -176,7 +176,7 @@ impl Connection {
         self.inner.credential.hash
     }
 
-    /// What the certificate says that the peer showed in the handshake.
+    /// The contents of the certificate that the peer presented in the handshake.
     pub fn peer_credential(&self) -> &Credential {
         &self.inner.credential
     }
@@ -207,7 +207,7 @@ impl Connection {
         self.inner.revision
     }
 
-    /// Where the peer is.
+    /// The peer's address.
     pub fn remote_address(&self) -> SocketAddr {
         canonical(self.inner.quic.remote_address())
     }
@@ -219,7 +219,7 @@ impl Connection {
         self.inner.quic.set_receive_window(window);
     }
 
-    /// Opens a stream of a kind.
+    /// Opens a stream of the given type.
     ///
     /// Cancel-safe. The peer sees the stream at once.
     ///
@@ -262,8 +262,8 @@ impl Connection {
         })
     }
 
-    /// The next stream that the peer opened. One of an unknown kind is refused and skipped; one
-    /// whose first byte does not come holds up no other.
+    /// Accepts the next stream that the peer opened. Streams of unknown type are refused and skipped. A stream whose
+    /// first byte is late does not block the others.
     ///
     /// Cancel-safe.
     ///
@@ -275,7 +275,7 @@ impl Connection {
             tokio::select! {
                 biased;
                 Some(arrived) = arriving.join_next() => {
-                    // A task that was aborted has no stream for us either.
+                    // Skip refused streams and aborted tasks.
                     if let Ok(Some(arrived)) = arrived {
                         return Ok(arrived);
                     }
@@ -290,25 +290,25 @@ impl Connection {
         }
     }
 
-    /// Waits until the connection has ended and says why.
+    /// Waits until the connection is closed, and returns the reason.
     pub async fn closed(&self) -> Error {
         let error = self.inner.quic.closed().await;
         self.lost(error)
     }
 
-    /// Whether it has ended.
+    /// Whether the connection is closed.
     pub fn is_closed(&self) -> bool {
         self.inner.quic.close_reason().is_some()
     }
 
-    /// Ends it at once; what was not delivered is lost. `reason` is for the peer's logs.
+    /// Closes the connection immediately, discarding undelivered data. `reason` is for the peer's logs.
     pub fn close(&self, reason: &str) {
         self.inner
             .quic
             .close(EndCode::Done.into(), reason.as_bytes());
     }
 
-    /// Ends it because the peer is not allowed here. `reason` is shown to the peer's user.
+    /// Closes the connection because the peer is not admitted. `reason` is shown to the peer's user.
     pub(super) fn refuse(&self, reason: &str) {
         let code = EndCode::NotAllowed.into();
         self.inner.quic.close(code, reason.as_bytes());
@@ -318,12 +318,12 @@ impl Connection {
         WeakConnection(Arc::downgrade(&self.inner))
     }
 
-    /// For measurements: round-trip time, losses, the size of datagrams.
+    /// QUIC statistics, such as the round-trip time, packet loss and datagram size.
     pub fn stats(&self) -> quinn::ConnectionStats {
         self.inner.quic.stats()
     }
 
-    /// How long a round trip takes, smoothed, as QUIC has measured (RFC 9002 §5.3).
+    /// QUIC's smoothed round-trip time (RFC 9002 §5.3).
     pub(super) fn round_trip(&self) -> Duration {
         self.inner.quic.rtt()
     }
@@ -381,7 +381,7 @@ pub(super) fn negotiated_revision(quic: &quinn::Connection) -> Revision {
     revision.unwrap_or(Revision::V1)
 }
 
-/// An IPv4 address as such, however the socket writes it.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -410,7 +410,7 @@ pub(super) fn why(error: &ConnectionError) -> String {
     }
 }
 
-/// A stranger's text: bounded by a datagram, and never control characters on a terminal.
+/// Sanitizes a peer's untrusted close reason for a terminal: limits its length and escapes control characters.
 fn told(reason: &[u8]) -> String {
     let text = String::from_utf8_lossy(reason);
     let text: String = tls::refusal_text(&text).chars().take(512).collect();
@@ -421,7 +421,7 @@ async fn first_byte(peer: PeerName, mut send: SendStream, mut recv: RecvStream) 
     let chunk = tokio::time::timeout(FIRST_BYTE_TIMEOUT, recv.read_chunk(1, true)).await;
     let byte = match chunk {
         Ok(Ok(Some(chunk))) => chunk.bytes.first().copied(),
-        // Too late, or ended at once.
+        // The read timed out, or the stream is empty.
         Err(_) | Ok(Ok(None)) => None,
         Ok(Err(error)) => {
             tracing::debug!(%peer, %error, "a stream ended before its first byte");
@@ -444,7 +444,7 @@ async fn first_byte(peer: PeerName, mut send: SendStream, mut recv: RecvStream) 
     Some((kind, send, recv))
 }
 
-/// Ends both directions of a stream with an error. That either has ended already is as good.
+/// Aborts both directions of a stream with `code`. A direction that is already closed is ignored.
 pub(super) fn refuse(send: &mut SendStream, recv: &mut RecvStream, code: EndCode) {
     let _ended = send.reset(code.into());
     let _ended = recv.stop(code.into());

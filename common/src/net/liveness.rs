@@ -25,34 +25,35 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex as WaitingMutex;
 use tokio::time::{sleep, timeout};
 
-/// How often it is looked whether anything came.
+/// The interval between checks for traffic from the peer.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// A peer that is silent for so long is asked for a sign of life.
+/// A peer that has been silent for this long is pinged.
 const ASK_AFTER: Duration = Duration::from_millis(150);
 
-/// A ping that is not answered so soon leads to the question who listens there.
+/// If a ping is unanswered for this long, the peer's address is also probed outside the connection.
 const PROBE_AFTER: Duration = Duration::from_millis(100);
 
-/// How often that is asked: 15 KB/s.
+/// The interval between probes, which amounts to 15 KB/s.
 const PROBE_EVERY: Duration = Duration::from_millis(80);
 
-/// No sign of life came for so long although it was asked for: the peer is gone, or as good as gone. With a third of
-/// all packets lost, of four pings and their answers one in fifty is missed, and of seven probes one in a hundred.
+/// A peer counts as dead after this long without a response to pings or probes. At 33 % packet loss, all four pings go
+/// unanswered about once in 50 times, and all seven probes about once in 100.
 const GONE_AFTER: Duration = Duration::from_millis(800);
 
-/// None came over the connection for so long, though a process answers at the peer's address: it may be another, or the
-/// way of this connection be blocked.
+/// The limit on a connection's silence while probes are still answered. The replies may come from another process, or
+/// only this connection's path may be blocked.
 pub(super) const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// So many datagrams within [`GONE_AFTER`] are more than the repetitions of somebody who hears nothing, two at a time, each
-/// after twice as long (on Ethernet after 27, 81, 189 and 405 ms): what a link of 25 KB/s brings.
+/// This many datagrams within [`GONE_AFTER`] prove liveness. A link of 25 KB/s delivers them. A peer that receives
+/// nothing from us sends fewer: it retransmits two at a time with exponential backoff (on Ethernet after 27, 81, 189
+/// and 405 ms).
 const DATAGRAMS_OF_LIFE: u64 = 12;
 
-/// How often it is looked how long a round trip takes, as the connection believes.
+/// The interval between checks of the connection's round-trip estimate.
 const ROUND_TRIP_EVERY: Duration = Duration::from_millis(500);
 
-/// A round trip of so much is doubted.
+/// A round-trip estimate of at least this much is verified with a probe.
 pub(super) const ROUND_TRIP_LONG: Duration = Duration::from_millis(200);
 
 /// This many acknowledgements within [`ROUND_TRIP_EVERY`] confirm the estimate: the peer is busy, and closing the
@@ -62,7 +63,7 @@ const ACKS_OF_CONFIRMATION: u64 = 6;
 /// How long a confirmed estimate is trusted.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 
-/// What has come from a peer.
+/// Counters of the traffic received from a peer.
 #[derive(Clone, Copy)]
 struct Heard {
     acknowledgements: u64,
@@ -84,12 +85,12 @@ impl Heard {
     }
 }
 
-/// What all who wait for one peer share: one of them asks for all.
+/// State shared by all callers that wait for one peer, so that only one of them pings and probes it.
 #[derive(Debug, Default)]
 pub(super) struct Asking {
-    /// Held by the one who asks whether the peer lives.
+    /// Held by the caller that is checking liveness.
     for_life: WaitingMutex<()>,
-    /// Held by the one who asks how long a round trip takes.
+    /// Held by the caller that is verifying the round-trip estimate.
     for_round_trip: WaitingMutex<()>,
     /// When a process last answered at the peer's address.
     answered_at: Mutex<Option<Instant>>,
@@ -117,9 +118,9 @@ impl Peer {
     /// immediately.
     ///
     /// # Errors
-    /// Those of `work`; `Disconnected` if the peer gave no sign of life for 800 ms, its connection none for 3 s, or the
-    /// connection is of no use any more; `Unreachable` if nothing listens at its address. What `work` asked for **may
-    /// have happened**.
+    /// Those of `work`. `Disconnected` if the peer has not responded at all for 800 ms, its connection has been silent
+    /// for 3 s, or the round-trip estimate is inflated. `Unreachable` if nothing listens at its address. The request
+    /// that `work` sent **may have taken effect**.
     pub async fn while_alive<T>(
         &self,
         ping: Bytes,
@@ -133,7 +134,7 @@ impl Peer {
         }
     }
 
-    /// Ends when the peer is gone.
+    /// Completes when the peer counts as dead.
     async fn silence(&self, ping: &Bytes) -> Error {
         let mut heard_at = Instant::now();
         loop {
@@ -177,7 +178,8 @@ impl Peer {
         }
     }
 
-    /// Ends with the first sign of life, or the reason why there is none.
+    /// Pings and probes the peer. Returns an error if its port is closed, and `None` once the ping completes or a QUIC
+    /// server answers a probe.
     #[inline(never)]
     fn ask<'a>(&'a self, ping: &'a Bytes) -> SyncFuture<'a, Option<Error>> {
         Box::pin(async move {
@@ -189,12 +191,12 @@ impl Peer {
                         None
                     }
                     Listener::Nobody(error) => Some(error.context(self.connection.peer())),
-                    // Anybody can send such an answer.
+                    // Such a reply is not authenticated, so it does not prove that the peer is dead.
                     Listener::Other => std::future::pending().await,
                 }
             };
             tokio::select! {
-                // Whatever it answers, and if the stream has ended its user knows as well.
+                // The result is irrelevant: any reply is traffic, and the stream's user notices a closed stream itself.
                 _ = self.requests.call(ping.clone(), GONE_AFTER) => None,
                 gone = probed => gone,
             }
@@ -211,7 +213,7 @@ impl Peer {
         Error::new(Code::Disconnected, text)
     }
 
-    /// Ends when the connection is of no use, and closes it.
+    /// Completes when the connection's round-trip estimate proves to be inflated, and closes the connection.
     async fn out_of_step(&self, ping: &Bytes) -> Error {
         loop {
             let before = Heard::of(&self.connection).acknowledgements;
@@ -239,9 +241,9 @@ impl Peer {
         }
     }
 
-    /// Whether a process answers at the peer's address in a quarter of the time that a round trip takes, as the connection
-    /// believes, and then not the peer in half of it. A connection that only had to wait in a line, which is gone, hears
-    /// the peer as soon as others do.
+    /// Whether a probe is answered within a quarter of the estimated round trip, while a subsequent ping gets neither a
+    /// reply nor an acknowledgement within half of it. If the estimate only reflects a queue that has since drained,
+    /// the ping is as fast as the probe.
     #[inline(never)]
     fn answers_sooner<'a>(&'a self, believed: Duration, ping: &'a Bytes) -> SyncFuture<'a, bool> {
         Box::pin(async move {

@@ -1,7 +1,7 @@
 //! The QUIC transport: link profiles, endpoints, connections, request streams, bulk streams and a connection
 //! cache.
 //!
-//! A connection carries eight types of stream ([`StreamType`]), identified by their first byte. Small
+//! A connection carries nine types of stream ([`StreamType`]), identified by their first byte. Small
 //! requests share one long-lived stream ([`Requests`], [`serve`]), which measured 2.5 times as fast as one
 //! stream per request. Each chunk transfer has its own stream ([`BulkReader`], [`BulkWriter`]).
 

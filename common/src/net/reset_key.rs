@@ -120,7 +120,7 @@ mod tests {
 
     /// Otherwise an upgraded server could not reset the connections of the release before it.
     #[test]
-    fn a_token_stays_as_it_was() {
+    fn reset_tokens_are_stable_across_releases() {
         let token = token(ids(1, 0), b"connection id");
         let hex: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(

@@ -227,7 +227,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn groups_are_counted_by_what_is_wrong_with_them() {
+    fn groups_are_counted_by_health_state() {
         let map = cluster(3);
         let pool = map.pool(PoolId(1)).unwrap().clone();
         let with = |copies: usize| {
@@ -265,7 +265,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_group_is_rebuilt_when_its_filling_member_is_to_stay_and_not_while_it_stands_in() {
+    fn a_group_counts_as_rebuilding_for_a_permanent_member_but_not_a_substitute() {
         let mut map = cluster(4);
         let pool = map.pool(PoolId(1)).unwrap().clone();
         // Another takes each position of the first disk.

@@ -53,22 +53,22 @@ pub struct DiskTimeouts {
 /// The last heartbeat of each dataserver, and the liveness of its disks.
 #[derive(Debug)]
 pub struct Health {
-    /// When this leader began: silence counts from here at the earliest.
+    /// When this leader started. No silence is counted before this time.
     began_at: Instant,
     timeouts: DiskTimeouts,
     heard: HashMap<ServerId, LastHeartbeat>,
     lives: HashMap<DiskId, DiskHistory>,
-    /// How long disks were down under earlier leaders, until they are heard.
+    /// Each disk's downtime under earlier leaders, kept until it reports healthy.
     down_before: HashMap<DiskId, Duration>,
-    /// What stands about that in the state.
+    /// The downtimes that are recorded in the replicated state.
     noted: HashMap<DiskId, Duration>,
-    /// Who was reported not to answer, and whether it is being asked.
+    /// The dataservers that were reported unreachable, and whether a ping to each is in flight.
     suspects: HashMap<ServerId, bool>,
-    /// Who said goodbye, or was reported and did not answer, and was not heard since.
+    /// The dataservers that sent a shutdown notice or failed a ping, and have sent no heartbeat since.
     gone: BTreeSet<ServerId>,
-    /// Who was not let in lately, when, and why.
+    /// The rejected dataservers, each with the time and reason of its latest rejection.
     refused: BTreeMap<ServerId, (Instant, String)>,
-    /// Whether a life has changed since [`Health::advance`] last said so.
+    /// Whether any disk's liveness has changed since the last call of [`Health::advance`].
     changed: bool,
     planned: Planned,
     speeds: Speeds,
@@ -78,7 +78,7 @@ pub struct Health {
 struct LastHeartbeat {
     at: Instant,
     disks: Vec<DiskReport>,
-    /// Bytes a second that repair copies to each of them.
+    /// The bytes per second that repair copies to each disk.
     copying: HashMap<DiskId, u64>,
 }
 
@@ -89,11 +89,11 @@ impl LastHeartbeat {
             let mut reports = before.disks.iter();
             let last = reports.find(|last| last.disk == Some(disk))?;
             let millis = at.saturating_duration_since(before.at).as_millis().max(1) as u64;
-            // A server that was started again counts from nothing.
+            // The counter starts from zero when a dataserver restarts.
             let more = report.copied.saturating_sub(last.copied);
             let now = more.saturating_mul(1_000) / millis;
             let until_now = before.copying.get(&disk).copied().unwrap_or_default();
-            // The mean of about the last four heartbeats, and soon nothing where nothing is copied any more.
+            // A moving average over about four heartbeats, which soon decays to zero when copying stops.
             let mean = match until_now {
                 0 => now,
                 until_now => until_now.saturating_mul(3).saturating_add(now) / 4,
@@ -108,9 +108,9 @@ impl LastHeartbeat {
 #[derive(Debug)]
 struct DiskHistory {
     liveness: DiskLiveness,
-    /// Since when it is so.
+    /// When `liveness` last changed.
     since: Instant,
-    /// How often it went down lately, and when last.
+    /// The flap count: how often the disk went down recently. `down_at` is the latest time.
     downs: u32,
     down_at: Option<Instant>,
 }
@@ -125,7 +125,7 @@ impl DiskHistory {
         }
     }
 
-    /// How long it must be well before it counts as up.
+    /// How long a returning disk must stay healthy before it counts as up.
     fn wait(&self, flap_wait: Duration) -> Duration {
         match self.downs.checked_sub(2) {
             None => Duration::ZERO,
@@ -135,7 +135,7 @@ impl DiskHistory {
         }
     }
 
-    /// Whether its life changed.
+    /// Applies an event, and returns whether the liveness changed.
     fn handle(&mut self, event: Event, flap_wait: Duration, now: Instant) -> bool {
         let before = self.liveness;
         let after = before.after(event);
@@ -189,35 +189,34 @@ impl Health {
         }
     }
 
-    /// This metaserver begins to lead: nothing that was heard before counts but what was noted of the time for which
-    /// disks were down.
+    /// Resets the state for a new leadership. Only `noted`, the downtimes in the replicated state, carries over.
     pub fn reset(&mut self, noted: impl IntoIterator<Item = (DiskId, Duration)>, now: Instant) {
         *self = Health::with_timeouts(self.timeouts, now);
         self.noted = noted.into_iter().collect();
         self.down_before.clone_from(&self.noted);
     }
 
-    /// A dataserver that starts was let in, or was `refused` and why.
+    /// Records that a starting dataserver was admitted, or the reason why it was `refused`.
     pub fn handle_introduced(&mut self, server: ServerId, refused: Option<String>, now: Instant) {
         let Some(why) = refused else {
             self.refused.remove(&server);
             return;
         };
         let before = self.refused.insert(server, (now, why.clone()));
-        // It asks again and again.
+        // The dataserver keeps retrying, so log only when the reason changes.
         if before.is_none_or(|(_, before)| before != why) {
             tracing::warn!("rejected a dataserver: {why}");
         }
     }
 
-    /// Why dataservers were not let in lately.
+    /// The reasons for recent rejections of dataservers.
     pub fn refused(&self, now: Instant) -> Vec<String> {
         let lately = |at: Instant| now.saturating_duration_since(at) < REFUSED_FOR;
         let refused = self.refused.values().filter(|(at, _)| lately(*at));
         refused.map(|(_, why)| why.clone()).collect()
     }
 
-    /// A dataserver gave a sign of life. It speaks for its own disks alone.
+    /// Records a heartbeat. It affects only the liveness of the sender's own disks.
     pub fn handle_heartbeat(
         &mut self,
         map: &ClusterMap,
@@ -242,7 +241,7 @@ impl Health {
         self.heard.insert(server, heard);
     }
 
-    /// A dataserver stops: its disks are down at once.
+    /// Handles a dataserver's shutdown notice by marking its disks down immediately.
     pub fn handle_goodbye(&mut self, map: &ClusterMap, server: ServerId, now: Instant) {
         self.handle_gone(map, server, now);
     }
@@ -254,7 +253,7 @@ impl Health {
         }
     }
 
-    /// Somebody got no answer from a dataserver. It is asked by the leader before that is believed: see
+    /// Records a report that a dataserver is unreachable. The leader verifies it with a ping before it acts: see
     /// [`Health::due_pings`].
     pub fn handle_suspect(&mut self, map: &ClusterMap, server: ServerId) {
         if map.topology.servers.contains_key(&server) {
@@ -262,7 +261,7 @@ impl Health {
         }
     }
 
-    /// The dataservers that the leader is to ask now; the answer goes to [`Health::handle_ping`].
+    /// The dataservers that the leader should ping now. Pass each result to [`Health::handle_ping`].
     pub fn due_pings(&mut self, now: Instant) -> Vec<ServerId> {
         let due = |server: &ServerId| self.silence(*server, now) >= SUSPECT_AFTER;
         let waiting = self.suspects.iter().filter(|(_, asked)| !**asked);
@@ -273,7 +272,7 @@ impl Health {
         due
     }
 
-    /// A dataserver that was reported has answered the leader, or has not.
+    /// Records the result of a ping to a suspected dataserver.
     pub fn handle_ping(
         &mut self,
         map: &ClusterMap,
@@ -281,7 +280,7 @@ impl Health {
         answered: bool,
         now: Instant,
     ) {
-        // Else it was heard meanwhile.
+        // A heartbeat during the ping has removed the entry, and overrides the ping's result.
         let asked = self.suspects.remove(&server) == Some(true);
         if asked && !answered && self.silence(server, now) >= SUSPECT_AFTER {
             tracing::warn!(%server, "a dataserver that was reported unreachable does not answer pings: marking it down");
@@ -289,7 +288,8 @@ impl Health {
         }
     }
 
-    /// This process stood still for a while and heard nobody, whoever spoke: that was no silence of theirs.
+    /// Discounts a pause of this process. It could receive no heartbeats then, so that time does not count as silence
+    /// of the dataservers.
     pub fn handle_standstill(&mut self, lasted: Duration, now: Instant) {
         self.began_at = now.min(self.began_at + lasted);
         for heard in self.heard.values_mut() {
@@ -297,7 +297,7 @@ impl Health {
         }
     }
 
-    /// What follows from time having passed. Whether any disk's life has changed since the last call.
+    /// Applies the timeouts. Returns whether any disk's liveness has changed since the last call.
     pub fn advance(&mut self, map: &ClusterMap, now: Instant) -> bool {
         self.lives
             .retain(|disk, _| map.topology.disks.contains_key(disk));
@@ -339,14 +339,14 @@ impl Health {
         }
     }
 
-    /// How a disk is.
+    /// The current liveness of a disk.
     pub fn liveness(&self, disk: DiskId) -> DiskLiveness {
         self.lives
             .get(&disk)
             .map_or(DiskLiveness::Unheard, |history| history.liveness)
     }
 
-    /// The disks that are to go out or to come back in, all at once.
+    /// All disks that should now be marked out or back in, with their new states.
     pub fn states(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, DiskState)> {
         let many = self.many_are_down(map);
         let state = |(id, disk): (&DiskId, &Disk)| {
@@ -359,8 +359,8 @@ impl Health {
         map.topology.disks.iter().filter_map(state).collect()
     }
 
-    /// Whether a disk serves. Of one that this leader has not heard of yet, what the leaders before it knew counts: that it was
-    /// down, or out.
+    /// Whether a disk is up. A disk that has not reported to this leader yet counts as down if earlier leaders recorded
+    /// it as down or out, and as unknown otherwise.
     pub fn serves(&self, id: DiskId, disk: &Disk) -> Liveness {
         match self.liveness(id) {
             DiskLiveness::Up => Liveness::Up,
@@ -371,13 +371,12 @@ impl Health {
         }
     }
 
-    /// Whether chunks are read from a disk, as far as anything is known: who is not heard yet serves, and so does who waits to
-    /// take part again.
+    /// Whether a disk is presumed to serve reads. This includes disks of unknown liveness and returning disks.
     pub fn is_read(&self, id: DiskId, disk: &Disk) -> bool {
         self.liveness(id) == DiskLiveness::Returning || self.serves(id, disk) != Liveness::Down
     }
 
-    /// Whether a server answers.
+    /// The liveness of a dataserver.
     fn answers(&self, server: ServerId, disks: &[DiskStatus], now: Instant) -> Liveness {
         let is_gone =
             self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
@@ -390,12 +389,12 @@ impl Health {
         }
     }
 
-    /// For how long this leader has listened.
+    /// How long this leader has been able to receive heartbeats.
     pub fn listens_for(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.began_at)
     }
 
-    /// How long a disk has been down while somebody led; `None` if it is not.
+    /// How long a disk has been down, excluding time without a leader. `None` if it is not down.
     fn down_for(&self, disk: DiskId, now: Instant) -> Option<Duration> {
         let history = self.lives.get(&disk)?;
         let before = self.down_before.get(&disk).copied().unwrap_or_default();
@@ -403,8 +402,8 @@ impl Health {
             .then(|| before.saturating_add(now.saturating_duration_since(history.since)))
     }
 
-    /// What is to be noted in the state for the next leader: how long disks have been down, or that one is not any more.
-    /// To be told to [`Health::handle_noted`] when that is done.
+    /// The downtimes to record in the replicated state for the next leader. `None` clears the record of a disk that has
+    /// returned. Pass them to [`Health::handle_noted`] once they are committed.
     pub fn notes(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, Option<Duration>)> {
         let note = |(id, disk): (&DiskId, &Disk)| {
             let noted = self.noted.get(id);
@@ -426,7 +425,7 @@ impl Health {
         map.topology.disks.iter().filter_map(note).collect()
     }
 
-    /// This stands in the state now.
+    /// Records that `notes` have been committed to the replicated state.
     pub fn handle_noted(&mut self, notes: &[(DiskId, Option<Duration>)]) {
         for (disk, down_for) in notes {
             match down_for {
@@ -436,9 +435,10 @@ impl Health {
         }
     }
 
-    /// Whether this looks like one failure of many: more than a fifth of the disks, in more than one host, or a whole
-    /// rack of several hosts where there are several racks. Rebuilding all that elsewhere would take longer than repairing
-    /// it, and may not even fit. Dataservers in maintenance do not count. The rule also applies within the device class of each pool.
+    /// Whether this looks like a correlated failure: more than a fifth of the disks are down, on more than one host, or
+    /// a whole multi-host rack is down in a cluster with several racks. Rebuilding that much data would take longer
+    /// than fixing the outage, and it might not fit. Dataservers in maintenance do not count. The rule also applies
+    /// within the device class of each pool.
     pub fn many_are_down(&self, map: &ClusterMap) -> bool {
         let rules = map.topology.pools.values().map(Rules::of);
         let mut restricted = rules.filter(|rules| rules.disks.is_some());
@@ -449,7 +449,7 @@ impl Health {
     fn many_are_down_among(&self, map: &ClusterMap, counts: &dyn Fn(DiskId) -> bool) -> bool {
         let (mut all, mut down) = (0u32, 0u32);
         let mut hosts_down: BTreeSet<&str> = BTreeSet::new();
-        // Of each rack its hosts, and whether any disk in it is not down.
+        // For each rack: its hosts, and whether any of its disks is not down.
         let mut racks: BTreeMap<&str, (BTreeSet<&str>, bool)> = BTreeMap::new();
         for (id, disk) in &map.topology.disks {
             let server = map.topology.servers.get(&disk.server);
@@ -475,20 +475,21 @@ impl Health {
         hosts_down.len() > 1 && down * 5 > all || racks.len() > 1 && rack_down
     }
 
-    /// How long a dataserver has been silent while this leader listened.
+    /// The time since a dataserver's last heartbeat, or since this leader started if it has received none.
     fn silence(&self, server: ServerId, now: Instant) -> Duration {
         let heard = self.heard.get(&server).map(|heard| heard.at);
         now.saturating_duration_since(heard.unwrap_or(self.began_at))
     }
 
-    /// How many bytes are to go from all disks together. Nothing as long as every disk takes another chunk from clients; from then on until
-    /// the fullest has twice as much free as they leave free, and room for a chunk: else the next few would fill it again.
+    /// The bytes to free on all disks together. This is zero while every disk accepts another chunk from clients.
+    /// Otherwise the fullest disk should regain twice the reserve that clients cannot use, plus one chunk, so that the
+    /// next few writes do not fill it again.
     pub fn shortage(&self, map: &ClusterMap) -> u64 {
         let pools = map.topology.pools.values();
         let chunk_len = pools.map(|pool| u64::from(pool.chunk_len_max)).max();
         let chunk_len = chunk_len.unwrap_or(0);
         let reports = self.heard.values().flat_map(|heard| &heard.disks);
-        // What a disk that is down said last stays true for ever.
+        // Skip disks that are not up: their last report may never improve.
         let is_up = |disk: DiskId| self.liveness(disk) == DiskLiveness::Up;
         let (mut all, mut missing) = (0, 0);
         for report in reports.filter(|report| report.disk.is_some_and(is_up)) {
@@ -497,7 +498,7 @@ impl Health {
             let kept = kept_from_clients(total);
             if free < kept + chunk_len {
                 let short = 2 * kept + chunk_len - free;
-                // In thousandths: chunks are spread evenly.
+                // In thousandths of the capacity. Chunks are spread evenly, so every disk frees the same share.
                 missing = missing.max(short.saturating_mul(1_000) / total.max(1));
             }
         }
@@ -585,7 +586,7 @@ impl Health {
     fn out_in(&self, id: DiskId, disk: &Disk, now: Instant) -> Option<u64> {
         let down_for = match self.liveness(id) {
             DiskLiveness::Down => self.down_for(id, now)?,
-            // It counts on once this leader finds it silent too.
+            // The countdown resumes once this leader also marks the disk down.
             DiskLiveness::Unheard => *self.down_before.get(&id)?,
             DiskLiveness::Up | DiskLiveness::Returning => return None,
         };

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_is_silent_or_goes_is_down_whatever_it_was() {
+    fn failure_silence_or_shutdown_marks_a_disk_down_from_any_state() {
         every(|liveness, event, after| {
             if matches!(event, Event::Failed | Event::Silent | Event::Gone) {
                 assert_eq!(after, DiskLiveness::Down, "{liveness:?} {event:?}");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sign_of_life_makes_a_disk_up_and_one_that_was_down_waits_first() {
+    fn only_a_heartbeat_makes_a_disk_up_and_one_that_was_down_waits_first() {
         every(|liveness, event, after| {
             if after == DiskLiveness::Up && liveness != DiskLiveness::Up {
                 let first = (liveness, event) == (DiskLiveness::Unheard, Event::Well);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_was_heard_of_becomes_unheard() {
+    fn no_event_returns_a_disk_to_the_unheard_state() {
         every(|liveness, event, after| {
             if after == DiskLiveness::Unheard {
                 assert_eq!((liveness, event), (DiskLiveness::Unheard, Event::Steady));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_is_down_for_long_goes_out_and_only_who_is_up_comes_in() {
+    fn a_disk_goes_out_only_after_long_downtime_and_in_only_when_up() {
         for liveness in DiskLiveness::ALL {
             for state in [DiskState::In, DiskState::Draining, DiskState::Out] {
                 for long in [false, true] {

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_on_its_way_is_not_let_go_twice() {
+    fn recently_purged_bytes_count_against_the_shortage() {
         let (mut reclaim, within) = (PendingReclaim::default(), Duration::from_secs(400));
         let began = Instant::now();
         let missing = |reclaim: &mut PendingReclaim, short, after| {

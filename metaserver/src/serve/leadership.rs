@@ -48,13 +48,13 @@ pub enum LeaderStatus {
 
 /// What a leader needs to bootstrap a new cluster.
 pub struct BootstrapOptions {
-    /// What a new cluster begins with.
+    /// The initial configuration of a new cluster.
     pub seed: Option<ClusterSeed>,
-    /// Where this metaserver is reached.
+    /// This metaserver's advertised address.
     pub address: String,
 }
 
-/// Serves as the leader whenever this metaserver leads, until all is to stop; `lead` follows.
+/// Serves as the leader whenever this metaserver is elected, until shutdown. Publishes the status in `lead`.
 pub async fn lead(
     service: Arc<ShardService>,
     bootstrap_options: BootstrapOptions,
@@ -67,7 +67,7 @@ pub async fn lead(
             () = stop.stopped() => return,
             begun = leading.wait_for(Option::is_some) => begun.map(|term| *term),
         };
-        // Raft has ended.
+        // Raft has shut down.
         let Ok(term) = begun else { return };
         let elected_at = Instant::now();
         if let Err(error) = service.begin_leading(&bootstrap_options).await {
@@ -116,9 +116,13 @@ fn spawn_tasks(service: &Arc<ShardService>, part: &Stop) {
     }
 }
 
-/// Returns when no client believes any more what the last leader told it. That one has shown nobody that it leads since a
-/// majority gave its votes to this metaserver, which takes those who heard no leader for openraft's lease; or it was this
-/// metaserver before it was started again.
+/// Waits until all cache leases from the previous leader have expired, and then releases the replies to mutations. This
+/// leader cannot invalidate those caches, so an earlier reply would allow stale reads.
+///
+/// A leader extends a cache lease only after a quorum has confirmed its leadership, and a member refuses to vote for
+/// `OPENRAFT_LEASE` after contact with a leader. That quorum overlaps the one that elected this metaserver, so the last
+/// lease began at least `OPENRAFT_LEASE` before `elected_at`. If the previous leader was this metaserver before a
+/// restart, the last lease began before `began_at`.
 async fn outlast(service: Arc<ShardService>, elected_at: Instant) {
     let until = (elected_at + INVALIDATION_LEASE - OPENRAFT_LEASE)
         .max(service.began_at + INVALIDATION_LEASE);
@@ -128,7 +132,7 @@ async fn outlast(service: Arc<ShardService>, elected_at: Instant) {
 
 impl ShardService {
     async fn begin_leading(self: &Arc<Self>, bootstrap_options: &BootstrapOptions) -> Result<()> {
-        // Behind a barrier: the state holds what was agreed on.
+        // After the barrier, the local state contains every committed command.
         self.consensus.read_barrier().await?;
         self.check_clock().await?;
         self.consensus.announce(&bootstrap_options.address).await?;
@@ -140,7 +144,8 @@ impl ShardService {
             self.invalidations.table().handle_lead();
         }
         let now = Instant::now();
-        // A full lease for everybody; and the silence of dataservers counts from now, beside what was noted of it.
+        // Renewals and heartbeats are not replicated. So every session gets a full lease, and the silence of
+        // dataservers counts from now. Only the recorded downtimes carry over.
         let sessions = blocking(|| session::all(&*self.kv))?.into_iter();
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
         *self.leases() = Leases::with_length(self.settings.session_lease, sessions, now);
@@ -161,7 +166,7 @@ impl ShardService {
         self.health().reset([], now);
     }
 
-    /// Refuses what only the leader may answer.
+    /// Checks that this metaserver is serving as the leader.
     ///
     /// # Errors
     /// `NotLeader`, whose text names the leader.
@@ -179,7 +184,7 @@ impl ShardService {
         ))
     }
 
-    /// Those who vote, and where they are: the metaservers of the map.
+    /// The ids and addresses of the voting members, which the cluster map lists as its metaservers.
     pub(super) fn voters(&self) -> Vec<(ServerId, String)> {
         let members = self.consensus.members().into_iter();
         members

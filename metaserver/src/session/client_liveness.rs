@@ -16,9 +16,9 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// The observable activity of a client's connection.
 pub trait ClientConnection {
-    /// Datagrams that have come from it.
+    /// The number of datagrams received from the client.
     fn datagrams(&self) -> u64;
-    /// Where it is.
+    /// The client's address.
     fn address(&self) -> SocketAddr;
 }
 
@@ -43,17 +43,17 @@ struct Client<C> {
 /// How a client's host responds to probes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Answers {
-    /// Nobody has asked.
+    /// The host has not been probed.
     Unknown,
-    /// It was asked, and said nothing that is known to be wrong.
+    /// The host was probed, and has sent no report that is known to be false.
     Credible,
-    /// That nothing listens there: if the client speaks again, that is wrong.
+    /// The host reported a closed port. Further traffic from the client proves that report `Wrong`.
     Nobody,
     Wrong,
 }
 
 impl<C: ClientConnection> Client<C> {
-    /// Looks whether something has come from it.
+    /// Checks for new datagrams from the client.
     fn hear(&mut self, now: Instant) {
         let datagrams = self.connection.datagrams();
         if datagrams != self.datagrams {
@@ -80,7 +80,7 @@ impl<C> Default for ClientLiveness<C> {
 }
 
 impl<C: ClientConnection> ClientLiveness<C> {
-    /// A client that has locks has said something.
+    /// Records a request from a client that holds locks or delegations.
     pub fn handle_spoke(&mut self, session: SessionId, connection: C, now: Instant) {
         let mut client = Client {
             datagrams: connection.datagrams(),
@@ -97,7 +97,7 @@ impl<C: ClientConnection> ClientLiveness<C> {
         self.0.insert(session, client);
     }
 
-    /// Its machine has said that nothing listens where it is, although it was heard lately.
+    /// Records that a client's host reported a closed port, although the client was recently active.
     pub fn handle_refused(&mut self, session: SessionId, address: SocketAddr, now: Instant) {
         if let Some(client) = self.0.get_mut(&session)
             && client.connection.address() == address
@@ -108,7 +108,7 @@ impl<C: ClientConnection> ClientLiveness<C> {
         }
     }
 
-    /// Those whose machines were never asked whether they are there, and where they are.
+    /// Returns the clients that have never been probed, with their addresses, and marks them as probed.
     pub fn unknown(&mut self) -> Vec<(SessionId, SocketAddr)> {
         let clients = self.0.iter_mut();
         let unknown = clients.filter(|(_, client)| client.answers == Answers::Unknown);
@@ -119,15 +119,16 @@ impl<C: ClientConnection> ClientLiveness<C> {
         unknown.map(ask).collect()
     }
 
-    /// A client has ended, or has no locks any more.
+    /// Stops tracking a client whose session has ended or that no longer holds locks.
     pub fn handle_left(&mut self, session: SessionId) {
         self.0.remove(&session);
     }
 
-    /// Those of whom nothing was heard lately, and where they were, if their machines can be believed. To be called every second.
+    /// Returns the silent clients and their addresses, except on hosts that have falsely reported a closed port. Call
+    /// this every second.
     pub fn silent(&mut self, now: Instant) -> Vec<(SessionId, SocketAddr)> {
         self.0.values_mut().for_each(|client| client.hear(now));
-        // What a machine says of one it says of all.
+        // A false report about one client discredits the host's reports about all its clients.
         let wrong = self
             .0
             .values()
@@ -152,7 +153,7 @@ mod tests {
     use std::cell::Cell;
     use std::rc::Rc;
 
-    /// With the last number of its address.
+    /// A connection with a datagram counter and the last octet of its address.
     #[derive(Clone, Default)]
     struct Fake(Rc<Cell<u64>>, u8);
 
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_for_three_seconds_may_be_dead() {
+    fn a_client_is_suspected_after_three_seconds_of_silence() {
         let (start, mut client_liveness) = (Instant::now(), ClientLiveness::default());
         let (idle, dead) = (Fake::default(), Fake::default());
         client_liveness.handle_spoke(SessionId(1), idle.clone(), start);
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_denied_a_client_that_lived_is_not_believed_again() {
+    fn a_host_that_reported_a_closed_port_for_a_live_client_is_distrusted() {
         let (start, mut client_liveness) = (Instant::now(), ClientLiveness::default());
         let [hidden, dead] = [1, 2].map(|machine| Fake(Rc::default(), machine));
         for (session, client) in [(1, &hidden), (2, &dead)] {
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(client_liveness.unknown().len(), 2);
         assert_eq!(client_liveness.unknown(), [], "once each");
         for session in [1, 2] {
-            // What had come before is no sign of life.
+            // Datagrams that arrived before the report do not refute it.
             let client = [&hidden, &dead][session - 1];
             client.0.set(1);
             client_liveness.handle_refused(SessionId(session as u64), client.address(), start);
@@ -206,7 +207,7 @@ mod tests {
         assert_eq!(client_liveness.silent(start + Duration::from_secs(2)), []);
         let silent = client_liveness.silent(start + Duration::from_secs(9));
         assert_eq!(silent, [(SessionId(2), dead.address())]);
-        // It stays so for as long as it is there.
+        // The host stays distrusted while the client keeps its address.
         client_liveness.handle_spoke(SessionId(1), hidden.clone(), start);
         assert_eq!(client_liveness.unknown(), []);
         let silent = client_liveness.silent(start + Duration::from_secs(20));

@@ -21,7 +21,8 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The number of recent changes kept for reads in flight: 100 ms at the highest rate of change.
 const RECENT_MAX: usize = 1 << 14;
 
-/// A client that has been shown nothing for this long is idle. Its cache is evicted before that of a busy client.
+/// A client that has received no cacheable item for this long is idle. Its cache is evicted before that of a busy
+/// client.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// An idle client with fewer interests than this keeps them: ending its stream would free next to nothing.
@@ -66,39 +67,41 @@ impl Default for Budget {
 pub struct InvalidationTable {
     watches: HashMap<InvalidationStreamId, InvalidationStream>,
     last: u64,
-    /// What is to be told to whom. Those that have ended are still in it for a while.
+    /// The streams to notify when an item changes. Entries of ended streams are removed lazily.
     interests: BTreeSet<(Key, InvalidationStreamId)>,
-    /// What somebody is being told of and has not said that it heard, and in how many messages.
+    /// The number of queued or unacknowledged invalidations per item and stream. The client may still use its cached
+    /// copy, so a further change of the item must wait for it too.
     unacked_keys: BTreeMap<(Key, InvalidationStreamId), u32>,
-    /// Interests of watches that live.
+    /// The number of interests of open streams.
     live: usize,
     budget: Budget,
-    /// Changes so far, and the last of them.
+    /// The change counter. `recent` holds the keys of the latest changes.
     changed: u64,
     recent: VecDeque<Key>,
-    /// Requests that change something and are under way.
+    /// The mutations in flight.
     in_flight: HashMap<Request, InFlight>,
-    /// Who waits for the clients of the last leader, as long as they may believe that it leads: anything may be cached there.
+    /// `Some` while cache leases from the previous leader may be valid. This leader does not know the contents of those
+    /// caches, so these guards delay the replies to all changes.
     of_last_leader: Option<Vec<AckGuard>>,
 }
 
 #[derive(Debug)]
 struct InvalidationStream {
-    /// Wakes who sends.
+    /// Wakes the task that writes to the stream.
     wake: Arc<Notify>,
     interests: usize,
-    /// When the client first sent a message after it was last shown something.
+    /// When the client first sent a message after it last received a cacheable item.
     quiet_since: Option<Instant>,
     /// Whether the client has kept pinging for [`IDLE_AFTER`] since then.
     is_idle: bool,
     pong: Option<u64>,
-    /// What is to be sent, since when, and who waits for it.
+    /// The unsent invalidations. `out_since` is when the oldest was queued, and `waiting` has their mutations' guards.
     out: Changes,
     out_since: Option<Instant>,
     waiting: Vec<AckGuard>,
-    /// The number of the last message.
+    /// The sequence number of the last message sent.
     sent: u64,
-    /// Messages of which it was not said that they were heard.
+    /// The messages that the client has not acknowledged, oldest first.
     unacked: VecDeque<UnackedMessage>,
 }
 
@@ -106,9 +109,9 @@ struct InvalidationStream {
 struct UnackedMessage {
     number: u64,
     sent_at: Instant,
-    /// What it tells of.
+    /// The items that the message invalidates.
     keys: Vec<Key>,
-    /// Until this is dropped.
+    /// The mutations wait until these guards are dropped.
     _waiting: Vec<AckGuard>,
 }
 
@@ -117,11 +120,11 @@ struct UnackedMessage {
 struct InFlight {
     askers: u32,
     watch: Option<InvalidationStreamId>,
-    /// The number of the last change when it had run; `None` if it did not run here.
+    /// The change counter just after the mutation was applied. `None` if it was not applied while registered here.
     ran_at: Option<u64>,
-    /// What it changed of what its own client was shown.
+    /// The changed items that the requesting client may have cached.
     here: Changes,
-    /// The same, until the first answer: what that does not show is of no interest any more.
+    /// The keys of `here`. The first reply ends these interests, except for the items that it contains again.
     left: Vec<Key>,
     told: Option<InvalidationsAcked>,
 }
@@ -134,12 +137,12 @@ impl InvalidationStream {
     }
 }
 
-/// Notes a change for somebody.
+/// Adds a changed item to a list of invalidations.
 fn note(changes: &mut Changes, touched: &Touched) {
     match touched {
         Touched::Inode(inode) => changes.inodes.push(*inode),
         Touched::Name(key) => {
-            // Keys are made by `keys::dentry` alone.
+            // Parsing cannot fail, because all these keys come from `keys::dentry`.
             if let Ok((parent, name)) = keys::parse_dentry(key) {
                 changes.names.push((parent, name.to_vec()));
             }
@@ -148,7 +151,7 @@ fn note(changes: &mut Changes, touched: &Touched) {
 }
 
 impl InvalidationTable {
-    /// A client watches. `wake` is notified when there is something to be sent.
+    /// Opens an invalidation stream. `wake` is notified when there is a message to send.
     pub fn open(&mut self, wake: Arc<Notify>) -> InvalidationStreamId {
         self.last += 1;
         let watch = InvalidationStream {
@@ -167,7 +170,7 @@ impl InvalidationTable {
         InvalidationStreamId(self.last)
     }
 
-    /// A watch has ended: nobody waits for it any more.
+    /// Ends a stream. Mutations stop waiting for its acknowledgements.
     pub fn end(&mut self, watch: InvalidationStreamId) {
         if let Some(ended) = self.watches.remove(&watch) {
             self.live -= ended.interests;
@@ -177,7 +180,7 @@ impl InvalidationTable {
             }
             ended.wake.notify_one();
         }
-        // Not each time: it takes as long as there are many.
+        // Removing dead interests scans the whole set, so wait until they outnumber the live ones.
         if self.interests.len() > 2 * self.live + RECENT_MAX {
             let watches = &self.watches;
             self.interests
@@ -185,7 +188,7 @@ impl InvalidationTable {
         }
     }
 
-    /// All watches end, as the lead does.
+    /// Ends all streams when this metaserver loses the leadership.
     pub fn end_all(&mut self) {
         for watch in take(&mut self.watches).into_values() {
             watch.wake.notify_one();
@@ -198,23 +201,26 @@ impl InvalidationTable {
         };
     }
 
-    /// This metaserver begins to lead, and clients may believe for a while what the last leader told them.
+    /// Starts to delay the replies to mutations, because clients may still hold cache leases from the previous leader.
     pub fn handle_lead(&mut self) {
         self.of_last_leader = Some(Vec::new());
     }
 
-    /// They do not any more.
+    /// Releases the delayed replies once the previous leader's cache leases have expired.
     pub fn handle_last_leader_over(&mut self) {
         self.of_last_leader = None;
     }
 
-    /// To be asked before a state is read: for [`InvalidationTable::handle_shown`].
+    /// The change counter. Read it before taking a view of the state, and pass it to
+    /// [`InvalidationTable::handle_shown`].
     pub fn point(&self) -> u64 {
         self.changed
     }
 
-    /// An answer shows these things to a watch, of a state that was read after a point. Returns which of them have changed
-    /// since, or are not to be kept; `None` if the watch has ended.
+    /// Registers a stream's interest in the items of a reply, whose view of the state was taken after `point`.
+    ///
+    /// Returns the items that the client must not cache, or `None` if the stream has ended. They include all items that
+    /// may have changed since `point`: such a change preceded the interest, so it may have sent no invalidation.
     pub fn handle_shown(
         &mut self,
         watch: InvalidationStreamId,
@@ -229,7 +235,9 @@ impl InvalidationTable {
         if !shown.is_empty() {
             (known.quiet_since, known.is_idle) = (None, false);
         }
-        // A client takes a directory for whole whose attributes count as many names as it knows: they must not be newer than these.
+        // A client treats a cached directory as complete if it has as many names as the attributes count. The
+        // attributes must therefore not be newer than the names, which they could be while invalidations are
+        // outstanding.
         let is_behind = !(known.out.is_empty() && known.unacked.is_empty());
         let mut changes = Changes::default();
         for thing in shown {
@@ -281,21 +289,21 @@ impl InvalidationTable {
         }
     }
 
-    /// Whether a request was asked several times and more than one of them is under way.
+    /// Whether several attempts of this request are in flight.
     pub fn is_asked_again(&self, request: Request) -> bool {
         let in_flight = self.in_flight.get(&request);
         in_flight.is_some_and(|in_flight| in_flight.askers > 1)
     }
 
-    /// A request that changes something is to be proposed; [`InvalidationTable::finish`] follows.
+    /// Registers an attempt of a mutation before it is proposed. [`InvalidationTable::finish`] must follow.
     pub fn begin(&mut self, watch: Option<InvalidationStreamId>, request: Request) {
         let in_flight = self.in_flight.entry(request).or_default();
         in_flight.askers += 1;
         in_flight.watch = watch.or(in_flight.watch);
     }
 
-    /// Commands have run. Those who have cached what they changed are to be told, but not who asked for it: that is told
-    /// with the answer.
+    /// Queues invalidations for the clients that may have cached an item that these commands changed. The requesting
+    /// client gets its invalidations in the reply instead.
     pub fn handle_ran(&mut self, ran: Vec<AppliedCommand>, now: Instant) {
         for AppliedCommand { request, touched } in ran {
             let mut asked = request.and_then(|request| self.in_flight.get_mut(&request));
@@ -318,7 +326,8 @@ impl InvalidationTable {
                         let id = of.1;
                         match &mut asked {
                             Some(asked) if own == Some(id) => {
-                                // It stays of interest until the answer: others may change it before that has come.
+                                // Keep the interest until the reply. The client uses its cached copy until then, so
+                                // other clients' changes must still wait for it.
                                 if self.interests.contains(&of) {
                                     note(&mut asked.here, touched);
                                     asked.left.push(key);
@@ -352,7 +361,7 @@ impl InvalidationTable {
         }
     }
 
-    /// Access times have changed. Others are told, and nobody waits for that; who has read it knows.
+    /// Queues invalidations for changed access times, except to the reader `by`. No request waits for them.
     pub fn handle_read(
         &mut self,
         by: Option<InvalidationStreamId>,
@@ -382,11 +391,11 @@ impl InvalidationTable {
         }
     }
 
-    /// Ends when all were told of what a request changed; `None` if there is nobody to tell.
+    /// Returns a receiver that completes when the mutation may be answered, or `None` if it need not wait.
     pub fn told(&mut self, request: Request) -> Option<InvalidationsAcked> {
         let in_flight = self.in_flight.get(&request)?;
         match &mut self.of_last_leader {
-            // The last leader had it run, and died before it could answer.
+            // The previous leader may have applied it, and failed before it had invalidated the caches.
             Some(waiting) if in_flight.ran_at.is_none() => {
                 let (telling, told) = watch::channel(());
                 waiting.push(telling);
@@ -396,14 +405,14 @@ impl InvalidationTable {
         }
     }
 
-    /// The inodes that a request has changed, of those that its client was shown before.
+    /// The inodes that a mutation changed and that the requesting client may have cached.
     pub fn changed_here(&self, request: Request) -> Vec<InodeId> {
         let in_flight = self.in_flight.get(&request);
         in_flight.map_or_else(Vec::new, |in_flight| in_flight.here.inodes.clone())
     }
 
-    /// A request is answered with what is shown. What its client is to be told with it: `None` if it has no watch, or it is
-    /// not known what the request changed.
+    /// Ends an attempt of a mutation whose reply contains `shown`. Returns the invalidations to send with the reply, or
+    /// `None` if the client has no stream or the mutation's changes are unknown.
     pub fn finish(&mut self, request: Request, shown: &[Shown<'_>]) -> Option<Watched> {
         let in_flight = self.in_flight.get_mut(&request)?;
         in_flight.askers -= 1;
@@ -433,7 +442,7 @@ impl InvalidationTable {
         }
     }
 
-    /// What is to be sent to a watch next; `None` when it has ended.
+    /// The next message to send on a stream: `Some(None)` if there is none yet, and `None` if the stream has ended.
     pub fn next(&mut self, watch: InvalidationStreamId, now: Instant) -> Option<Option<Push>> {
         let watch = self.watches.get_mut(&watch)?;
         if let Some(number) = watch.pong.take() {
@@ -463,7 +472,8 @@ impl InvalidationTable {
         }))
     }
 
-    /// The metaserver has shown that it leads, after a watch had asked with this number.
+    /// Queues the reply to ping `number`, which extends the client's cache lease. The caller must have passed a read
+    /// barrier after it received the ping.
     pub fn handle_alive(&mut self, watch: InvalidationStreamId, number: u64) {
         if let Some(watch) = self.watches.get_mut(&watch) {
             watch.pong = watch.pong.max(Some(number));
@@ -471,7 +481,8 @@ impl InvalidationTable {
         }
     }
 
-    /// A client has said something. False if its watch is to end, since it does not say that it was told.
+    /// Handles a ping or an acknowledgement. Returns false if the stream has ended, or must end because an
+    /// acknowledgement is overdue.
     pub fn handle_reply(
         &mut self,
         id: InvalidationStreamId,
@@ -503,7 +514,8 @@ impl InvalidationTable {
 /// An inode or name that one client may have cached.
 type Interest = (Key, InvalidationStreamId);
 
-/// Notes a change for reads that are under way. Returns whose interest it is, or who has not heard of the last change yet.
+/// Records a change for the reads in flight. Returns the streams to notify: those with an interest in the item, and
+/// those that have not acknowledged its previous invalidation.
 fn remember(
     changed: &mut u64,
     recent: &mut VecDeque<Key>,

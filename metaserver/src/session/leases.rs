@@ -22,14 +22,14 @@ type Certificate = [u8; 32];
 pub struct Leases {
     /// How long a renewal lasts.
     length: Duration,
-    /// When this metaserver began to lead: nothing that was held before is known.
+    /// When this metaserver became the leader. It knows nothing of the open files that were reported earlier.
     since: Instant,
     sessions: HashMap<SessionId, Lease>,
     /// Sessions that are open or being opened, by their certificate.
     counts: HashMap<Certificate, usize>,
     /// When a certificate was first refused a session, if none of its sessions has ended since.
     refused_since: HashMap<Certificate, Instant>,
-    /// Inodes in all leases.
+    /// The number of open inodes, summed over all leases.
     open: usize,
 }
 
@@ -124,7 +124,7 @@ impl Leases {
         }
     }
 
-    /// A session was opened, after [`Leases::begin_opening`].
+    /// Starts the lease of a session that was opened after [`Leases::begin_opening`].
     pub fn handle_opened(&mut self, session: SessionId, certificate: Certificate, now: Instant) {
         self.sessions.insert(
             session,
@@ -136,8 +136,8 @@ impl Leases {
         );
     }
 
-    /// Whether a session is open and of that certificate, as far as it is known here. (Reading that from the state for each
-    /// request took a fiftieth of all time.)
+    /// Whether a session has a lease here and belongs to `certificate`. Reading that from the state for each request
+    /// took 2 % of the total time.
     pub fn is_of(&self, session: SessionId, certificate: Certificate) -> bool {
         let lease = self.sessions.get(&session);
         lease.is_some_and(|lease| lease.certificate == certificate)
@@ -159,7 +159,7 @@ impl Leases {
         }
     }
 
-    /// A session was renewed and told what it has open. False: there is no such session.
+    /// Renews a lease and replaces its set of open inodes. Returns false if the session has no lease.
     ///
     /// # Errors
     /// `TooManyOpenFiles` if all sessions together would exceed the limit. The lease is still renewed, with its previous
@@ -187,7 +187,7 @@ impl Leases {
         Ok(true)
     }
 
-    /// A session ended.
+    /// Removes the lease of a session that has ended.
     pub fn handle_ended(&mut self, session: SessionId) {
         if let Some(lease) = self.sessions.remove(&session) {
             self.open -= lease.open.len();
@@ -195,22 +195,22 @@ impl Leases {
         }
     }
 
-    /// This metaserver stood still for so long: nobody could renew.
+    /// Extends all leases by the length of a pause of this process, during which clients could not renew.
     pub fn handle_standstill(&mut self, lasted: Duration) {
         for lease in self.sessions.values_mut() {
             lease.renewed_at += lasted;
         }
     }
 
-    /// At most so many sessions whose leases are over. They stay until their end was applied.
+    /// Up to `limit` sessions whose leases have expired. They stay listed until the command that ends them is applied.
     pub fn expired(&self, now: Instant, limit: usize) -> Vec<SessionId> {
         let over = |lease: &Lease| now.saturating_duration_since(lease.renewed_at) > self.length;
         let sessions = self.sessions.iter().filter(|(_, lease)| over(lease));
         sessions.take(limit).map(|(session, _)| *session).collect()
     }
 
-    /// What may not be purged since somebody has it open; `None` until this metaserver has led for a lease, so that
-    /// everybody who has something open has said so.
+    /// The inodes that must not be purged because a session has them open. Open files are not replicated, so this is
+    /// `None` until this metaserver has led for a whole lease, in which every live session reports them.
     pub fn held(&self, now: Instant) -> Option<HashSet<InodeId>> {
         if now.saturating_duration_since(self.since) <= self.length {
             return None;
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_has_so_many_sessions_and_no_more() {
+    fn sessions_per_certificate_are_limited() {
         let now = Instant::now();
         let before = (1..=10).map(|session| (SessionId(session), ONE));
         let mut leases = Leases::new(before, now);
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(refused.code, Code::Overloaded);
         assert!(refused.text.contains("4096 open sessions"), "{refused}");
         leases.begin_opening([2; 32]).unwrap();
-        // One that ended makes room for one, and so does one that was not opened after all.
+        // A session that ends frees one slot, and so does a failed attempt to open one.
         leases.handle_ended(SessionId(5));
         leases.handle_ended(SessionId(5));
         leases.begin_opening(ONE).unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn all_sessions_together_hold_so_many_inodes() {
+    fn open_inodes_are_limited_across_all_sessions() {
         let now = Instant::now();
         let sessions = [1, 2].map(|session| (SessionId(session), ONE));
         let mut leases = Leases::new(sessions, now);
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(renew(&mut leases, 1, rest), Ok(true));
         assert_eq!(renew(&mut leases, 2, some + 1), Err(Code::TooManyOpenFiles));
         assert_eq!(renew(&mut leases, 2, some), Ok(true));
-        assert_eq!(renew(&mut leases, 1, rest), Ok(true), "what it had");
+        assert_eq!(renew(&mut leases, 1, rest), Ok(true), "same count");
         assert_eq!(renew(&mut leases, 1, rest + 1), Err(Code::TooManyOpenFiles));
         leases.handle_ended(SessionId(2));
         assert_eq!(renew(&mut leases, 1, rest + 1), Ok(true));

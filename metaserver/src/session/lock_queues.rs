@@ -69,7 +69,8 @@ pub struct LockQueues {
 }
 
 impl LockQueues {
-    /// Somebody waits, from now on or since before; returns what calls it when its turn may have come. `None`: too many wait.
+    /// Queues a request, or refreshes it if it is already queued. Returns the notifier that fires when its turn may
+    /// have come, or `None` if there are too many waiters.
     pub fn handle_asked(&mut self, request: LockRequest, now: Instant) -> Option<Arc<Notify>> {
         let line = self.lines.entry(request.line()).or_default();
         let before = line.len();
@@ -93,12 +94,12 @@ impl LockQueues {
         Some(called)
     }
 
-    /// Somebody has what it waited for, or does not want it any more.
+    /// Removes a request that was granted or cancelled.
     pub fn handle_left(&mut self, request: &LockRequest) {
         self.remove(request.line(), |waiter| waiter.request == *request);
     }
 
-    /// A session has ended.
+    /// Removes all requests of a session that has ended.
     pub fn handle_ended(&mut self, session: SessionId) {
         for line in self.lines() {
             self.remove(line, |waiter| waiter.request.session == session);
@@ -116,24 +117,24 @@ impl LockQueues {
         }
     }
 
-    /// Forgets who has not asked again.
+    /// Removes the waiters that have stopped repeating their requests.
     pub fn forget_gone(&mut self, now: Instant) {
         for line in self.lines() {
             self.remove(line, |waiter| !waiter.is_there(now));
         }
     }
 
-    /// Where anybody waits.
+    /// The ids of all queues.
     pub fn lines(&self) -> Vec<LockQueueId> {
         self.lines.keys().copied().collect()
     }
 
-    /// Whether anybody waits there.
+    /// Whether this queue exists.
     pub fn has_line(&self, line: LockQueueId) -> bool {
         self.lines.contains_key(&line)
     }
 
-    /// Whether somebody may have a lock now, who waits or is about to; `held` are the locks in the file.
+    /// Whether a request, queued or not, may take its lock now. `held` are the file's current locks.
     pub fn may_have(&self, request: &LockRequest, held: &[HeldBy], now: Instant) -> bool {
         if blocker(held, request.holder(), &request.lock.held()).is_some() {
             return false;
@@ -144,7 +145,8 @@ impl LockQueues {
             .map_or(&[][..], Vec::as_slice);
         let own = line.iter().position(|waiter| waiter.request == *request);
         let since = own.map_or(now, |at| line[at].since);
-        // Whoever has a part of the file already would else wait for those who wait for it.
+        // An owner that already holds a lock on the file skips the queue, because earlier waiters may be waiting for
+        // it.
         let is_polite = now.saturating_duration_since(since) < FIFO_FOR
             && held.iter().all(|lock| lock.holder != request.holder());
         let excludes = |waiter: &Waiter| {
@@ -155,7 +157,7 @@ impl LockQueues {
         !(is_polite && line[..own.unwrap_or(line.len())].iter().any(excludes))
     }
 
-    /// Something was given back in a file: calls those who may have their locks now.
+    /// Wakes the waiters that may take their locks now, after a lock on the file was released.
     pub fn call(&self, line: LockQueueId, held: &[HeldBy], now: Instant) {
         let waiters = self.lines.get(&line).into_iter().flatten();
         for waiter in waiters.filter(|waiter| self.may_have(&waiter.request, held, now)) {
@@ -163,8 +165,9 @@ impl LockQueues {
         }
     }
 
-    /// Whether those who keep somebody from ranges of a file wait for it, directly or through others, in whatever files. `held`
-    /// reads the locks of a file. For flock(2) nobody looks, as on a local disk.
+    /// Whether a range lock request closes a wait cycle: a holder that blocks it waits for the requester, directly or
+    /// transitively, on any file. `held` reads a file's locks. As on a local file system, flock(2) has no deadlock
+    /// detection.
     ///
     /// # Errors
     /// Those of `held`.
@@ -210,7 +213,7 @@ mod tests {
 
     const FILE: InodeId = InodeId(7);
 
-    /// Each owner is a client of its own.
+    /// Each owner has its own session.
     fn request(owner: u64, inode: InodeId, mode: LockMode) -> LockRequest {
         let lock = Lock {
             kind: LockKind::Ranges,
@@ -236,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_waits_for_the_readers_that_were_there_and_not_for_those_that_come() {
+    fn a_writer_waits_for_earlier_readers_but_not_for_later_ones() {
         let (mut waiting, now) = (LockQueues::default(), Instant::now());
         let (reader, writer) = (request(1, FILE, Shared), request(2, FILE, Exclusive));
         let later = request(3, FILE, Shared);
@@ -250,9 +253,9 @@ mod tests {
         waiting.handle_asked(later, now).unwrap();
         assert!(waiting.may_have(&writer, &[], now));
         assert!(!waiting.may_have(&later, &[], now));
-        // Who has something in the file goes on.
+        // An owner that already holds a lock on the file skips the queue.
         assert!(waiting.may_have(&reader, &held, now));
-        // Nor is it waited for somebody who has left, or without end.
+        // A request does not yield to a waiter that has left, and yields to others only for a limited time.
         let soon = now + GONE_AFTER + Duration::from_millis(1);
         assert!(waiting.may_have(&later, &held, soon));
         for second in 1..=5 {
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn those_are_called_who_may_have_their_locks() {
+    fn only_waiters_that_can_take_their_locks_are_woken() {
         let (mut waiting, now) = (LockQueues::default(), Instant::now());
         let wishes = [
             request(1, FILE, Shared),
@@ -287,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_circle_is_found_over_several_files_and_nothing_else_is_one() {
+    fn deadlocks_across_files_are_detected_without_false_positives() {
         let (mut waiting, now) = (LockQueues::default(), Instant::now());
         // Each has a file of its own and waits for the next one's.
         let file = |number: u64| InodeId(100 + number);
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn two_readers_that_both_want_to_write_are_a_circle() {
+    fn two_readers_that_both_upgrade_are_a_deadlock() {
         let (mut waiting, now) = (LockQueues::default(), Instant::now());
         let [one, other] = [1, 2].map(|owner| request(owner, FILE, Exclusive));
         let both = |_: LockQueueId| {

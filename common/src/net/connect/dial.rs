@@ -25,7 +25,7 @@ impl From<Peers> for Dial {
 }
 
 impl Dial {
-    /// Dials from that endpoint.
+    /// Creates a cache that dials from `endpoint`.
     pub fn new(endpoint: Endpoint) -> Dial {
         Peers::new(endpoint).into()
     }
@@ -35,7 +35,7 @@ impl Dial {
         self.peers.endpoint()
     }
 
-    /// The peer of that name, connected; `address` is `host:port`. Cancel-safe.
+    /// Returns a connection to the named peer. `address` is `host:port`. Cancel-safe.
     ///
     /// # Errors
     /// As [`Peers::get`]; `Unreachable` also if the host name has never resolved.

@@ -36,9 +36,9 @@ const SUGGESTED_MAX: usize = 8;
 /// A peer that is connected. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// For streams of their own.
+    /// The connection, on which callers open their own streams.
     pub connection: Connection,
-    /// For requests.
+    /// The shared request stream.
     pub requests: Requests,
     pub(in crate::net) asking: Arc<Asking>,
 }
@@ -88,7 +88,7 @@ impl Slot {
 /// A task that connects to a peer, watched by all callers.
 type Attempt = watch::Receiver<Progress>;
 
-/// How far an [`Attempt`] is.
+/// The state of an [`Attempt`].
 pub(in crate::net) enum Progress {
     Resolving,
     Connecting,
@@ -156,7 +156,7 @@ impl Peers {
         }
     }
 
-    /// Like [`Peers::get`], for `host:port`. The first lookup of a name does not count against the second.
+    /// Like [`Peers::get`], for `host:port`. The first lookup of a name does not count against the one-second wait.
     pub(in crate::net) async fn get_at(&self, name: &PeerName, address: &str) -> Result<Peer> {
         if let Some(peer) = self.connected(name) {
             return Ok(peer);
@@ -175,7 +175,7 @@ impl Peers {
             let is_resolved = |now: &Progress| !matches!(now, Progress::Resolving);
             let has_ended =
                 |now: &Progress| is_resolved(now) && !matches!(now, Progress::Connecting);
-            // Whichever way these waits end, the progress decides.
+            // The result is read from the attempt's state below, however these waits end.
             drop(attempt.wait_for(is_resolved).await);
             drop(tokio::time::timeout(HANDSHAKE_WAIT, attempt.wait_for(has_ended)).await);
             match &*attempt.borrow() {

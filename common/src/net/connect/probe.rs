@@ -19,10 +19,10 @@ pub(in crate::net) const ASK_EVERY: Duration = Duration::from_millis(300);
 /// The length of a probe. Servers drop shorter datagrams of an unknown version (RFC 9000 §5.2.2).
 pub(in crate::net) const QUESTION_LEN: usize = 1_200;
 
-/// One of those that never become a version (RFC 9000 §15).
+/// A version number that is reserved for forcing version negotiation (RFC 9000 §15).
 const NO_VERSION: [u8; 4] = [0x1a, 0x2a, 0x3a, 0x4a];
 
-/// Bytes of an ID of a connection, of which the question has two.
+/// The length of each of the two connection ids in a probe.
 const ID_LEN: usize = 8;
 
 /// No QUIC packet that a server sends is shorter (RFC 9000 §10.3).
@@ -31,16 +31,16 @@ const QUIC_LEN_MIN: usize = 21;
 /// What listens at an address.
 #[derive(Debug)]
 pub(in crate::net) enum Listener {
-    /// A process that speaks QUIC, and lives: ours or another.
+    /// A live QUIC server, not necessarily Quarry.
     Quic,
-    /// Something else.
+    /// A service that does not speak QUIC.
     Other,
-    /// Nothing, its machine says.
+    /// Nothing: the host reports a closed port.
     Nobody(Error),
 }
 
-/// Asks every so often who listens there, until somebody answers. Anybody can send such an answer; it says nothing
-/// about a connection that there is.
+/// Probes `address` at the interval `every` until a reply arrives. Replies are not authenticated, and prove nothing
+/// about an existing connection.
 #[inline(never)]
 pub(in crate::net) fn who_listens(
     address: SocketAddr,
@@ -53,18 +53,18 @@ pub(in crate::net) fn who_listens(
                 let text = "nothing is listening at this address: is the server running?";
                 Listener::Nobody(Error::new(Code::Unreachable, text).with_source(error))
             }
-            // A probe that fails otherwise says nothing.
+            // Any other failure is inconclusive.
             Err(_) => std::future::pending().await,
         }
     })
 }
 
-/// Ends when the peer's machine says that nothing listens there: a server that was stopped is known at once.
+/// Completes when the host reports that the port is closed, which detects a stopped server without a timeout.
 pub async fn nobody_there(address: SocketAddr) -> Error {
     loop {
         match who_listens(address, ASK_EVERY).await {
             Listener::Nobody(error) => return error,
-            // It may end any time.
+            // The listener may exit at any time, so keep probing.
             Listener::Quic | Listener::Other => sleep(ASK_EVERY).await,
         }
     }
@@ -117,7 +117,7 @@ impl Question {
     /// The kind of service that sent this reply; `None` if the reply does not show it.
     pub(in crate::net) fn answered_by(&self, answer: &[u8]) -> Option<Listener> {
         let versions = |answer: &[u8]| {
-            // No version, and our two IDs the other way round.
+            // A version negotiation packet has version 0, and the probe's two ids swapped.
             answer.len() > Question::FROM.end
                 && answer[0] & 0x80 != 0
                 && answer[1..5] == [0; 4]
@@ -128,7 +128,7 @@ impl Question {
             versions_of_it if versions(versions_of_it) => Some(Listener::Quic),
             echo if echo == self.0 => Some(Listener::Other),
             short if short.len() < QUIC_LEN_MIN => Some(Listener::Other),
-            // A relay may send us what is for another.
+            // A relay may deliver a packet that was meant for another peer.
             _ => None,
         }
     }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_versions_for_our_own_question_are_those_of_a_server() {
+    fn only_version_negotiation_for_our_probe_identifies_a_quic_server() {
         let question = Question::new();
         let answer = |to: &Question| {
             let mut answer = vec![0x80, 0, 0, 0, 0];

@@ -132,7 +132,7 @@ impl Endpoint {
     }
 }
 
-/// Ends when nothing listens at the address, or something other than a QUIC server.
+/// Completes when probes show that the port is closed, or that the listener is not a QUIC server.
 async fn not_ours(address: SocketAddr) -> Error {
     loop {
         match who_listens(address, ASK_EVERY).await {
@@ -141,7 +141,7 @@ async fn not_ours(address: SocketAddr) -> Error {
                 let text = "the service at this address is not a quarry server: check the address";
                 return Error::new(Code::OtherServer, text);
             }
-            // The handshake decides, unless it ends first.
+            // The handshake will verify this server. Keep probing in case it exits first.
             Listener::Quic => tokio::time::sleep(ASK_EVERY).await,
         }
     }

@@ -26,7 +26,7 @@ struct Envelope {
     segment_len: usize,
 }
 
-/// Datagrams that wait for more of their kind.
+/// Datagrams that are held back to be sent together with later ones that have the same envelope.
 #[derive(Default)]
 pub(super) struct Batch {
     /// `None` while the batch is empty.

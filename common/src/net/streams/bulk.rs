@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
 use tokio::io::AsyncReadExt;
 
-/// The longest thing that [`BulkReader::read_small`] reads.
+/// The limit on the length of a [`BulkReader::read_small`].
 pub const SMALL_LEN_MAX: usize = 64 << 10;
 
 /// The longest piece taken from a stream at a time.
@@ -16,15 +16,15 @@ const PIECE_LEN_MAX: usize = 1 << 20;
 
 /// Reads one direction of a bulk stream.
 ///
-/// Nothing here is cancel-safe: a dropped read may have taken bytes with it.
+/// No read is cancel-safe: a dropped read may have consumed bytes.
 pub struct BulkReader {
     recv: RecvStream,
-    /// What has arrived and was not asked for yet.
+    /// Bytes that were received but not yet returned to the caller.
     held: Bytes,
 }
 
 impl BulkReader {
-    /// Reads from where the stream is.
+    /// Reads from the stream's current position.
     pub fn new(recv: RecvStream) -> BulkReader {
         BulkReader {
             recv,
@@ -32,10 +32,10 @@ impl BulkReader {
         }
     }
 
-    /// Exactly `len` bytes, at most 64 KiB, in one piece: copied only where the wire cut them.
+    /// Reads exactly `len` bytes, at most 64 KiB, into one buffer. Copies only if they arrived in several pieces.
     ///
     /// # Errors
-    /// `Disconnected`: the stream broke. `Malformed`: it ended before. `Bug`: `len` is too large.
+    /// `Disconnected`: the stream broke. `Malformed`: it ended early. `Bug`: `len` is too large.
     pub async fn read_small(&mut self, len: usize) -> Result<Bytes> {
         match self.read_small_or_end(len).await? {
             Some(bytes) => Ok(bytes),
@@ -43,7 +43,7 @@ impl BulkReader {
         }
     }
 
-    /// As [`BulkReader::read_small`], or `None` when the peer ended the stream right here.
+    /// Like [`BulkReader::read_small`], but returns `None` if the stream ends before the first byte.
     ///
     /// # Errors
     /// As [`BulkReader::read_small`].
@@ -75,11 +75,11 @@ impl BulkReader {
         Ok(Some(bytes.freeze()))
     }
 
-    /// Exactly `len` bytes in the pieces in which they arrived; none is empty. The caller has
-    /// bounded `len`: all of it is in memory at the end.
+    /// Reads exactly `len` bytes, as the non-empty pieces in which they arrived. The caller must bound `len`, because
+    /// all pieces are held in memory.
     ///
     /// # Errors
-    /// `Disconnected`: the stream broke. `Malformed`: it ended before.
+    /// `Disconnected`: the stream broke. `Malformed`: it ended early.
     pub async fn read_exact_pieces(&mut self, len: usize) -> Result<Vec<Bytes>> {
         let mut pieces = Vec::new();
         let mut missing = len;
@@ -101,7 +101,7 @@ impl BulkReader {
     /// the stream from the first, which is slow if each is as short as a packet.
     ///
     /// # Errors
-    /// `Disconnected`: the stream broke. `Malformed`: it ended before.
+    /// `Disconnected`: the stream broke. `Malformed`: it ended early.
     pub async fn read_aligned(&mut self, len: usize, alignment: usize) -> Result<Bytes> {
         let mut bytes = BytesMut::with_capacity(len + alignment);
         let padding = bytes.as_ptr().align_offset(alignment);
@@ -120,10 +120,10 @@ impl BulkReader {
         Ok(bytes.freeze())
     }
 
-    /// Waits for the end of the stream, which must be here.
+    /// Waits for the end of the stream.
     ///
     /// # Errors
-    /// `Malformed`: there is more. `Disconnected`: the stream broke.
+    /// `Malformed`: more data follows. `Disconnected`: the stream broke.
     pub async fn read_end(&mut self) -> Result<()> {
         match self.held.is_empty() && !self.refill().await? {
             true => Ok(()),
@@ -133,13 +133,13 @@ impl BulkReader {
         }
     }
 
-    /// Tells the peer to stop sending; `malformed` says whether that is its fault.
+    /// Asks the peer to stop sending. `malformed` reports a protocol violation to it.
     pub fn stop(&mut self, malformed: bool) {
-        // That it has ended already is as good.
+        // Fails only if the stream is already closed.
         let _ended = self.recv.stop(code_of(malformed).into());
     }
 
-    /// The next piece; `false` at the end.
+    /// Receives the next piece into `held`. Returns `false` at the end of the stream.
     async fn refill(&mut self) -> Result<bool> {
         debug_assert!(self.held.is_empty());
         loop {
@@ -173,7 +173,7 @@ pub struct BulkWriter {
 }
 
 impl BulkWriter {
-    /// Writes to where the stream is.
+    /// Writes at the stream's current position.
     pub fn new(send: SendStream) -> BulkWriter {
         BulkWriter { send }
     }
@@ -195,10 +195,10 @@ impl BulkWriter {
         self.write_pieces(&mut [piece]).await
     }
 
-    /// Ends the stream: the peer sees its end after all that was written.
+    /// Finishes the stream. The peer receives all written data, and then the end.
     ///
     /// # Errors
-    /// `Disconnected`: the stream had been ended before.
+    /// `Disconnected`: the stream was already closed.
     pub fn finish(&mut self) -> Result<()> {
         self.send.finish().map_err(failed)
     }
@@ -216,9 +216,9 @@ impl BulkWriter {
         }
     }
 
-    /// Ends the stream with an error: what was not delivered is dropped.
+    /// Aborts the stream, discarding undelivered data.
     pub fn reset(&mut self, malformed: bool) {
-        // That it has ended already is as good.
+        // Fails only if the stream is already closed.
         let _ended = self.send.reset(code_of(malformed).into());
     }
 }
@@ -234,7 +234,7 @@ fn broke(error: &str) -> Error {
     )
 }
 
-/// Ends both directions of a stream that a peer has no right to, or spoke nonsense on.
+/// Aborts both directions of a stream that the peer may not use, or on which it violated the protocol.
 pub fn refuse_stream(mut send: SendStream, mut recv: RecvStream) {
     refuse(&mut send, &mut recv, EndCode::Malformed);
 }

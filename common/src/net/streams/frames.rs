@@ -14,34 +14,34 @@ const LEN_LEN: usize = 4;
 const ID_LEN: usize = 8;
 const HEAD_LEN: usize = LEN_LEN + ID_LEN;
 
-/// Payloads up to this long are copied behind their head, so that many frames are one piece;
-/// longer ones travel as they are.
+/// Payloads up to this length are copied after their header, so that many frames share one buffer. Longer ones are sent
+/// without copying.
 const COPIED_LEN_MAX: usize = 4 << 10;
 
 /// Gathered frames go into pieces of this capacity, which never grow: growing would copy them.
 const PIECE_CAPACITY: usize = 32 << 10;
 
-/// A request or an answer.
+/// A request or a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Chosen by who asks; the answer carries it again.
+    /// The request id, which the caller chooses and the reply repeats.
     pub id: u64,
     /// An encoded message.
     pub payload: Bytes,
 }
 
-/// Cuts frames out of the pieces of a stream. A payload that lies within one piece is not copied.
+/// Parses frames from the pieces of a stream. A payload that lies within one piece is not copied.
 #[derive(Default)]
 pub struct FrameReader {
-    /// What was not cut yet of the last piece.
+    /// The unparsed rest of the latest piece.
     piece: Bytes,
-    /// The beginning of a frame that did not fit its piece; grows with what has arrived, never with
-    /// what a length promises.
+    /// The start of a frame that spans pieces. It grows only as bytes arrive, so a length field alone cannot force an
+    /// allocation.
     begun: BytesMut,
 }
 
 impl FrameReader {
-    /// Takes the next piece; all frames of the one before have been taken.
+    /// Adds the next piece. The caller must first take all frames of the previous one.
     pub fn push(&mut self, piece: Bytes) {
         debug_assert!(self.piece.is_empty(), "frames of the last piece are left");
         self.piece = piece;
@@ -80,7 +80,7 @@ impl FrameReader {
         self.begun.is_empty() && self.piece.is_empty()
     }
 
-    /// Moves bytes to the frame that was begun until it has `len` or there are no more.
+    /// Moves bytes into the partial frame until it has `len` bytes or the piece is exhausted.
     fn fill(&mut self, len: usize) {
         let missing = len.saturating_sub(self.begun.len()).min(self.piece.len());
         self.begun.extend_from_slice(&self.piece[..missing]);
@@ -88,7 +88,7 @@ impl FrameReader {
     }
 }
 
-/// The length of the whole frame that `bytes` begins, if four bytes are there.
+/// The total length of the frame at the start of `bytes`, or `None` if its length field is incomplete.
 fn frame_len(bytes: &[u8]) -> Result<Option<usize>> {
     let Some(head) = bytes.first_chunk::<LEN_LEN>() else {
         return Ok(None);
@@ -114,7 +114,7 @@ fn frame(mut bytes: Bytes) -> Frame {
 #[derive(Default)]
 pub struct FrameWriter {
     pieces: Vec<Bytes>,
-    /// Heads and short payloads since the last piece.
+    /// Headers and short payloads added since the last piece.
     tail: BytesMut,
     len: usize,
 }
@@ -146,12 +146,12 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Bytes gathered.
+    /// The number of buffered bytes.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Takes all that was gathered.
+    /// Removes and returns the buffered pieces.
     pub fn take(&mut self) -> Vec<Bytes> {
         if !self.tail.is_empty() {
             self.pieces.push(self.tail.split().freeze());
@@ -161,10 +161,10 @@ impl FrameWriter {
     }
 }
 
-/// Whether a payload may be sent.
+/// Checks a payload's length against the message limit.
 ///
 /// # Errors
-/// `Bug`: who built it should have bounded it.
+/// `Bug`: the payload is too long, which the code that built it should have prevented.
 pub fn check_len(payload_len: usize) -> Result<()> {
     match payload_len <= MESSAGE_LEN_MAX {
         true => Ok(()),
@@ -204,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in_however_the_stream_is_cut(
+        fn frames_round_trip_however_the_stream_is_split(
             payloads in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..6_000), 0..12),
             piece_len in 1usize..9_000,
         ) {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promised_length_is_not_allocated_before_it_arrives() {
+    fn a_declared_length_is_not_allocated_before_the_data_arrives() {
         let len = (MESSAGE_LEN_MAX + ID_LEN) as u32;
         let mut piece = len.to_le_bytes().to_vec();
         piece.push(0);

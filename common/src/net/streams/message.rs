@@ -10,7 +10,7 @@ impl BulkWriter {
     /// Writes one message.
     ///
     /// # Errors
-    /// `Disconnected`: the stream broke. `Bug`: the message is longer than its length can say.
+    /// `Disconnected`: the stream broke. `Bug`: the message's length does not fit into a `u16`.
     pub async fn write_message<T: Serialize>(&mut self, message: &T) -> Result<()> {
         let body = codec::encode(message);
         let len = u16::try_from(body.len()).map_err(|_| {
@@ -30,7 +30,7 @@ impl BulkReader {
     /// The next message, or `None` at the end of the stream; `what` names it in errors. Not cancel-safe.
     ///
     /// # Errors
-    /// `Disconnected`: the stream broke. `Malformed`: it ended within the message, or is nonsense.
+    /// `Disconnected`: the stream broke. `Malformed`: it ended within the message, or decoding failed.
     pub async fn read_message<T: DeserializeOwned>(&mut self, what: &str) -> Result<Option<T>> {
         let body = self.read_encoded_message().await?;
         body.map(|body| codec::decode(what, &body)).transpose()

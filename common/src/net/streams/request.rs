@@ -15,8 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Frames gathered for one write at most, in bytes (one frame may be longer): beyond it more at a
-/// time is no faster.
+/// A write stops gathering frames at this many bytes, which its last frame may exceed. Larger writes are no faster.
 pub(in crate::net) const GATHERED_LEN_MAX: usize = 256 << 10;
 
 /// With more concurrent requests than this, a writer lets other tasks run before it gathers frames. The runtime would
@@ -26,7 +25,7 @@ pub(in crate::net) const MANY: usize = 4;
 /// The longest piece taken from a stream at a time.
 pub(in crate::net) const PIECE_LEN_MAX: usize = 1 << 20;
 
-/// Calls over one long stream. Cheap to clone; the stream ends when the last clone is dropped.
+/// Multiplexes calls over one long-lived stream. Cheap to clone; the stream ends when the last clone is dropped.
 #[derive(Clone)]
 pub struct Requests {
     inner: Arc<Inner>,
@@ -38,14 +37,14 @@ struct Inner {
     queue: mpsc::Sender<Frame>,
 }
 
-/// Who waits for which answer.
+/// The calls that await a reply, by request id.
 #[derive(Default)]
 struct Waiting {
     calls: HashMap<u64, oneshot::Sender<Bytes>>,
     last_id: u64,
     /// The calls that the last read answered. Their callers are probably about to call again.
     just_answered: usize,
-    /// Why no call will be answered any more.
+    /// The error with which the stream ended, if it has.
     ended: Option<Error>,
 }
 
@@ -67,7 +66,7 @@ impl Requests {
                 let error = run(&connection, kind, queued, &waiting).await;
                 let mut waiting = lock(&waiting);
                 waiting.ended = Some(error);
-                // Dropping who would answer tells those who wait.
+                // Dropping the senders wakes the waiting callers, which then read `ended`.
                 waiting.calls.clear();
             }
         };
@@ -81,12 +80,12 @@ impl Requests {
         }
     }
 
-    /// Sends a request and waits for its answer, at most `timeout`.
+    /// Sends a request, and waits up to `timeout` for its reply.
     ///
-    /// Cancel-safe in that a dropped call is forgotten here; the peer may have acted on it.
+    /// Cancel-safe: a dropped call is unregistered, but the peer may still execute it.
     ///
     /// # Errors
-    /// `Disconnected`: the stream ended or the time was over; **the request may have happened**.
+    /// `Disconnected`: the stream ended or the call timed out; **the request may have taken effect**.
     /// `Bug`: the payload is longer than `MESSAGE_LEN_MAX`.
     pub async fn call(&self, payload: Bytes, timeout: Duration) -> Result<Bytes> {
         check_len(payload.len())?;
@@ -97,7 +96,7 @@ impl Requests {
                 return Err(self.ended());
             }
             let answer = answer.await.map_err(|_| self.ended())?;
-            // Who answered has removed it.
+            // `read_answers` has already unregistered the call.
             call.waits = false;
             Ok(answer)
         };
@@ -114,12 +113,12 @@ impl Requests {
         })
     }
 
-    /// Whether no call can be answered any more.
+    /// Whether the stream has ended, so that all calls fail.
     pub fn is_closed(&self) -> bool {
         lock(&self.inner.waiting).ended.is_some()
     }
 
-    /// The connection below.
+    /// The underlying connection.
     pub fn connection(&self) -> &Connection {
         &self.inner.connection
     }
@@ -155,7 +154,7 @@ impl fmt::Debug for Requests {
     }
 }
 
-/// A call that is forgotten when it ends, however it ends.
+/// Unregisters a call when dropped, including on timeout or cancellation.
 struct Call<'a> {
     id: u64,
     waits: bool,
@@ -180,7 +179,7 @@ fn stream_ended(connection: &Connection, why: &dyn fmt::Display) -> Error {
     )
 }
 
-/// Carries requests out and answers in until either ends; says why.
+/// Sends requests and receives replies until either direction ends, and returns the reason.
 async fn run(
     connection: &Connection,
     kind: StreamType,
@@ -212,8 +211,8 @@ async fn run(
     }
 }
 
-/// Writes all frames that wait with one write each time: under load this is what makes hundreds of
-/// thousands of requests a second of a few thousand datagrams.
+/// Batches the queued frames into one write. Under load, a few thousand datagrams per second then carry hundreds of
+/// thousands of requests.
 async fn write_frames(
     send: &mut SendStream,
     mut queued: mpsc::Receiver<Frame>,
@@ -254,7 +253,7 @@ async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result
         {
             let mut waiting = lock(waiting);
             for Frame { id, payload } in answers.drain(..) {
-                // Else nobody waits for it any more: its call was dropped or its time was over.
+                // The reply to a call that was cancelled or timed out is discarded.
                 if let Some(call) = waiting.calls.remove(&id) {
                     answered.push((call, payload));
                 }
@@ -263,7 +262,7 @@ async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result
                 waiting.just_answered = answered.len();
             }
         }
-        // Without the lock: those who are woken make their next calls at once.
+        // Wake the callers outside the lock, because their next calls need it immediately.
         for (call, payload) in answered.drain(..) {
             let _dropped = call.send(payload);
         }

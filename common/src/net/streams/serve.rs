@@ -13,24 +13,22 @@ use std::sync::Arc;
 use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// An answer, and the place in flight that it holds until it was handed to QUIC.
+/// A reply, and the in-flight permit that it holds until it is handed to QUIC.
 type Answer = (Frame, OwnedSemaphorePermit);
 
-/// Answers the requests of one stream until the peer ends it.
+/// Serves the requests of one stream until the peer ends it.
 ///
-/// `handler` makes a future of each request; up to `max_in_flight` of them run at a time (further
-/// requests wait on the stream), answers go out in the order in which they are ready. A future that
-/// is ready at its first poll costs no task; the others get one each. So what a handler does before
-/// its first wait holds up the other requests of this stream: keep it short. A payload may share
-/// memory with a whole datagram: decode it, do not keep it.
+/// `handler` returns a future for each request. Up to `max_in_flight` of them run concurrently, and further requests
+/// wait in the stream. Replies are sent in order of completion. Each future is polled once inline, and gets its own
+/// task only if it is pending. A handler's work before its first wait therefore blocks the stream's other requests, and
+/// must be short. A payload may pin the memory of a whole datagram, so decode it instead of keeping it.
 ///
-/// Returns once the stream has ended and every handler that was begun has run to its end, so that
-/// whoever waits for this function waits for its work. If this function's future is dropped instead,
-/// begun handlers still run to their end.
+/// Returns once the stream has ended and all started handlers have finished. If this future is dropped instead, those
+/// handlers still run to completion.
 ///
 /// # Errors
-/// `Malformed`: the peer broke the protocol; the stream was closed with an error, nothing else was.
-/// `Disconnected`: the stream or connection broke. `Bug`: an answer was too long.
+/// `Malformed`: the peer violated the protocol, and only this stream was aborted. `Disconnected`: the stream or
+/// connection broke. `Bug`: a reply was too long.
 pub async fn serve<H, F>(
     mut send: SendStream,
     mut recv: RecvStream,
@@ -42,24 +40,24 @@ where
     F: Future<Output = Bytes> + Send + 'static,
 {
     let places = Arc::new(Semaphore::new(max_in_flight));
-    // Never full: who sends holds a place.
+    // The channel cannot overflow, because every reply in it holds a permit.
     let (answers, answered) = mpsc::channel(max_in_flight.max(1));
     let result = {
         let mut write = std::pin::pin!(write_answers(&mut send, answered, &places, max_in_flight));
         let read = read_requests(&mut recv, &places, &handler, answers);
         tokio::select! {
             biased;
-            // The peer reads no answers any more.
+            // Writing has failed, typically because the peer has stopped reading.
             written = &mut write => written,
             read = read => match read {
-                // What is in flight is still to be answered.
+                // Requests in flight still get their replies.
                 Ok(()) => write.await,
                 Err(error) => Err(error),
             },
         }
     };
     match &result {
-        // Fails only when the peer has stopped reading: then it does not want it.
+        // Fails only if the stream is already closed, which is harmless.
         Ok(()) => drop(send.finish()),
         Err(error) => {
             let code = match error.code {
@@ -70,7 +68,7 @@ where
         }
     }
     let all = u32::try_from(max_in_flight).unwrap_or(u32::MAX);
-    // Never closed, so never an error.
+    // Waits for all handlers. This cannot fail, because the semaphore is never closed.
     drop(places.acquire_many(all).await);
     result
 }
@@ -109,14 +107,14 @@ where
             let mut future = Box::pin(handler(payload));
             match poll_once(future.as_mut()) {
                 Poll::Ready(payload) => {
-                    // Closed: the writer has ended, and with it this function.
+                    // Fails only if the writer has ended, which also ends this function.
                     let _ended = answers.try_send((Frame { id, payload }, place));
                 }
                 Poll::Pending => {
                     let answers = answers.clone();
                     task::spawn(async move {
                         let payload = future.await;
-                        // Closed: the peer left, and nobody is to be told.
+                        // Fails only if the stream has ended, so the reply has no recipient.
                         let _ended = answers.try_send((Frame { id, payload }, place));
                     });
                 }
@@ -147,7 +145,8 @@ async fn write_answers(
             writer.push(frame)?;
             places.push(place);
         }
-        // Only now: answers that the peer does not read must stop its requests, not fill memory.
+        // Backpressure: the permits are released only after the write, so unread replies block the peer's further
+        // requests instead of filling memory.
         write_all(send, &mut writer.take())
             .await
             .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;

@@ -12,7 +12,7 @@ async fn stream() -> (BulkWriter, BulkReader, Pair) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn heads_and_data_come_out_as_they_went_in() {
+async fn headers_and_data_round_trip() {
     let (mut writer, mut reader, _pair) = stream().await;
     let data: Bytes = (0..3_000_000u32)
         .map(|i| ((i * 7) >> 5) as u8)
@@ -59,7 +59,7 @@ async fn gathered_data_is_aligned_and_takes_no_byte_too_many() {
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_early_or_goes_on_is_malformed() {
+async fn a_truncated_or_overlong_stream_is_malformed() {
     let (mut writer, mut reader, _pair) = stream().await;
     writer.write("abcdefgh".into()).await.unwrap();
     writer.finish().unwrap();
@@ -88,7 +88,7 @@ async fn a_message_has_golden_bytes() {
     let message = (7u8, vec![9u8; 255]);
     writer.write_message(&message).await.unwrap();
     writer.write_message(&message).await.unwrap();
-    // Length, little-endian; the first number; the length of the list, in it.
+    // The little-endian message length, the first field, and the length of the list.
     let head = soon(reader.read_small(6)).await.unwrap();
     assert_eq!(head[..], [3, 1, 7, 251, 255, 0]);
     assert_eq!(soon(reader.read_small(255)).await.unwrap(), [9; 255][..]);
@@ -97,7 +97,7 @@ async fn a_message_has_golden_bytes() {
 }
 
 #[tokio::test]
-async fn a_reset_is_no_end() {
+async fn a_reset_is_an_error_rather_than_end_of_stream() {
     let (mut writer, mut reader, _pair) = stream().await;
     writer.write("abc".into()).await.unwrap();
     assert_eq!(soon(reader.read_small(3)).await.unwrap(), "abc");

@@ -150,7 +150,7 @@ async fn dead_addresses_do_not_starve_a_live_one() {
     // Fails on a host without IPv6, where the address is dead anyway.
     let _silent_v6 = std::net::UdpSocket::bind(("::1", port));
     let (_dns, dial) = Dns::start(&["::1", "127.0.0.2", "127.0.0.3", "127.0.0.1"]);
-    // In turn, the silent ones alone would take longer than this waits.
+    // Tried one after another, the silent addresses alone would exceed this timeout.
     let peer = reach(&dial, &address).await;
     assert_eq!(
         peer.connection.remote_address(),

@@ -89,7 +89,7 @@ async fn a_stream_cut_within_a_request_is_malformed_and_between_is_not() {
 }
 
 #[tokio::test]
-async fn broken_answers_end_the_stream_and_its_calls_only() {
+async fn malformed_replies_end_only_the_stream_and_its_calls() {
     let pair = pair().await;
     let requests = Requests::new(&pair.ours, StreamType::MetaRequests);
     let call = tokio::spawn({
@@ -97,7 +97,7 @@ async fn broken_answers_end_the_stream_and_its_calls_only() {
         async move { requests.call("a".into(), SOON).await }
     });
     let (_, mut send, _recv) = soon(pair.theirs.accept()).await.unwrap();
-    // An answer that nobody asked for is dropped; a broken one ends the stream.
+    // An unsolicited reply is discarded. A malformed one ends the stream.
     send.write_all(&framed(9, b"x")).await.unwrap();
     send.write_all(&framed(u32::MAX, b"x")).await.unwrap();
     let error = soon(call).await.unwrap().unwrap_err();
@@ -106,7 +106,7 @@ async fn broken_answers_end_the_stream_and_its_calls_only() {
 }
 
 #[tokio::test]
-async fn streams_of_unknown_kind_are_refused_and_silent_ones_hold_up_nobody() {
+async fn unknown_stream_types_are_refused_and_silent_streams_block_no_others() {
     let pair = pair().await;
     let raw = pair.ours.clone();
     // Opens streams without a first byte: the later one makes them all known to the server.
@@ -149,7 +149,7 @@ async fn a_reader_that_never_reads_does_not_stop_the_other_streams() {
         let (send, _recv) = pair.ours.open(StreamType::WriteChunk).await.unwrap();
         writers.push(tokio::spawn(async move {
             let mut writer = BulkWriter::new(send);
-            // Twice what the peer takes of one stream unread.
+            // Twice the stream's receive window.
             for _ in 0..8 {
                 writer.write(Bytes::from(vec![1; 1 << 20])).await.unwrap();
             }
@@ -162,7 +162,7 @@ async fn a_reader_that_never_reads_does_not_stop_the_other_streams() {
     writers.iter().for_each(|writer| writer.abort());
 }
 
-/// First datagrams of handshakes that nobody will go on with.
+/// The first datagrams of handshakes that are never continued.
 async fn first_datagrams(count: usize) -> Vec<Vec<u8>> {
     let sink = UdpSocket::bind(LOOPBACK).await.unwrap();
     let address = sink.local_addr().unwrap();
@@ -172,7 +172,7 @@ async fn first_datagrams(count: usize) -> Vec<Vec<u8>> {
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(config).unwrap();
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let endpoint = quinn::Endpoint::client(LOOPBACK.parse().unwrap()).unwrap();
-    // Not dropped before the end: that would send a word of farewell.
+    // Keep the attempts alive, because dropping one would send a connection close.
     let mut connecting = Vec::new();
     let mut datagrams = BTreeMap::new();
     let mut buffer = vec![0; 2_000];
@@ -184,7 +184,7 @@ async fn first_datagrams(count: usize) -> Vec<Vec<u8>> {
         );
         while datagrams.len() < connecting.len() {
             let (len, _) = soon(sink.recv_from(&mut buffer)).await.unwrap();
-            // By the connection id that the dialler has made up for the server.
+            // Deduplicate by the destination connection id that the dialer chose.
             let id = buffer[6..6 + usize::from(buffer[5])].to_vec();
             let datagram = || buffer[..len].to_vec();
             datagrams.entry(id).or_insert_with(datagram);
@@ -205,7 +205,7 @@ async fn handshakes_that_are_never_finished_do_not_keep_an_honest_peer_out() {
     let begun = std::time::Instant::now();
     let (_connected, accepted) = meet(&client, &server).await;
     assert_eq!(accepted.peer(), &user("anna"));
-    // Not only when those have been given up.
+    // The client must get in before the abandoned handshakes time out.
     assert!(
         begun.elapsed() < endpoint::CONNECT_TIMEOUT,
         "{:?}",
@@ -213,17 +213,17 @@ async fn handshakes_that_are_never_finished_do_not_keep_an_honest_peer_out() {
     );
 }
 
-/// Whether a datagram begins with a Retry, and the connection id that it is sent to; nothing of packets
-/// that are not of a handshake (RFC 9000 §17.2). A bit of the first byte may be anything (RFC 9287).
+/// Returns whether a datagram begins with a Retry, and its destination connection id. `None` for a packet without a
+/// long header (RFC 9000 §17.2). The fixed bit is ignored, because it may be greased (RFC 9287).
 fn is_retry(datagram: &[u8]) -> Option<(bool, Vec<u8>)> {
     let (first, id) = (datagram[0], datagram.get(5..)?);
     let id = id.get(1..1 + usize::from(id[0]))?;
     (first & 0x80 != 0).then(|| (first & 0x30 == 0x30, id.to_vec()))
 }
 
-/// Invented addresses cannot fill a server that sends them nothing but small Retries.
+/// Spoofed addresses cannot exhaust a server that answers them only with small Retry packets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_many_handshakes_in_progress_who_dials_must_show_that_it_receives() {
+async fn many_pending_handshakes_trigger_address_validation() {
     let (server, address) = server(&meta(1));
     let first = first_datagrams(HANDSHAKES_TRUSTED + 1).await;
     let (last, trusted) = first.split_last().unwrap();
@@ -231,7 +231,7 @@ async fn with_many_handshakes_in_progress_who_dials_must_show_that_it_receives()
     for datagram in trusted {
         stranger.send_to(datagram, address).await.unwrap();
     }
-    // Each of them is answered as if it were honest: the server goes on with its handshake.
+    // Up to the limit, the server continues each handshake without validating the address.
     let mut buffer = vec![0; 2_000];
     let mut answered = BTreeSet::new();
     while answered.len() < HANDSHAKES_TRUSTED {
@@ -246,13 +246,13 @@ async fn with_many_handshakes_in_progress_who_dials_must_show_that_it_receives()
     let (len, _) = soon(late.recv_from(&mut buffer)).await.unwrap();
     assert!(is_retry(&buffer[..len]).unwrap().0, "no Retry");
     assert!(len < last.len() / 4, "{len} bytes for {}", last.len());
-    // Who does receive gets in, while the others are still waited for.
+    // A client with a real address connects while the other handshakes are still pending.
     let (_connected, accepted) = meet(&client(), &server).await;
     assert_eq!(accepted.peer(), &user("anna"));
 }
 
 #[tokio::test]
-async fn datagrams_of_noise_change_nothing() {
+async fn random_datagrams_are_ignored() {
     let (server, address) = server(&meta(1));
     let stranger = UdpSocket::bind(LOOPBACK).await.unwrap();
     let mut state = 1u64;

@@ -63,7 +63,7 @@ async fn never() -> Result<()> {
 }
 
 #[tokio::test]
-async fn work_that_takes_long_is_waited_for_while_the_peer_lives() {
+async fn slow_work_is_awaited_while_the_peer_is_alive() {
     let apart = Apart::start();
     let peer = apart.peer().await;
     let work = async {
@@ -74,7 +74,7 @@ async fn work_that_takes_long_is_waited_for_while_the_peer_lives() {
 }
 
 #[tokio::test]
-async fn a_peer_that_hangs_is_given_up_within_about_a_second() {
+async fn a_hung_peer_is_detected_within_about_a_second() {
     let apart = Apart::start();
     let peer = apart.peer().await;
     apart.tell.send(Fate::Hang(Duration::from_secs(4))).unwrap();
@@ -90,7 +90,7 @@ async fn a_peer_that_hangs_is_given_up_within_about_a_second() {
 }
 
 #[tokio::test]
-async fn a_peer_that_died_is_given_up_sooner_where_its_machine_says_so() {
+async fn a_dead_peer_is_detected_sooner_if_its_host_reports_a_closed_port() {
     let apart = Apart::start();
     let peer = apart.peer().await;
     apart.tell.send(Fate::Die).unwrap();
@@ -104,15 +104,15 @@ async fn a_peer_that_died_is_given_up_sooner_where_its_machine_says_so() {
     assert_eq!(error.code, Code::Unreachable, "{error}");
 }
 
-/// What a relay does to datagrams.
+/// The fault that a relay injects.
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
     None,
-    /// None passes. What the server said last comes again and again, as from one that waits for our acknowledgement.
+    /// Drops all client datagrams and repeats the server's last one, like a retransmission.
     All,
-    /// None of the connection passes.
+    /// Drops the connection's datagrams, but passes probes.
     Connection,
-    /// What we say comes so much later: in the connection, or also aside from it.
+    /// Delays the client's datagrams on the connection, and also its probes if `aside` is set.
     Late {
         by: Duration,
         aside: bool,
@@ -138,7 +138,7 @@ async fn relay(to: SocketAddr, faulty: Faulty, repeats_every: Duration) -> Socke
             tokio::select! {
                 received = outside.recv_from(&mut *ours) => {
                     let (len, from) = received.unwrap();
-                    // Who listens here is asked from another address, in a version that does not exist.
+                    // Probes come from another address, and carry a reserved version.
                     let is_ours = ours[1..5] != [0x1a, 0x2a, 0x3a, 0x4a];
                     let passes = match fault() {
                         Fault::None | Fault::Late { .. } => true,
@@ -199,21 +199,21 @@ async fn peer_behind_a_relay(repeats_every: Duration) -> (Peer, Faulty) {
     (peer, faulty)
 }
 
-/// A peer behind a relay that does this from now on.
+/// A peer behind a relay that injects `fault` from now on.
 async fn peer_with(fault: Fault) -> (Peer, Faulty) {
     let (peer, faulty) = peer_behind_a_relay(SOON).await;
     *faulty.lock().unwrap() = fault;
     (peer, faulty)
 }
 
-/// A peer that has ceased to hear us, and repeats itself so often.
+/// A peer that no longer receives our datagrams, and retransmits at the given interval.
 async fn peer_that_is_deaf(repeats_every: Duration) -> Peer {
     let (peer, faulty) = peer_behind_a_relay(repeats_every).await;
     *faulty.lock().unwrap() = Fault::All;
     peer
 }
 
-/// A peer whose connection believes that a round trip takes long, as after an outage.
+/// A peer whose connection has a high round-trip estimate, as after an outage.
 async fn peer_that_was_slow(aside: bool) -> (Peer, Faulty) {
     let by = Duration::from_millis(500);
     let (peer, faulty) = peer_with(Fault::Late { by, aside }).await;
@@ -230,9 +230,9 @@ async fn calls(peer: &Peer, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Where much is on its way, our answer waits in line.
+/// On a busy link, the ping's reply queues behind other data.
 #[tokio::test]
-async fn a_peer_of_which_much_arrives_is_waited_for_though_it_does_not_hear_us() {
+async fn a_high_datagram_rate_proves_liveness_without_acknowledgements() {
     let peer = peer_that_is_deaf(Duration::from_millis(40)).await;
     let work = async {
         tokio::time::sleep(Duration::from_millis(2_500)).await;
@@ -242,7 +242,7 @@ async fn a_peer_of_which_much_arrives_is_waited_for_though_it_does_not_hear_us()
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_hear_us_is_given_up_though_it_is_heard() {
+async fn retransmissions_alone_do_not_prove_liveness() {
     let peer = peer_that_is_deaf(Duration::from_millis(200)).await;
     let before = peer.connection.stats().udp_rx.datagrams;
     let error = soon(peer.while_alive("b".into(), never())).await;
@@ -253,9 +253,9 @@ async fn a_peer_that_does_not_hear_us_is_given_up_though_it_is_heard() {
     assert!(heard >= 3, "only {heard} datagrams came");
 }
 
-/// As where so many packets are lost that a connection pauses.
+/// Heavy packet loss stalls a connection in this way.
 #[tokio::test]
-async fn a_peer_that_answers_is_waited_for_though_its_connection_is_silent() {
+async fn probe_replies_extend_the_wait_on_a_silent_connection() {
     let (peer, _faulty) = peer_with(Fault::Connection).await;
     let acknowledged = || peer.connection.stats().frame_rx.acks;
     let before = acknowledged();
@@ -268,7 +268,7 @@ async fn a_peer_that_answers_is_waited_for_though_its_connection_is_silent() {
 }
 
 #[tokio::test]
-async fn a_peer_that_answers_is_not_waited_for_for_ever_while_its_connection_is_silent() {
+async fn a_silent_connection_times_out_despite_probe_replies() {
     let (peer, _faulty) = peer_with(Fault::Connection).await;
     let began = Instant::now();
     let error = soon(peer.while_alive("b".into(), never())).await;
@@ -277,7 +277,7 @@ async fn a_peer_that_answers_is_not_waited_for_for_ever_while_its_connection_is_
 }
 
 #[tokio::test]
-async fn a_connection_that_is_silent_and_waits_far_longer_than_its_peer_takes_is_closed() {
+async fn a_silent_connection_with_an_inflated_rtt_estimate_is_closed() {
     let (peer, faulty) = peer_that_was_slow(false).await;
     *faulty.lock().unwrap() = Fault::Connection;
     let began = Instant::now();
@@ -288,18 +288,18 @@ async fn a_connection_that_is_silent_and_waits_far_longer_than_its_peer_takes_is
     assert!(began.elapsed() < SILENT_AFTER && peer.is_closed());
 }
 
-/// What is slow for everyone is no reason.
+/// A high estimate is correct if probes are just as slow.
 #[tokio::test]
-async fn a_connection_whose_peer_is_as_slow_as_it_believes_stays() {
+async fn a_slow_connection_with_a_correct_rtt_estimate_stays_open() {
     let (peer, _faulty) = peer_that_was_slow(true).await;
     let work = calls(&peer, 6);
     peer.while_alive("b".into(), work).await.unwrap();
     assert!(!peer.is_closed());
 }
 
-/// Nor is a line in which all had to wait, and which is gone.
+/// A queue that has since drained is no reason to close the connection.
 #[tokio::test]
-async fn a_connection_that_hears_its_peer_as_soon_as_others_do_stays() {
+async fn a_connection_stays_open_if_pings_are_as_fast_as_probes() {
     let (peer, faulty) = peer_that_was_slow(true).await;
     *faulty.lock().unwrap() = Fault::None;
     let work = async {

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 const LOOPBACK: &str = "127.0.0.1:0";
 
-/// One authority for all tests.
+/// One certificate authority for all tests.
 static AUTHORITY: LazyLock<Authority> =
     LazyLock::new(|| Authority::create(CLUSTER, SystemTime::now()).unwrap());
 
@@ -61,7 +61,7 @@ struct Pair {
     _endpoints: [Endpoint; 2],
 }
 
-/// Connects to metaserver 1; both ends.
+/// Connects to metaserver 1, and returns both ends.
 async fn meet(client: &Endpoint, server: &Endpoint) -> (Connection, Connection) {
     let (address, name) = (server.local_addr().unwrap(), meta(1));
     let both = async { tokio::join!(client.connect(address, &name), server.accept()) };
@@ -80,7 +80,7 @@ async fn pair() -> Pair {
     }
 }
 
-/// Serves every request stream of every connection; answers with the request, later for odd sums.
+/// Echoes the requests of all connections. A request whose bytes have an odd sum is delayed.
 fn serve_echo(endpoint: Endpoint) {
     tokio::spawn(async move {
         while let Some(connection) = endpoint.accept().await {

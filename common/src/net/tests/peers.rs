@@ -8,7 +8,7 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_who_ask_at_once_share_one_connection() {
+async fn concurrent_callers_share_one_connection() {
     let dialled = Arc::new(AtomicUsize::new(0));
     let count = dialled.clone();
     let listen = LOOPBACK.parse().unwrap();
@@ -61,15 +61,15 @@ async fn a_failure_is_remembered_for_a_moment_and_for_its_address_only() {
         assert_eq!(error.code, Code::Unreachable);
         assert!(
             asked.elapsed() < CONNECT_TIMEOUT / 2,
-            "nobody waits so long"
+            "the caller waited too long"
         );
-        // That of the attempt, not of the second that was waited for it.
+        // Wait for the attempt's own error, as opposed to the caller's one-second timeout.
         if error.to_string().contains("no answer within 5 s") {
             break error;
         }
         assert!(begun.elapsed() < CONNECT_TIMEOUT * 2, "{error}");
     };
-    // A new attempt would be waited for.
+    // The cached error is returned immediately, whereas a new attempt would block.
     let asked = Instant::now();
     let again = peers.get(&meta(1), wrong).await.unwrap_err();
     assert_eq!(again.to_string(), error.to_string());
@@ -77,7 +77,7 @@ async fn a_failure_is_remembered_for_a_moment_and_for_its_address_only() {
     soon(peers.get(&meta(1), good)).await.unwrap();
 }
 
-/// Passes on what comes from one peer, the other way too, once it is told to.
+/// Relays datagrams in both directions for one dialer, once `open` is set.
 async fn relay(to: SocketAddr, open: Arc<AtomicBool>) -> SocketAddr {
     let outside = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     let inside = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
@@ -103,7 +103,7 @@ async fn relay(to: SocketAddr, open: Arc<AtomicBool>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_slow_handshake_serves_whoever_asks_later() {
+async fn a_slow_handshake_continues_for_later_callers() {
     let dialled = Arc::new(AtomicUsize::new(0));
     let count = dialled.clone();
     let listen = LOOPBACK.parse().unwrap();
@@ -122,7 +122,7 @@ async fn a_slow_handshake_serves_whoever_asks_later() {
     assert!(begun.elapsed() < Duration::from_millis(1_500), "{begun:?}");
     open.store(true, Ordering::Release);
     while peers.get(&meta(1), address).await.is_err() {
-        assert!(begun.elapsed() < CONNECT_TIMEOUT, "it began anew");
+        assert!(begun.elapsed() < CONNECT_TIMEOUT, "handshake restarted");
     }
     assert_eq!(dialled.load(Ordering::SeqCst), 1);
 }

@@ -13,13 +13,13 @@ async fn echoing() -> (Requests, Pair) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn thousands_in_flight_come_back_right() {
+async fn thousands_of_concurrent_calls_get_their_own_replies() {
     let (requests, _pair) = echoing().await;
     let mut calls = JoinSet::new();
     for number in 0..6_000u32 {
         let requests = requests.clone();
         calls.spawn(async move {
-            // Of all sizes: within a datagram, across many.
+            // Sizes range from part of a datagram to many datagrams.
             let mut payload = number.to_le_bytes().to_vec();
             payload.resize(4 + (number as usize * 37) % 900, number as u8);
             if number % 500 == 0 {
@@ -149,7 +149,7 @@ async fn serve_returns_when_its_handlers_have_ended() {
 }
 
 #[tokio::test]
-async fn a_call_that_takes_too_long_is_given_up_and_the_stream_goes_on() {
+async fn a_call_timeout_leaves_the_stream_usable() {
     let pair = pair().await;
     let theirs = pair.theirs.clone();
     tokio::spawn(async move {
@@ -177,7 +177,7 @@ async fn a_call_that_takes_too_long_is_given_up_and_the_stream_goes_on() {
 }
 
 #[tokio::test]
-async fn when_the_stream_dies_every_waiting_call_is_told() {
+async fn a_stream_reset_fails_every_pending_call() {
     let pair = pair().await;
     let theirs = pair.theirs.clone();
     let requests = Requests::new(&pair.ours, StreamType::MetaRequests);
@@ -228,7 +228,7 @@ async fn dropping_the_last_handle_ends_the_stream() {
 }
 
 #[tokio::test]
-async fn too_long_a_request_is_refused_here_and_harms_no_other() {
+async fn an_oversized_request_fails_locally_and_leaves_the_stream_usable() {
     let (requests, _pair) = echoing().await;
     let long = Bytes::from(vec![0; crate::limits::MESSAGE_LEN_MAX + 1]);
     assert_eq!(

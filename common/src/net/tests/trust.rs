@@ -8,25 +8,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What a client with that identity is told by an honest server, and by itself.
+/// The error that a client with this identity gets when it connects to a valid server.
 async fn told_to(dialler: Identity) -> crate::Error {
     let (server, address) = server(&meta(1));
     let client = Endpoint::client(Arc::new(dialler)).unwrap();
     let connected = soon(client.connect(address, &meta(1))).await;
-    // Whatever the client says: the server must not have let it in.
+    // Whatever the client reports, the server must not have admitted it.
     let accepted = tokio::time::timeout(Duration::from_millis(100), server.accept()).await;
     assert!(accepted.is_err(), "the server let it in");
     connected.expect_err("it got in")
 }
 
-/// What an honest client says about a server with that identity.
+/// The error that a valid client gets when it connects to a server with this identity.
 async fn told_about(acceptor: Identity) -> crate::Error {
     let listen = LOOPBACK.parse().unwrap();
     let server = Endpoint::server(Arc::new(acceptor), listen, |_, _| true).unwrap();
     let address = server.local_addr().unwrap();
     soon(client().connect(address, &meta(1)))
         .await
-        .expect_err("it was believed")
+        .expect_err("the client trusted the server")
 }
 
 fn issued_at(name: &PeerName, now: SystemTime) -> Identity {
@@ -39,8 +39,7 @@ fn of_authority(cluster: ClusterId, name: &PeerName) -> Identity {
     authority.issue(name, SERVER_VALID, now).unwrap()
 }
 
-/// The certificate and key of `shown`, with the authority of `believed`: someone who lies about
-/// where it belongs.
+/// Combines the first identity's certificate and key with the second one's CA, to claim membership in its cluster.
 fn disguised(shown: &Identity, believed: &Identity) -> Identity {
     let split = |pem: &str| pem.rfind("-----BEGIN CERTIFICATE").unwrap();
     let (own, authority) = (shown.to_pem(), believed.to_pem());
@@ -50,7 +49,7 @@ fn disguised(shown: &Identity, believed: &Identity) -> Identity {
 
 #[tokio::test]
 async fn peers_of_one_cluster_know_each_other_by_name() {
-    // The endpoints go here: connections live on without their handles.
+    // This drops the endpoints. Connections outlive those handles.
     let Pair { ours, theirs, .. } = pair().await;
     assert_eq!(ours.peer(), &meta(1));
     assert_eq!(theirs.peer(), &user("anna"));
@@ -63,7 +62,7 @@ async fn peers_of_one_cluster_know_each_other_by_name() {
 }
 
 #[tokio::test]
-async fn an_expired_client_is_refused_and_told_so() {
+async fn an_expired_client_is_refused_with_the_reason() {
     let now = SystemTime::now();
     let error = told_to(issued_at(&user("anna"), now - SERVER_VALID - DAY * 3)).await;
     assert_eq!(error.code, Code::Configuration);
@@ -73,18 +72,18 @@ async fn an_expired_client_is_refused_and_told_so() {
 }
 
 #[tokio::test]
-async fn a_client_from_the_future_is_refused_and_told_so() {
+async fn a_client_certificate_that_is_not_yet_valid_is_refused_with_the_reason() {
     let error = told_to(issued_at(&user("anna"), SystemTime::now() + DAY * 2)).await;
     assert_eq!(error.code, Code::Configuration);
     assert!(error.text.contains("becomes valid only in"), "{error}");
 }
 
 #[tokio::test]
-async fn a_client_of_another_cluster_is_refused_and_told_so() {
+async fn a_client_of_another_cluster_is_refused_with_the_reason() {
     let cluster = ClusterId([9; 16]);
     let name = PeerName::user(cluster, "anna").unwrap();
     let stranger = disguised(&of_authority(cluster, &name), &identity(&user("anna")));
-    // It would refuse the server as well: it must be the server that refuses.
+    // The foreign client would reject the server too. Verify with a valid identity, so that the server rejects.
     let dialler = AUTHORITY
         .issue(&user("x"), SERVER_VALID, SystemTime::now())
         .unwrap();
@@ -93,7 +92,7 @@ async fn a_client_of_another_cluster_is_refused_and_told_so() {
 }
 
 #[tokio::test]
-async fn a_client_of_a_forged_authority_is_refused_and_told_so() {
+async fn a_client_of_a_forged_ca_is_refused_with_the_reason() {
     let forged = of_authority(CLUSTER, &user("anna"));
     let error = told_to(disguised(&forged, &identity(&user("anna")))).await;
     assert_eq!(error.code, Code::Configuration);
@@ -103,7 +102,7 @@ async fn a_client_of_a_forged_authority_is_refused_and_told_so() {
     );
 }
 
-/// Shows the certificate of `shown`, and believes whom `believing` believes.
+/// Connects with the certificate of `shown`, and verifies the server as `believing` would.
 async fn raw_connect(shown: &Identity, believing: &Identity) -> String {
     let (server, address) = server(&meta(1));
     let base = tls::client(shown).unwrap();
@@ -114,7 +113,7 @@ async fn raw_connect(shown: &Identity, believing: &Identity) -> String {
     connected.expect_err("it got in")
 }
 
-/// As far as the acceptor's welcome.
+/// Connects, and waits for the acceptor's welcome.
 async fn raw_dial(config: rustls::ClientConfig, address: SocketAddr) -> Result<(), String> {
     let endpoint = quinn::Endpoint::client(LOOPBACK.parse().unwrap()).unwrap();
     let crypto = QuicClientConfig::try_from(config).unwrap();
@@ -168,7 +167,7 @@ async fn another_protocol_is_refused() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_not_who_was_dialled_is_refused() {
+async fn a_server_with_an_unexpected_name_is_refused() {
     let error = told_about(issued_at(&meta(2), SystemTime::now())).await;
     assert_eq!(error.code, Code::OtherServer);
     assert!(
@@ -204,7 +203,7 @@ async fn servers_with_wrong_certificates_are_refused_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_revoked_peer_is_told_that_it_is_not_allowed() {
+async fn a_revoked_peer_is_refused_with_the_reason() {
     let revoked = identity(&user("bob"));
     let hash = revoked.hash();
     let listen = LOOPBACK.parse().unwrap();
@@ -218,13 +217,13 @@ async fn a_revoked_peer_is_told_that_it_is_not_allowed() {
     let error = error.unwrap_err();
     assert_eq!(error.code, Code::WrongRole);
     assert!(error.text.contains("not allowed here"), "{error}");
-    // The same user with a new certificate is in.
+    // The same user is admitted with a new certificate.
     let renewed = Endpoint::client(identity(&user("bob"))).unwrap();
     soon(renewed.connect(address, &meta(1))).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_renewed_identity_is_shown_from_then_on() {
+async fn new_connections_present_a_renewed_identity() {
     let (server, address) = server(&meta(1));
     let client = client();
     let first = client.connect(address, &meta(1)).await.unwrap();
@@ -248,14 +247,14 @@ async fn servers_dial_from_the_socket_that_they_listen_on() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_known_at_once() {
+async fn a_closed_port_is_detected_immediately() {
     let address = {
         let (server, address) = server(&meta(1));
         server.close("test").await;
         drop(server);
         address
     };
-    // The socket goes with the endpoint's driver, a moment later.
+    // The socket closes a moment later, when the endpoint's driver ends.
     tokio::time::sleep(Duration::from_millis(50)).await;
     let begun = std::time::Instant::now();
     let error = client().connect(address, &meta(1)).await.unwrap_err();
@@ -265,7 +264,7 @@ async fn nobody_there_is_known_at_once() {
 }
 
 #[tokio::test]
-async fn what_is_no_server_of_ours_is_known_by_its_answer() {
+async fn a_foreign_service_is_detected_by_its_reply() {
     let other = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     let address = other.local_addr().unwrap();
     tokio::spawn(async move {
@@ -280,11 +279,11 @@ async fn what_is_no_server_of_ours_is_known_by_its_answer() {
 }
 
 #[tokio::test]
-async fn a_server_that_was_started_again_resets_its_old_connections() {
+async fn a_restarted_server_resets_its_old_connections() {
     let own = identity(&meta(1));
     let listen = LOOPBACK.parse().unwrap();
     let client = client();
-    // The first life ends without a word, as after a kill: its runtime is dropped.
+    // Dropping its runtime stops the first server without notifying its peers, like a kill.
     let first_life = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -298,7 +297,7 @@ async fn a_server_that_was_started_again_resets_its_old_connections() {
     let kept = soon(server.accept()).await.unwrap();
     let ended = std::thread::spawn(move || first_life.shutdown_timeout(SOON));
     ended.join().unwrap();
-    // With its driver gone the connection can say nothing any more.
+    // Without its driver, the connection cannot send a close.
     drop((kept, server));
     let begun = std::time::Instant::now();
     let reborn = loop {
@@ -326,8 +325,8 @@ async fn a_server_that_was_started_again_resets_its_old_connections() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_known_although_the_first_word_of_it_was_lost() {
-    // It takes the first probe and says nothing, as a machine does that has just said so to somebody else.
+async fn a_closed_port_is_detected_even_if_the_first_probe_is_unanswered() {
+    // This socket swallows the first probe, like a host that rate-limits its ICMP errors.
     let deaf = tokio::net::UdpSocket::bind(LOOPBACK).await.unwrap();
     let address = deaf.local_addr().unwrap();
     tokio::spawn(async move {

@@ -44,7 +44,7 @@ impl Leader {
         }
     }
 
-    /// A second passes in which these are heard.
+    /// Advances the clock by a second, with a heartbeat from each of these servers.
     fn second(&mut self, heard: impl IntoIterator<Item = u32>) {
         self.now += secs(1);
         for server in heard {
@@ -68,7 +68,7 @@ impl Leader {
 use DiskLiveness::{Down, Returning, Unheard, Up};
 
 #[test]
-fn a_disk_is_up_while_its_server_is_heard_and_says_it_is_well() {
+fn a_disk_is_up_while_its_own_server_reports_it_healthy() {
     let mut leader = Leader::new(3);
     leader.second([1]);
     assert_eq!(leader.lives(), [Up, Unheard, Unheard]);
@@ -89,16 +89,16 @@ fn a_disk_is_up_while_its_server_is_heard_and_says_it_is_well() {
     leader.health.advance(&leader.map, leader.now);
     let lives = leader.lives();
     assert_eq!(lives[1], Down, "its server does not name it");
-    assert_eq!(lives[2], Unheard, "another's word does not count");
+    assert_eq!(lives[2], Unheard, "another server's report is ignored");
 }
 
 #[test]
-fn who_could_not_be_heard_was_not_silent() {
+fn a_leader_pause_does_not_count_as_missed_heartbeats() {
     let mut leader = Leader::new(3);
     leader.second([1, 2]);
     leader.now += secs(60);
     leader.health.handle_standstill(secs(60), leader.now);
-    // One is heard at once, the others find their connections closed first.
+    // One server reports immediately, while the others have yet to reconnect.
     leader.second([1]);
     assert_eq!(leader.lives(), [Up, Up, Unheard]);
     for _ in 0..5 {
@@ -126,7 +126,7 @@ fn silence_counts_from_the_leaders_own_start() {
     assert_eq!(
         leader.lives(),
         [Unheard; 3],
-        "a new leader has heard nobody"
+        "a new leader has received no heartbeats"
     );
     leader.second([2]);
     assert_eq!(leader.lives(), [Unheard, Up, Unheard]);
@@ -155,7 +155,7 @@ fn the_down_and_flap_timeouts_are_configurable() {
 }
 
 #[test]
-fn who_says_goodbye_is_down_at_once() {
+fn a_shutdown_notice_marks_disks_down_immediately() {
     let mut leader = Leader::new(3);
     leader.second([1, 2, 3]);
     leader
@@ -167,7 +167,7 @@ fn who_says_goodbye_is_down_at_once() {
 }
 
 #[test]
-fn who_is_reported_is_asked_after_a_second_and_believed_if_it_answers_or_is_heard() {
+fn a_suspect_is_pinged_after_a_second_and_stays_up_on_a_reply_or_heartbeat() {
     let mut leader = Leader::new(3);
     leader.second([1, 2, 3]);
     leader.health.handle_suspect(&leader.map, ServerId(2));
@@ -175,7 +175,7 @@ fn who_is_reported_is_asked_after_a_second_and_believed_if_it_answers_or_is_hear
     assert_eq!(leader.health.due_pings(leader.now), [], "heard just now");
     leader.second([1, 3]);
     assert_eq!(leader.health.due_pings(leader.now), [ServerId(2)]);
-    assert_eq!(leader.health.due_pings(leader.now), [], "it is being asked");
+    assert_eq!(leader.health.due_pings(leader.now), [], "ping in flight");
     let (map, now) = (leader.map.clone(), leader.now);
     leader.health.handle_ping(&map, ServerId(2), true, now);
     assert_eq!(leader.lives(), [Up; 3]);
@@ -195,7 +195,7 @@ fn who_is_reported_is_asked_after_a_second_and_believed_if_it_answers_or_is_hear
     assert_eq!(leader.lives(), [Up, Down, Up]);
 }
 
-/// How servers and their disks are shown.
+/// The liveness that the status reports for each server and its disk.
 fn shown(leader: &Leader) -> Vec<(Liveness, Liveness)> {
     let servers = leader.health.servers(&leader.map, leader.now);
     let shown = |server: &ServerStatus| (server.serves, server.disks[0].serves);
@@ -203,7 +203,7 @@ fn shown(leader: &Leader) -> Vec<(Liveness, Liveness)> {
 }
 
 #[test]
-fn who_is_not_heard_yet_is_unknown_unless_a_leader_before_found_it_down() {
+fn a_disk_is_unknown_until_its_first_heartbeat_unless_recorded_as_down() {
     const UP: (Liveness, Liveness) = (Liveness::Up, Liveness::Up);
     const UNKNOWN: (Liveness, Liveness) = (Liveness::Unknown, Liveness::Unknown);
     const DOWN: (Liveness, Liveness) = (Liveness::Down, Liveness::Down);
@@ -236,7 +236,7 @@ fn who_is_not_heard_yet_is_unknown_unless_a_leader_before_found_it_down() {
 }
 
 #[test]
-fn a_server_is_down_when_it_said_goodbye_or_did_not_answer_and_not_when_only_its_disk_is() {
+fn a_server_is_down_after_shutdown_or_a_failed_ping_but_not_a_disk_failure() {
     let mut leader = Leader::new(3);
     leader.second([1, 2, 3]);
     let (map, now) = (leader.map.clone(), leader.now);
@@ -262,7 +262,7 @@ fn a_server_is_down_when_it_said_goodbye_or_did_not_answer_and_not_when_only_its
 }
 
 #[test]
-fn a_disk_that_flaps_waits_longer_each_time_and_is_forgiven_in_the_end() {
+fn the_wait_of_a_flapping_disk_grows_and_resets_once_it_is_stable() {
     let mut leader = Leader::new(3);
     let mut waits = Vec::new();
     for _ in 0..8 {
@@ -291,7 +291,7 @@ fn a_disk_that_flaps_waits_longer_each_time_and_is_forgiven_in_the_end() {
 }
 
 #[test]
-fn who_is_down_for_long_goes_out_and_comes_back_in_when_it_is_up() {
+fn a_disk_goes_out_after_the_timeout_and_back_in_when_it_is_up() {
     let mut leader = Leader::new(3);
     leader.second([1, 2, 3]);
     for _ in 0..5 {
@@ -311,7 +311,7 @@ fn who_is_down_for_long_goes_out_and_comes_back_in_when_it_is_up() {
     assert_eq!(leader.states(), [(DiskId(2), DiskState::In)]);
 }
 
-/// What a controller does beside: it notes what is to be noted in the state, of which the next leader reads it.
+/// Records the downtimes in the state for the next leader, as the controller does.
 fn note(leader: &mut Leader, state: &mut BTreeMap<DiskId, Duration>) -> usize {
     let notes = leader.health.notes(&leader.map, leader.now);
     for (disk, down_for) in &notes {
@@ -325,7 +325,7 @@ fn note(leader: &mut Leader, state: &mut BTreeMap<DiskId, Duration>) -> usize {
 }
 
 #[test]
-fn who_is_down_for_long_goes_out_though_leaders_change_more_often() {
+fn downtime_accumulates_across_leader_changes() {
     let mut leader = Leader::new(6);
     let mut state = BTreeMap::new();
     let (mut went, mut written) = (None, 0);
@@ -341,14 +341,14 @@ fn who_is_down_for_long_goes_out_though_leaders_change_more_often() {
             leader.health.reset(state.clone(), leader.now);
         }
     }
-    // Each leader forgets the time since the last note, and its own first seconds.
+    // Each leader change loses the downtime since the last record, and the new leader's detection time.
     let went = went.expect("it never goes out");
     assert!((OUT_AFTER.as_secs()..750).contains(&went), "after {went} s");
     assert!(written <= 20, "it was noted {written} times");
 }
 
 #[test]
-fn who_is_heard_again_begins_anew() {
+fn a_heartbeat_clears_the_recorded_downtime() {
     let mut leader = Leader::new(6);
     let mut state = BTreeMap::new();
     for _ in 0..500 {
@@ -356,13 +356,13 @@ fn who_is_heard_again_begins_anew() {
         note(&mut leader, &mut state);
     }
     assert!(state[&DiskId(1)] > secs(400), "{state:?}");
-    // One that is out is down for as long as it likes.
+    // No further downtime is recorded for a disk that is out.
     let mut out = leader.map.clone();
     out.topology.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Out;
     let later = leader.now + OUT_AFTER;
     assert_ne!(leader.health.notes(&leader.map, later), []);
     assert_eq!(leader.health.notes(&out, later), []);
-    // A leader that has not heard of it knows no better.
+    // A new leader keeps the record while it knows nothing about the disk.
     leader.health.reset(state.clone(), leader.now);
     assert_eq!(note(&mut leader, &mut state), 0);
     leader.second(1..=6);
@@ -375,7 +375,7 @@ fn who_is_heard_again_begins_anew() {
     }
 }
 
-/// Who is out, of ten servers, when these are silent for ever.
+/// The disks that go out in a cluster of ten servers if the `silent` ones never report again.
 fn out(racks: u32, silent: &[u32]) -> Vec<u32> {
     let mut leader = Leader::new(10);
     for (id, server) in &mut leader.map.topology.servers {
@@ -391,7 +391,7 @@ fn out(racks: u32, silent: &[u32]) -> Vec<u32> {
 }
 
 #[test]
-fn nobody_goes_out_by_itself_while_many_or_a_whole_rack_are_down() {
+fn no_disk_goes_out_automatically_while_many_or_a_whole_rack_are_down() {
     assert_eq!(out(1, &[3]), [3]);
     assert_eq!(out(1, &[3, 4]), [3, 4], "a fifth");
     assert_eq!(out(1, &[3, 4, 5]), [0u32; 0]);
@@ -412,7 +412,7 @@ fn one_host_may_go_out_though_it_is_a_third_of_the_disks() {
 }
 
 #[test]
-fn how_fast_repair_copies_follows_from_the_reports() {
+fn the_repair_rate_is_derived_from_heartbeats() {
     let mut leader = Leader::new(3);
     let mut copied = 0;
     let rate = |leader: &Leader| {
@@ -432,17 +432,17 @@ fn how_fast_repair_copies_follows_from_the_reports() {
     }
     let steady = rate(&leader);
     assert!((990_000..=1_000_000).contains(&steady), "{steady}");
-    // Its server was started again, and nothing is copied.
+    // The dataserver has restarted, and copies nothing.
     leader.second([1]);
     assert!(rate(&leader) < steady);
     for _ in 0..60 {
         leader.second([1]);
     }
-    assert_eq!(rate(&leader), 0, "not slowly for ever");
+    assert_eq!(rate(&leader), 0, "the rate decays to zero");
 }
 
 #[test]
-fn room_is_made_as_soon_as_a_disk_refuses_a_chunk() {
+fn a_shortage_is_reported_as_soon_as_a_disk_cannot_take_a_chunk() {
     const MIB: u64 = 1 << 20;
     let mut leader = Leader::new(3);
     let chunk_len = leader.map.topology.pools.values();
@@ -462,16 +462,16 @@ fn room_is_made_as_soon_as_a_disk_refuses_a_chunk() {
         leader.health.shortage(&leader.map)
     };
     let total = 1_440_000 * 1_000;
-    // 5 % are kept from clients.
+    // Clients cannot use the last 5 %.
     let full = 72_000_000 + 64 * MIB;
     assert_eq!(shortage(total, [full; 3]), 0, "a chunk fits");
-    // Of each as much as clients leave free.
+    // Each disk must free the size of that reserve.
     let short = shortage(total, [full - 1, full, total]);
     assert_eq!(short, 3 * 72_000_000);
     assert_eq!(
         shortage(total, [0, full, full]),
         3 * total / 10,
-        "at a time"
+        "the limit per round"
     );
     let (map, now) = (leader.map.clone(), leader.now);
     leader.health.handle_goodbye(&map, ServerId(1), now);

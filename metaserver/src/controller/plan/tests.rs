@@ -235,7 +235,7 @@ fn with_too_few_disks_a_position_stays_empty_and_below_min_members_all_stay() {
 }
 
 #[test]
-fn who_is_back_alone_has_its_place_again_and_is_asked_for_what_it_has() {
+fn a_returning_disk_becomes_a_member_even_if_all_others_are_down() {
     let mut pooled = Pooled::new(3);
     pooled.down.insert(2);
     pooled.settle();
@@ -253,7 +253,7 @@ fn who_is_back_alone_has_its_place_again_and_is_asked_for_what_it_has() {
 }
 
 #[test]
-fn a_new_leader_leaves_everything_as_it_is_until_it_has_heard_or_waited() {
+fn a_new_leader_changes_no_members_while_their_liveness_is_unknown() {
     let mut pooled = Pooled::new(6);
     pooled.down.insert(2);
     pooled.settle();
@@ -265,7 +265,7 @@ fn a_new_leader_leaves_everything_as_it_is_until_it_has_heard_or_waited() {
 }
 
 #[test]
-fn who_returns_from_flapping_waits_unless_there_is_nobody_else() {
+fn a_flapping_disk_waits_unless_no_other_disk_is_available() {
     let mut pooled = Pooled::new(6);
     pooled.returning.insert(2);
     pooled.settle();

@@ -57,7 +57,7 @@ impl ShardService {
         }
     }
 
-    /// Who the metaservers are, as far as this one knows, which may have been removed.
+    /// The membership as this metaserver knows it. It may be stale, for example if this metaserver was removed.
     fn members_known(&self) -> AdminReply {
         AdminReply::Members(Members {
             at: self.consensus.members_at(),
@@ -65,7 +65,7 @@ impl ShardService {
         })
     }
 
-    /// All metaservers, and how far each is.
+    /// All metaservers with their Raft progress.
     pub(in crate::serve) async fn metaservers(&self) -> Result<Vec<MetaserverStatus>> {
         let standings = self.consensus.standings().await?;
         let own = self.identity.name().server_id()?;

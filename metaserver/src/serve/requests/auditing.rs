@@ -35,7 +35,7 @@ const TEXT_CHARS_MAX: usize = 4_096;
 /// The table of limits is emptied at this size.
 const LIMITS_MAX: usize = 16 << 10;
 
-/// Limits the refusals that are recorded for each user, so that nobody can flood the log or hide those of others.
+/// Limits the refusals that are recorded for each user, so that one user cannot flood the log or hide those of others.
 pub(super) type RefusalLimits = HashMap<Option<Uid>, RateLimit>;
 
 /// The error of a request that was refused for lack of permission.

@@ -30,7 +30,7 @@ pub struct Peer {
     pub connection: Connection,
     /// Its share of the request queues.
     pub client: ClientId,
-    /// The watch on the connection; 0: there was none.
+    /// The id of the connection's latest invalidation stream, or 0 if it has had none.
     watch: AtomicU64,
     /// The session that has used delegations on this connection, or [`SessionId::NONE`].
     holder: AtomicU64,
@@ -83,7 +83,7 @@ fn refuse(peer: &Peer, what: &str) -> Error {
 }
 
 impl Peer {
-    /// Of a connection.
+    /// Identifies the peer of a connection.
     pub fn new(connection: Connection) -> Peer {
         Peer {
             name: connection.peer().clone(),
@@ -106,7 +106,7 @@ impl Peer {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// The watch on the connection, which may have ended.
+    /// The connection's latest invalidation stream, which may have ended.
     pub fn watch(&self) -> Option<InvalidationStreamId> {
         match self.watch.load(Ordering::Acquire) {
             0 => None,
@@ -114,7 +114,7 @@ impl Peer {
         }
     }
 
-    /// There is a watch on the connection from now on.
+    /// Records the connection's new invalidation stream.
     pub fn set_watch(&self, watch: InvalidationStreamId) {
         self.watch.store(watch.0, Ordering::Release);
     }
@@ -129,7 +129,7 @@ impl Peer {
         self.holder.store(session.0, Ordering::Release);
     }
 
-    /// The dataserver that it is.
+    /// The peer's server id. Fails with `WrongRole` unless it is a dataserver.
     pub fn dataserver(&self) -> Result<ServerId> {
         if self.name.role != Role::Dataserver {
             return Err(refuse(self, "act as a dataserver"));
@@ -137,7 +137,7 @@ impl Peer {
         self.name.server_id()
     }
 
-    /// The user that it is.
+    /// The peer's user name. Fails with `WrongRole` unless it is a user.
     pub fn user(&self) -> Result<&str> {
         if self.name.role != Role::User {
             return Err(refuse(
@@ -171,7 +171,7 @@ impl ShardService {
         let name = peer.user()?;
         let view = self.kv.view();
         let user = callers::user(&*view, name)?;
-        // After the read, so that a user who was just removed is told of the revocation.
+        // Checked after the read, so that a user who was just removed gets the revocation error.
         self.check_not_revoked(peer)?;
         let user = user.ok_or_else(|| {
             let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
@@ -256,7 +256,8 @@ impl ShardService {
         Ok(caller)
     }
 
-    /// What a peer has open. An opening that is not good counts for nothing: the mode decides then.
+    /// The inodes and access rights that a peer's open-file tokens prove. An invalid token is ignored, so the normal
+    /// permission check applies to its file.
     fn opened(&self, peer: &Peer, openings: &[OpenFileToken]) -> Vec<(InodeId, u8)> {
         let now = self.clock.steady().seconds();
         let good = openings.iter().take(OPEN_FILE_TOKENS_MAX).filter(|opening| {
@@ -269,7 +270,7 @@ impl ShardService {
         good.map(|opening| (opening.inode, opening.may)).collect()
     }
 
-    /// Signs an opening for a peer.
+    /// Signs an open-file token, which binds it to the peer's certificate.
     pub(super) fn sign(&self, peer: &Peer, opening: OpenFileToken) -> OpenFileToken {
         let expires_at = self.clock.now().seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
         opening.signed(&self.handlers.opening_key, &peer.certificate, expires_at)
@@ -288,7 +289,7 @@ impl ShardService {
         Err(Error::new(Code::NotPermitted, text))
     }
 
-    /// Whether a peer is a member of `quarry-admin`.
+    /// Refuses a user who is not a member of `quarry-admin`.
     pub(in crate::serve) fn check_admin(&self, peer: &Peer) -> Result<()> {
         let user = &self.account_of(peer)?.user;
         if user.admin {

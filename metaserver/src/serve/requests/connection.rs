@@ -34,7 +34,7 @@ type Destination = (Arc<ShardService>, Arc<Peer>);
 /// The other end of a connection, and the service whose state it refers to.
 type PeerOfService = (Weak<ShardService>, Arc<Peer>);
 
-/// Finds the shard for what arrives on one connection.
+/// Routes the requests and streams of one connection to their shards.
 struct Router {
     first: Arc<ShardService>,
     raft: Arc<Raft>,

@@ -19,9 +19,9 @@ use std::time::{Duration, Instant};
 pub(super) const MUTATION_WAIT: Duration = Duration::from_secs(2);
 
 impl ShardService {
-    /// Answers a read with `answer`, which gets one view of the state. If it enters other clients' delegated trees, they
-    /// are recalled, and it is called again once they are back. Returns the last result, and for a client with an
-    /// invalidation stream the point before its view.
+    /// Answers a read with `answer`, which gets one view of the state. If the read enters other clients' delegated
+    /// trees, the leader recalls them and calls `answer` again once they are returned. Returns the last result and, for
+    /// a client with an invalidation stream, the change counter from before that view.
     pub(super) async fn read_recalling<T>(
         &self,
         peer: &Peer,

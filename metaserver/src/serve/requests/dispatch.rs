@@ -24,7 +24,7 @@ use std::time::Instant;
 impl ShardService {
     /// Answers one request of a peer, within a [`trace::scope`].
     pub(super) async fn handle(self: &Arc<Self>, peer: &Peer, bytes: Bytes) -> Bytes {
-        // For whatever shows nothing that is kept.
+        // The default for replies that contain nothing cacheable.
         let mut watched = peer.watch().map(|_| Watched::default());
         let decode = || {
             let request = codec::decode::<MetaRequest>("a request", &bytes);
@@ -53,7 +53,7 @@ impl ShardService {
         {
             Box::pin(self.audit_refusal(peer, request, error)).await;
         }
-        // The version may be older than the reply's: it is read before the reply is sent, after it was made.
+        // The version is read after the reply was built, so it may differ from that of the state that the reply shows.
         let (version, mut result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
             // The client must not take it for a version of the shard that it asked.
             Ok(_) if is_for_other => (Version::default(), result),
@@ -151,7 +151,7 @@ impl ShardService {
                 };
                 let reply = self.mutate_and_invalidate(peer, mutation, watched).await;
                 if is_first_grant {
-                    // It puts the pool in use.
+                    // The first grant marks the pool as in use, which changes the map.
                     self.load_map()?;
                 }
                 let reply = reply?;

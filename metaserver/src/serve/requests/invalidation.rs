@@ -59,8 +59,8 @@ fn ended(why: &str) -> Error {
 }
 
 impl ShardService {
-    /// Serves a `Push` stream until the client leaves, says nothing any more, or this metaserver does not lead any more.
-    /// What answers on the same connection show from now on is of interest to it.
+    /// Serves an invalidation stream until the client disconnects or times out, or this metaserver loses the
+    /// leadership. The stream covers the inodes and names in all later replies on the same connection.
     pub(super) async fn push(
         &self,
         peer: &Peer,

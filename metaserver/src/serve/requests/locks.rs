@@ -91,8 +91,8 @@ impl ShardService {
         lock(&self.handlers.client_liveness)
     }
 
-    /// Refuses a lock that can not be had now: programs that ask again and again shall not fill the log. The request is under way
-    /// ([`crate::session::InvalidationTable::begin`]).
+    /// Refuses a conflicting lock without a log entry, so that programs that poll for a lock do not fill the log. The
+    /// request must already be registered with [`crate::session::InvalidationTable::begin`].
     ///
     /// # Errors
     /// `Locked`.
@@ -125,18 +125,19 @@ impl ShardService {
         if look()?.is_none() {
             return Ok(());
         }
-        // A leader that was cut off does not know what was given back.
+        // A partitioned leader may have missed an unlock, so check again after a barrier.
         self.consensus.read_barrier().await?;
         let refused = look()?;
-        // An earlier attempt of the same request may be on its way through the log, and get the lock when it is given back: then its
-        // client, which hears this one alone, has it too.
+        // An earlier attempt of this request may still be in the log, and acquire the lock after an unlock. The client
+        // sees only this attempt's reply, so a refusal could leave it holding the lock unawares. Going through the log
+        // gives both attempts the same result.
         if self.invalidations.table().is_asked_again(request) {
             return Ok(());
         }
         refused.map_or(Ok(()), Err)
     }
 
-    /// Locks were changed: whoever waited for that is called.
+    /// Updates the queues after locks were granted or released, and wakes the waiters that can proceed.
     pub(super) fn handle_locks(
         &self,
         peer: &Peer,
@@ -158,7 +159,7 @@ impl ShardService {
             .handle_spoke(session, connection, Instant::now());
     }
 
-    /// A session was renewed, perhaps for the first time with this leader.
+    /// Tracks the liveness of a renewed session that holds locks. A new leader learns of lock holders this way.
     pub(super) fn handle_renewed(&self, peer: &Peer, session: SessionId) -> Result<()> {
         if has_any(&*self.kv, session)? {
             self.handle_spoke(peer, session);
@@ -174,7 +175,7 @@ impl ShardService {
         Ok(())
     }
 
-    /// A session has ended, and its locks with it.
+    /// Drops the soft state of a session that has ended, and wakes the waiters for its locks.
     pub(in crate::serve) fn handle_ended(&self, session: SessionId) -> Result<()> {
         self.leases().handle_ended(session);
         self.client_liveness().handle_left(session);
@@ -183,13 +184,13 @@ impl ShardService {
         lines.into_iter().try_for_each(|line| self.call(line))
     }
 
-    /// Nobody is known to wait, or to be there.
+    /// Discards the lock queues and the liveness records of clients.
     pub(in crate::serve) fn forget_locks(&self) {
         *self.waiting() = LockQueues::default();
         *self.client_liveness() = ClientLiveness::default();
     }
 
-    /// Waits for the turn of somebody who wants a lock, for [`LOCK_WAIT`] at most.
+    /// Waits up to [`LOCK_WAIT`] for a lock request's turn. This does not acquire the lock.
     ///
     /// # Errors
     /// `Deadlock`; `SessionLost`.
@@ -215,7 +216,7 @@ impl ShardService {
         self.consensus.read_barrier().await?;
         if !self.leases().is_of(session, peer.certificate) {
             if callers::find(&*self.kv, session)?.is_some() {
-                // As with a renewal.
+                // The session exists, but a loss of leadership has cleared the leases. The client retries.
                 return Err(not_leader(None));
             }
             let text = format!("session {session} has ended, which cancels its lock request");
@@ -224,14 +225,14 @@ impl ShardService {
         let until = Instant::now() + LOCK_WAIT;
         let called = self.waiting().handle_asked(wanted, Instant::now());
         let Some(called) = called else {
-            // It tries its luck every now and then.
+            // The queues are full, so the client falls back to polling.
             tokio::time::sleep_until(until.into()).await;
             return Ok(MetaReply::LockTurn(true));
         };
         loop {
             let call = called.notified();
             tokio::pin!(call);
-            // Before the look, so that nothing is missed in between.
+            // Register before the check, so that no wake-up is lost.
             call.as_mut().enable();
             let (all, now) = (held(&*self.kv, inode, lock.kind)?, Instant::now());
             if self.waiting().may_have(&wanted, &all, now) {

@@ -15,8 +15,9 @@ use quarry_metaserver_state::read;
 use std::sync::Arc;
 
 impl ShardService {
-    /// Changes something, and returns when all who had it cached were told, or their watches have ended: whoever hears of the
-    /// change from who made it sees it, wherever it is.
+    /// Applies a mutation, and returns once every other client that cached the affected items has acknowledged their
+    /// invalidation or lost its stream. A process on any host that learns of the change from its author therefore sees
+    /// it.
     pub(super) async fn mutate_and_invalidate(
         self: &Arc<Self>,
         peer: &Peer,
@@ -42,14 +43,14 @@ impl ShardService {
         let (mut shown, mut after) = (Vec::new(), Vec::new());
         if let (Some(op), Ok(Reply::Op(reply))) = (&op, &reply) {
             shown = shown_by_op(op, reply);
-            // Of a state after the change: what others have changed since the answer says.
+            // This view may include later changes by other clients. `finish` lists those in the reply.
             let changed = self.invalidations.table().changed_here(request);
             match read::attrs(&*self.kv.view(), &changed) {
                 Ok(attrs) => after = attrs,
-                // They are asked for then, and the state will not be served for long.
+                // The client fetches them itself. A metaserver that cannot read its state soon stops serving.
                 Err(error) => tracing::warn!(%error, "cannot read the changed inodes"),
             }
-            // Who has removed something does not want to hear of its end.
+            // Omit unlinked inodes, so that the client that removed them gets no invalidation when they are purged.
             after.retain(|attr| attr.links > 0);
         }
         shown.extend(
@@ -59,7 +60,8 @@ impl ShardService {
         );
         let known = self.invalidations.table().finish(request, &shown);
         let known = known.map(|known| Watched { after, ..known });
-        // What was refused has changed nothing, whenever that was.
+        // `None` makes the client drop its whole cache. A refused mutation does not need that: it changed nothing, even
+        // if the refusal comes from the reply cache.
         let is_refused = reply
             .as_ref()
             .is_err_and(|error| error.code != Code::UnknownOutcome);
@@ -76,7 +78,8 @@ impl ShardService {
         Ok(claimed.min(Version(last)))
     }
 
-    /// Adds what the state machine leaves out of replies: the right to write a range, or what was made.
+    /// Adds the credentials that the state machine leaves out of replies: the write capability for a range of chunk
+    /// ids, and the signatures of open-file tokens.
     pub(super) fn complete(&self, peer: &Peer, reply: OpReply) -> Result<OpReply> {
         Ok(match reply {
             OpReply::Range(RangeGrant { range, .. }) => {
@@ -106,9 +109,9 @@ impl ShardService {
         })
     }
 
-    /// Whether a pool can be written, and whether this is the first time. Before a pool is in use its members are placed
-    /// anew with every dataserver that comes; afterwards they stay. So the first chunk waits until all that are expected
-    /// have come.
+    /// Checks that a pool is writable, and returns whether this is its first grant. Until a pool is in use, its members
+    /// are reassigned whenever a dataserver registers. After that they are kept, so the first grant is refused until
+    /// all expected dataservers have registered.
     pub(in crate::serve) fn check_grant(&self, id: PoolId) -> Result<bool> {
         let map = self.map();
         let pool = map.pool(id)?;

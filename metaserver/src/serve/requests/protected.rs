@@ -34,7 +34,7 @@ impl Protected {
         }
     }
 
-    /// What is protected about `caller`, in words that follow "may not act as".
+    /// Describes why `caller` is protected, as a phrase that follows "may not act as".
     pub fn objection(&self, caller: &Caller) -> Option<String> {
         let uid = caller.uid;
         if caller.superuser {

@@ -47,7 +47,7 @@ pub(in crate::serve) struct Mutation {
     pub answered_below: RequestNumber,
     pub caller: Caller,
     pub op: Op,
-    /// Whose share of the mutation queue it uses, and how many slots.
+    /// The client whose share of the mutation queue it uses, and the number of slots.
     pub share: (ClientId, usize),
 }
 
@@ -84,10 +84,12 @@ impl ShardService {
         }
     }
 
-    /// Proposes a change; first has the receipts in it confirmed that are of former members.
+    /// Proposes a mutation. If former members signed any of its receipts, the current members confirm those chunks
+    /// first.
     ///
     /// # Errors
-    /// The operation's own; `NotYet` while present members do not answer: a new request, later.
+    /// Those of the operation. `NotYet` if current members have not confirmed: the client must send a new request
+    /// later.
     async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
         let refusal = self.admit_staged(&mutation.op)?;
@@ -109,7 +111,7 @@ impl ShardService {
                 false => Some(self.confirm_in_time(&map, old).await),
             };
             let action = mutation.clone().action(confirmed);
-            // After the confirmation, which may wait for dataservers.
+            // Take the slots only after the confirmation, which may wait for dataservers.
             let permit = self.handlers.queues.mutation(client, cost).await?;
             let reply = self.propose(mutation.seen, action).await;
             drop(permit);
@@ -128,11 +130,12 @@ impl ShardService {
         }
     }
 
-    /// What the members said.
+    /// Collects the current members' receipts, with a timeout.
     ///
     /// # Errors
-    /// `BadReceipt` if they never can, else `NotYet`. Both are recorded as the answer: a request that stayed open for as long as
-    /// dataservers are away would hold up all later ones of its session, whose open numbers are bounded.
+    /// `BadReceipt` if confirmation can never succeed, otherwise `NotYet`. Both are stored in the reply cache. A
+    /// session's window of unanswered requests is bounded, so a request that stayed open throughout a dataserver outage
+    /// would block all later ones.
     async fn confirm_in_time(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
@@ -152,11 +155,11 @@ impl ShardService {
         }
     }
 
-    /// The words of the present members for each chunk, as receipts of their own.
+    /// Returns a new receipt for each chunk, signed by the current members.
     ///
     /// # Errors
-    /// `BadReceipt` if a chunk can not be confirmed however often it is asked for: the receipt is not what dataservers
-    /// gave, or a member can get the chunk from nobody. Everything else passes.
+    /// `BadReceipt` if a retry cannot help: dataservers did not issue the old receipt, or a member cannot fetch the
+    /// chunk from any replica. All other errors are transient.
     async fn confirm(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
@@ -190,7 +193,7 @@ impl ShardService {
             match in_flight.join_next().await {
                 None => break,
                 Some(Ok((at, _, Ok(word)))) => confirmed[at].macs.push(word),
-                // The others go on: what they fetch now need not be fetched the next time.
+                // Let the other members continue, so that a retry need not fetch their chunks again.
                 Some(Ok((at, disk, Err(error)))) => {
                     let error = refused(&confirmed[at], disk, error);
                     if error.code == Code::BadReceipt || failed.is_none() {
@@ -203,7 +206,7 @@ impl ShardService {
         failed.map_or(Ok(confirmed), Err)
     }
 
-    /// One member's word that it has a chunk; it fetches the chunk if it must.
+    /// Obtains and verifies a member's signature that it stores a chunk. The member fetches the chunk if necessary.
     pub(in crate::serve) async fn ask_member(
         &self,
         map: &ClusterMap,
@@ -232,7 +235,7 @@ impl ShardService {
         Ok(word)
     }
 
-    /// Asks the dataserver of a disk; one that does not answer is reported.
+    /// Sends a request to a disk's dataserver, and reports the server as a suspect if it is unreachable.
     pub(in crate::serve) async fn ask_disk(
         &self,
         map: &ClusterMap,
@@ -258,7 +261,7 @@ impl ShardService {
         })
     }
 
-    /// Checks that a word is the disk's own, for this.
+    /// Checks that `word` is the signature of `disk` over `durable`.
     ///
     /// # Errors
     /// `Malformed`.
@@ -292,7 +295,7 @@ impl ShardService {
     }
 }
 
-/// What a member's refusal means for the request.
+/// Classifies a member's error as permanent (`BadReceipt`) or transient (`NotYet`).
 fn refused(receipt: &Receipt, disk: DiskId, error: Error) -> Error {
     let (pool, chunk) = (receipt.pool, receipt.chunk);
     match error.code {
@@ -343,12 +346,12 @@ impl Mutation {
     }
 }
 
-/// The receipts of an operation that are older than their group's members, each chunk and length once.
+/// The distinct receipts of an operation whose epoch is older than that of their placement group.
 fn old_receipts(op: &Op, map: &ClusterMap) -> Vec<Receipt> {
     let mut old: Vec<Receipt> = Vec::new();
     let mut seen = BTreeSet::new();
     for receipt in op.receipts() {
-        // What can not be located is refused where the command is applied.
+        // The state machine rejects a receipt whose chunk cannot be located.
         if let Ok((_, row)) = map.locate(receipt.pool, receipt.chunk)
             && receipt.epoch < row.epoch
             && seen.insert((receipt.pool, receipt.chunk, receipt.len, receipt.crc.0))

@@ -1,4 +1,4 @@
-//! Answers the reads of clients, and tracks what the answers show them.
+//! Answers the reads of clients, and tracks which items they may cache from the replies.
 
 use super::caller::Peer;
 use crate::serve::ShardService;

@@ -17,8 +17,8 @@ use quarry_metaserver_store::blocking;
 use std::time::Instant;
 
 impl ShardService {
-    /// A session is of the certificate that opened it. A session that is unknown goes on to the
-    /// state machine, which knows whether it was lost.
+    /// Checks that the peer has the certificate that opened the session. An unknown session passes, because the state
+    /// machine decides whether it was lost.
     pub(super) fn check_session(&self, peer: &Peer, session: SessionId) -> Result<()> {
         if self.leases().is_of(session, peer.certificate) {
             return Ok(());
@@ -83,14 +83,14 @@ impl ShardService {
             );
             return Err(Error::new(Code::TooBig, text));
         }
-        // A leader that was cut off must not let a client believe that its session lives.
+        // A partitioned leader must not confirm a lease, because its successor may already have ended the session.
         self.consensus.read_barrier().await?;
         self.check_session(peer, session)?;
         let announced = self.leases().handle_renewal(session, open, Instant::now());
         // Too many open files must not hold back the marks, or the session would run out of chunk id ranges.
         let renewed = !matches!(announced, Ok(false));
         if !renewed && callers::find(&*self.kv, session)?.is_some() {
-            // This metaserver did not lead for a moment, and has forgotten all leases: the client asks again.
+            // The session exists, but a loss of leadership has cleared the leases. The client retries.
             return Err(not_leader(None));
         }
         if !renewed {

@@ -45,14 +45,14 @@ type Key = (InodeId, Version);
 
 /// The outcome of a backup.
 struct Ended {
-    /// Whether it is there.
+    /// Whether the backup was stored.
     backed_up: Result<()>,
-    /// What people are to know although it is: that it lacks something, or that those that are not kept any more did not go after it.
+    /// Problems to report although the backup was stored: files were omitted, or pruning old backups failed.
     flaws: Vec<Error>,
 }
 
 impl Ended {
-    /// By the exit code of the process that was to make it, and by what that said.
+    /// Derives the outcome from the backup process's exit code and stderr.
     fn of(made: Result<Output>) -> Ended {
         let (backed_up, flaw) = match made {
             Ok(output) if output.status.code() == Some(INCOMPLETE) => {
@@ -72,7 +72,7 @@ pub(super) struct Backups {
     running: JoinSet<(Key, Ended)>,
     in_flight: HashMap<Key, InFlight>,
     failed: HashMap<Key, (Version, Instant)>,
-    /// Whose was begun last: those that come after it are next.
+    /// The schedule whose backup started last. The round-robin order continues after it.
     last: Option<Key>,
 }
 
@@ -85,19 +85,20 @@ struct InFlight {
     is_told: bool,
 }
 
-/// What hangs together: a bucket, or a directory of the second level, where something may be mounted.
+/// The storage behind a target, whose backups would all hang if it did: the bucket, or the second-level directory,
+/// which is a likely mount point.
 fn store_of(target: &str) -> &str {
     let third = target.match_indices('/').nth(2);
     &target[..third.map_or(target.len(), |(at, _)| at)]
 }
 
 impl Backups {
-    /// Whose backup was begun last.
+    /// The schedule whose backup started last.
     pub fn last(&self) -> Option<Key> {
         self.last
     }
 
-    /// What is to be noted of schedules: the snapshots that were backed up, and why others are not yet.
+    /// Collects the results to record in the schedules: the snapshots that were backed up, and the errors.
     pub fn news(&mut self, now: Instant) -> Vec<(Key, Result<Version>)> {
         let mut news = Vec::new();
         while let Some(ended) = self.running.try_join_next() {
@@ -112,7 +113,8 @@ impl Backups {
                 self.failed.insert(key, (at, now));
             }
             news.push((key, backed_up.map(|()| at)));
-            // In this order: people are told, and the backup is not made again for it. The next one reads and prunes again.
+            // The error follows the success, so that it stays visible without the backup being repeated. The next
+            // backup retries the reads and the pruning.
             if !flaws.is_empty() {
                 let texts: Vec<String> = flaws.into_iter().map(|flaw| flaw.text).collect();
                 let error = Error::new(Code::Io, texts.join("; "));
@@ -133,8 +135,8 @@ impl Backups {
         news
     }
 
-    /// A schedule has run. If it could not take a snapshot, that stands in the place of what people were told of its backup: they are told
-    /// again.
+    /// Re-arms the warning about a long-running backup after its schedule has run, because a failed snapshot replaces
+    /// that warning with its own error.
     pub fn handle_ran(&mut self, key: Key) {
         if let Some(backup) = self.in_flight.get_mut(&key) {
             backup.is_told = false;
@@ -152,7 +154,7 @@ impl Backups {
         self.in_flight.len() < IN_ALL && count(&is_new) < AT_ONCE && count(&is_there) < AT_ONCE
     }
 
-    /// Backs up the newest snapshot of a schedule, if that was not done and is not under way, nor too many others are.
+    /// Starts a backup of a schedule's newest snapshot, unless it is done or running, or too many others are running.
     pub fn begin(
         &mut self,
         service: &Arc<ShardService>,
@@ -179,7 +181,7 @@ impl Backups {
         let Some(program) = service.settings.program.clone() else {
             return Ok(());
         };
-        // An error is this schedule's alone: the others run.
+        // A path error fails only this backup, so that the other schedules still run.
         let (path, service) = (service.path_of(dir), Arc::clone(service));
         let backup = InFlight {
             at,
@@ -220,9 +222,9 @@ struct Job {
 }
 
 impl Job {
-    /// Makes a backup of a snapshot, then removes those of the directory that are not to be kept.
+    /// Backs up a snapshot, and then prunes the directory's backups by the retention rule `keep`.
     async fn run(&self, snapshot: &[u8], keep: Option<&str>) -> Ended {
-        // In one word: a name may begin as an option does.
+        // A single argument, because a snapshot's name may start with a dash.
         let mut at = OsString::from("--at=");
         at.push(OsStr::from_bytes(snapshot));
         let path = OsStr::from_bytes(&self.path);
@@ -241,7 +243,7 @@ impl Job {
         ended
     }
 
-    /// Runs a command of backups to its end, or to that of this leader.
+    /// Runs a `quarry backup` subcommand until it exits or this leadership ends.
     async fn process(&self, words: &[&OsStr]) -> Result<Output> {
         let mut command = tokio::process::Command::new(&self.program);
         command
@@ -253,7 +255,7 @@ impl Job {
 }
 
 impl ShardService {
-    /// What lets a process speak for an admin: the text of a client file.
+    /// Issues the text of a client file with which a process authenticates as an admin.
     fn client_file(&self) -> Result<String> {
         let admin = callers::users(&*self.kv)?
             .into_iter()
@@ -280,7 +282,7 @@ impl ShardService {
     }
 }
 
-/// Runs a command to its end. If this process is killed nobody reads its errors any more, and it ends for that.
+/// Runs a command to completion. If the metaserver is killed, the child sees its stderr pipe close and exits.
 async fn run(mut command: tokio::process::Command, file: &str) -> Result<Output> {
     let failed = |error: std::io::Error| {
         let text = format!("cannot run the backup program: {error}");
@@ -299,7 +301,7 @@ fn succeeded(ended: Output) -> Result<()> {
     }
 }
 
-/// What a process said last: why it did not end well.
+/// The error of a failed process: the last non-empty line of its stderr.
 fn complaint(ended: &Output) -> Error {
     let said = String::from_utf8_lossy(&ended.stderr);
     let last = said.lines().rfind(|line| !line.trim().is_empty());
@@ -308,7 +310,7 @@ fn complaint(ended: &Output) -> Error {
     Error::new(Code::Io, why.trim_start_matches("backup: "))
 }
 
-/// A file that has no name and is on no disk, since there is a key in it.
+/// Creates an anonymous in-memory file, to keep the private key in `text` off the disk.
 fn in_memory(text: &str) -> std::io::Result<File> {
     let memory = rustix::fs::memfd_create("client.toml", rustix::fs::MemfdFlags::CLOEXEC)?;
     let mut file = File::from(memory);
@@ -333,7 +335,7 @@ mod tests {
             .insert((InodeId(inode), Version(1)), backup);
     }
 
-    /// Can not read a file, and notes what it is told to do.
+    /// A fake backup program that logs its subcommands and reports an unreadable file.
     const INCOMPLETE_BACKUP: &str = r#"#!/bin/sh
 echo "$5" >> "$0.told"
 [ "$5" = create ] || exit 0
@@ -343,10 +345,11 @@ exit 3
 "#;
 
     #[tokio::test]
-    async fn a_backup_that_lacks_something_is_not_made_again_and_old_ones_go() {
+    async fn an_incomplete_backup_is_not_retried_and_old_backups_are_pruned() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("program");
-        // By another process: this one starts others meanwhile, and what they have open to write can not be run.
+        // A child writes the script. Otherwise a concurrent fork could inherit the writable descriptor, and running the
+        // script would fail with ETXTBSY.
         let write = r#"printf %s "$1" > "$0" && chmod +x "$0""#;
         let mut shell = std::process::Command::new("sh");
         let shell = shell.args(["-c", write]).arg(&program);
@@ -379,7 +382,7 @@ exit 3
     }
 
     #[test]
-    fn targets_in_one_place_hang_together() {
+    fn targets_are_grouped_by_bucket_or_second_level_directory() {
         for (target, store) in [
             ("/mnt/nas/home/anna", "/mnt/nas"),
             ("/mnt/nas", "/mnt/nas"),
@@ -392,7 +395,7 @@ exit 3
     }
 
     #[test]
-    fn targets_that_hang_keep_only_their_own_backups_waiting_and_are_told() {
+    fn a_hung_target_blocks_only_its_own_backups_and_is_reported() {
         let (mut backups, start) = (Backups::default(), Instant::now());
         begun(&mut backups, 1, "/hangs", start);
         assert!(backups.has_room("/hangs", start));

@@ -53,7 +53,7 @@ impl ShardService {
         self.clock.for_other_shard()
     }
 
-    /// Checks a time that is in doubt before a new leader dates its first entry.
+    /// Verifies an unchecked clock before a new leader timestamps its first entry.
     pub(in crate::serve) async fn check_clock(&self) -> Result<()> {
         if self.clock.is_unchecked() {
             self.first().poll_clocks(ELECTED_POLL_WAIT).await?;

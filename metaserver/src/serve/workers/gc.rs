@@ -228,7 +228,7 @@ impl ShardService {
         disk: DiskId,
         from: Option<(PoolId, ChunkId)>,
     ) -> Result<ChunkPage> {
-        // Before the barrier, which then covers what earlier leaders marked.
+        // Read the term first, so that the barrier covers all chunks that the leaders of earlier terms marked.
         let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
         let until = self.clock.version_before(self.grace_period());
@@ -263,7 +263,7 @@ impl ShardService {
         blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))
     }
 
-    /// Those of `chunks` that stand so.
+    /// Selects the chunks that have the status `wanted`.
     fn with_status(
         &self,
         chunks: &[(PoolId, ChunkId)],
@@ -280,7 +280,7 @@ impl ShardService {
         Ok(found)
     }
 
-    /// How many chunks wait for their deletion.
+    /// The number of pending deletes.
     pub(in crate::serve) fn doomed_chunks(&self) -> Result<u64> {
         lookup::number(&*self.kv, SystemKey::DoomedChunks)
     }

@@ -41,7 +41,7 @@ pub async fn run_maintenance(service: Arc<ShardService>) {
     loop {
         let begun = Instant::now();
         worker.tick().await;
-        // Who was stopped finds the renewals of that time in its socket.
+        // If this process was paused, renewals may be waiting in its socket, so the pause must not expire leases.
         let stood_still = begun.elapsed().saturating_sub(EVERY);
         if stood_still > EVERY {
             service.leases().handle_standstill(stood_still);
@@ -58,10 +58,10 @@ async fn pass(
     reclaim: &mut Purging,
 ) -> Result<()> {
     let begun = Instant::now();
-    // Some at a time: others are renewed while these are ended.
+    // Work in batches, and check expiry for each, because other sessions may be renewed meanwhile.
     while begun.elapsed() < END_WITHIN && end_expired(service).await? {}
     if service.clock.is_in_doubt() {
-        // Every purge also ends the undelete periods that are over at its time.
+        // A purge also expires undelete periods by its timestamp, so a wrong clock could destroy restorable files.
         return Ok(());
     }
     if service.is_held()? {
@@ -111,7 +111,7 @@ impl ShardService {
     }
 }
 
-/// Ends sessions whose leases are over, so many at a time that their ends share entries of the log; whether there were
+/// Ends a batch of expired sessions concurrently, so that the commands share log entries. Returns whether there were
 /// any.
 async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
     let expired = service.leases().expired(Instant::now(), ENDED_AT_ONCE);
@@ -138,7 +138,8 @@ async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
     Ok(some)
 }
 
-/// Orphans that nobody has open, a lease after they lost their last name, or half a lease if disks are nearly full.
+/// The orphans that no session has open, and that lost their last name at least a lease ago. By then every live session
+/// has reported its open files. Half a lease suffices if disks are nearly full and all sessions have renewed recently.
 fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
     let (now, lease) = (Instant::now(), service.settings.session_lease);
     let is_critical = service.pressure() == Some(Pressure::Critical);

@@ -20,7 +20,7 @@ const CERTIFICATE: [u8; 32] = [0; 32];
 pub(super) struct Ids {
     session: Option<SessionId>,
     rest: BTreeMap<PoolId, Range>,
-    /// How often more were asked for.
+    /// The number of range grants requested so far, which is also the latest request number.
     asked: u64,
 }
 
@@ -35,7 +35,7 @@ impl Ids {
         let session = match self.session.filter(lives) {
             Some(session) => session,
             None => {
-                // The lease of one may have run out while long files were looked through.
+                // An earlier session may have expired during a scan of long files, and its ids with it.
                 *self = Ids::default();
                 *self.session.insert(open_session(service).await?)
             }
@@ -91,7 +91,7 @@ async fn open_session(service: &ShardService) -> Result<SessionId> {
     }
 }
 
-/// Ids of a pool.
+/// Obtains a range of chunk ids in a pool.
 async fn grant(
     service: &ShardService,
     session: SessionId,
@@ -110,7 +110,7 @@ async fn grant(
         },
         op: Op::GrantRange { pool, count: IDS },
     };
-    // Files that stand in the metadata alone may be there before the first chunk.
+    // This may be the pool's first grant, because files with only inline data need no chunk.
     let is_first_grant = service.admit_grant(pool).await?;
     let granted = service.propose(Version::default(), action).await;
     if is_first_grant {
@@ -144,7 +144,7 @@ impl ShardService {
         }
     }
 
-    /// Keeps the leader's session, which ends like any other if the leader does.
+    /// Renews the leader's own session. If the leader fails, the session expires like any other.
     fn renew_own(&self, session: SessionId) -> Result<()> {
         let renewed = self
             .leases()

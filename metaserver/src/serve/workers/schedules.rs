@@ -45,7 +45,7 @@ const NAME_FORMAT: &str = "auto-%Y-%m-%dT%H-%M-%S";
 /// The limit on the total bytes of reports about failed schedules.
 const FAILED_LEN_MAX: usize = 64 << 10;
 
-/// Runs schedules, for ever. An error ends a pass, and the next one begins anew.
+/// Runs the schedules forever. An error aborts the pass, and the next pass starts over.
 pub async fn run_schedules(service: Arc<ShardService>) {
     let mut backups = Backups::default();
     let worker = service.workers.register("schedules", Pace::Every(EVERY));
@@ -85,7 +85,7 @@ async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> 
     failed.map_or(Ok(()), Err)
 }
 
-/// The time for which a schedule is to run now, if it is.
+/// The scheduled time of the run that is due now, if any.
 fn due(schedule: &ScheduleRecord, now: Nanos) -> Option<Nanos> {
     if schedule.wanted {
         return Some(now);
@@ -101,7 +101,7 @@ fn is_far_ahead(time: Nanos, now: Nanos) -> bool {
     time.0.saturating_sub(now.0) > 3_600 * 1_000_000_000
 }
 
-/// Which of its own snapshots, each with its time, a schedule does not keep when it takes another one now.
+/// The snapshots among `own` that the retention rule drops when the schedule takes another one at `now`.
 fn not_kept(keep: &str, mut own: Vec<(Version, Nanos)>, now: Nanos) -> Result<Vec<Version>> {
     // Snapshots that were taken while the clocks were ahead are kept, and do not displace others.
     own.retain(|(_, at)| !is_far_ahead(*at, now));
@@ -162,7 +162,7 @@ fn last_multiple(len: i64, zone: &TimeZone, now: Timestamp) -> Option<Timestamp>
     })
 }
 
-/// Refuses what would run more often than once a minute, or never.
+/// Refuses a schedule that would run more than once a minute, or never.
 fn check_when(when: &When) -> Result<()> {
     let refuse = |text: String| Err(Error::new(Code::Invalid, text));
     match when {
@@ -185,7 +185,7 @@ fn check_when(when: &When) -> Result<()> {
     }
 }
 
-/// The name of a snapshot that is taken for a time.
+/// The name of the snapshot for a scheduled time.
 fn name(ran_for: Nanos) -> Vec<u8> {
     let (seconds, _) = ran_for.parts();
     let at = Timestamp::from_second(seconds).unwrap_or_default();
@@ -203,7 +203,7 @@ fn taken_at(at: Version, name: &[u8]) -> Nanos {
 }
 
 impl ShardService {
-    /// Refuses a plan that means nothing, before it is agreed on.
+    /// Validates the plan of a new schedule before it is proposed.
     pub(in crate::serve) fn check_plan(&self, op: &Op) -> Result<()> {
         let Op::AddSchedule { plan, .. } = op else {
             return Ok(());
@@ -257,7 +257,7 @@ impl ShardService {
         })
     }
 
-    /// What people are to know of schedules.
+    /// Warnings for operators about schedules that have failed or whose time zone is unknown.
     pub(in crate::serve) fn failed_schedules(&self) -> Result<Vec<String>> {
         let mut failed: Vec<String> = Vec::new();
         for (dir, _, schedule) in schedules(&*self.kv, None)? {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_missed_is_made_up_once() {
+    fn missed_runs_are_caught_up_once() {
         for when in [When::Every(3_600), When::Cron("0 * * * *".into())] {
             let mut schedule = schedule(when, "2026-11-20T10:00:00Z");
             assert_eq!(due(&schedule, at("2026-11-20T10:59:59Z")), None);
@@ -381,11 +381,11 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_wrong_for_a_while_neither_ends_schedules_nor_their_snapshots() {
+    fn a_temporarily_wrong_clock_neither_stops_schedules_nor_deletes_snapshots() {
         let mut schedule = schedule(When::Every(3_600), "2031-01-01T00:00:00Z");
         let now = at("2026-11-20T15:20:00Z");
         assert_eq!(due(&schedule, now), Some(at("2026-11-20T15:00:00Z")));
-        // One that is a little behind does not run it twice.
+        // A clock that is slightly behind does not repeat a run.
         schedule.ran_for = at("2026-11-20T16:00:00Z");
         assert_eq!(due(&schedule, now), None);
         let taken = |times: [&str; 3]| {
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cron_expression_is_told_from_nonsense() {
+    fn cron_expressions_are_validated() {
         let now = at("2026-11-20T10:00:00Z");
         let last = |text: &str| last_before(&When::Cron(text.into()), &TimeZone::UTC, now);
         assert_eq!(

@@ -61,7 +61,7 @@ impl World {
         assert_eq!(since, Some(Changes::default()));
     }
 
-    /// A request that runs; whether its asker still has to wait.
+    /// Applies a mutation. Returns its receiver if the reply still has to wait.
     fn run(
         &mut self,
         watch: Option<InvalidationStreamId>,
@@ -76,14 +76,14 @@ impl World {
 }
 
 #[test]
-fn a_change_waits_until_all_who_had_it_cached_were_told_or_are_gone() {
+fn a_mutation_waits_until_all_caching_clients_acknowledge_or_disconnect() {
     let mut world = World::new();
     let [one, two, other] = [(); 3].map(|()| world.open());
     world.show(one, &[inode(7), shown("a")]);
     world.show(two, &[inode(7)]);
     world.show(other, &[inode(8), shown("b")]);
     let told = world.run(None, 1, &[Touched::Inode(InodeId(7)), name("a")]);
-    let told = told.expect("two are to be told");
+    let told = told.expect("two clients need invalidations");
     let (number, changes) = changed(world.watches.next(one, world.now));
     let expected = Changes {
         inodes: vec![InodeId(7)],
@@ -93,16 +93,16 @@ fn a_change_waits_until_all_who_had_it_cached_were_told_or_are_gone() {
     assert_eq!(world.watches.next(other, world.now), Some(None));
     let reply = PushReply::Told(number);
     assert!(world.watches.handle_reply(one, reply, world.now));
-    assert!(told.has_changed().is_ok(), "the other was not told");
+    assert!(told.has_changed().is_ok(), "one ack is outstanding");
     world.watches.end(two);
     assert!(told.has_changed().is_err());
-    // Who was told asks again, or is not told any more.
+    // After an invalidation, a client gets no further ones until it reads the item again.
     let again = world.run(None, 2, &[Touched::Inode(InodeId(7)), name("a")]);
     assert!(again.is_none());
 }
 
 #[test]
-fn who_makes_a_change_hears_of_it_with_the_answer_alone() {
+fn the_requesting_client_gets_its_invalidations_only_in_the_reply() {
     let mut world = World::new();
     let own = world.open();
     world.show(own, &[inode(7), shown("a")]);
@@ -113,19 +113,19 @@ fn who_makes_a_change_hears_of_it_with_the_answer_alone() {
     assert_eq!(watched.here.inodes, [InodeId(7)]);
     assert_eq!(watched.here.names, [(DIR, b"a".to_vec())]);
     assert!(watched.since.is_empty());
-    // What the answer showed is of interest again.
+    // The items in the reply become interests again.
     assert!(world.run(None, 2, &[Touched::Inode(InodeId(7))]).is_some());
 }
 
 #[test]
-fn who_changes_what_another_changes_as_well_waits_until_that_one_knows() {
+fn a_mutation_waits_for_a_client_that_is_changing_the_same_item() {
     let mut world = World::new();
     let own = world.open();
     let touched = [Touched::Inode(InodeId(7)), name("a")];
     world.show(own, &[inode(7), shown("a")]);
     assert!(world.run(Some(own), 1, &touched).is_none());
-    // It has not heard of its own change yet, and would believe what was before.
-    let told = world.run(None, 2, &touched).expect("it is to be told");
+    // The client has not received the reply to its own mutation, and still uses the old entries.
+    let told = world.run(None, 2, &touched).expect("must invalidate");
     let watched = world.watches.finish(request(1), &[inode(7)]).unwrap();
     assert_eq!(watched.since.inodes, [InodeId(7)]);
     let (number, _) = changed(world.watches.next(own, world.now));
@@ -140,14 +140,14 @@ fn who_changes_what_another_changes_as_well_waits_until_that_one_knows() {
 }
 
 #[test]
-fn a_second_change_waits_for_who_is_being_told_of_the_first() {
+fn a_second_mutation_waits_for_a_client_that_has_not_acknowledged_the_first() {
     let mut world = World::new();
     let watch = world.open();
     world.show(watch, &[inode(7)]);
     let touched = [Touched::Inode(InodeId(7))];
     let first = world.run(None, 1, &touched).unwrap();
     let (number, _) = changed(world.watches.next(watch, world.now));
-    let second = world.run(None, 2, &touched).expect("it still believes it");
+    let second = world.run(None, 2, &touched).expect("it is still cached");
     let told = |number| PushReply::Told(number);
     assert!(world.watches.handle_reply(watch, told(number), world.now));
     assert!(first.has_changed().is_err() && second.has_changed().is_ok());
@@ -159,7 +159,7 @@ fn a_second_change_waits_for_who_is_being_told_of_the_first() {
 }
 
 #[test]
-fn what_changes_while_it_is_read_is_told_with_the_answer() {
+fn items_that_change_during_a_read_are_listed_in_its_reply() {
     let mut world = World::new();
     let watch = world.open();
     let point = world.watches.point();
@@ -167,7 +167,7 @@ fn what_changes_while_it_is_read_is_told_with_the_answer() {
     let things = [inode(7), inode(8)];
     let since = world.watches.handle_shown(watch, point, &things);
     assert_eq!(since.unwrap().inodes, [InodeId(7)]);
-    // So much has changed that nobody knows.
+    // The list of recent changes overflows, so every item counts as changed.
     let many: Vec<Touched> = (100..100 + RECENT_MAX as u64)
         .map(|number| Touched::Inode(InodeId(number)))
         .collect();
@@ -177,7 +177,7 @@ fn what_changes_while_it_is_read_is_told_with_the_answer() {
 }
 
 #[test]
-fn a_request_that_is_asked_again_waits_as_well_and_one_that_ran_elsewhere_is_of_unknown_effect() {
+fn a_concurrent_retry_also_waits_and_a_cached_reply_has_unknown_changes() {
     let mut world = World::new();
     let [own, other] = [(); 2].map(|()| world.open());
     world.show(other, &[inode(7)]);
@@ -188,14 +188,14 @@ fn a_request_that_is_asked_again_waits_as_well_and_one_that_ran_elsewhere_is_of_
     assert!(world.watches.finish(request(1), &[]).is_some());
     assert!(world.watches.finish(request(1), &[]).is_some());
     assert!(world.watches.in_flight.is_empty());
-    // Answered from what is kept.
+    // A retry that is answered from the reply cache.
     world.watches.begin(Some(own), request(1));
     assert!(world.watches.told(request(1)).is_none());
     assert_eq!(world.watches.finish(request(1), &[]), None);
 }
 
 #[test]
-fn a_watch_that_is_asked_and_does_not_say_that_it_was_told_ends() {
+fn a_stream_that_pings_but_does_not_acknowledge_times_out() {
     let mut world = World::new();
     let watch = world.open();
     world.show(watch, &[inode(7)]);
@@ -213,41 +213,41 @@ fn a_watch_that_is_asked_and_does_not_say_that_it_was_told_ends() {
 }
 
 #[test]
-fn interests_are_bounded_and_go_with_their_watch() {
+fn interests_are_bounded_and_end_with_their_stream() {
     let mut world = World::new();
     let [kept, greedy] = [(); 2].map(|()| world.open());
     world.show(kept, &[inode(1)]);
     let things: Vec<Shown<'_>> = (0..=WATCHED_MAX as u64).map(inode).collect();
     let point = world.watches.point();
     let refused = world.watches.handle_shown(greedy, point, &things);
-    assert_eq!(refused, None, "it is to drop all");
+    assert_eq!(refused, None, "the client must drop its cache");
     assert_eq!((world.watches.live, world.watches.interests.len()), (1, 1));
     let shown = world.watches.handle_shown(greedy, point, &things[..1]);
     assert_eq!(shown, None);
 }
 
 #[test]
-fn a_change_waits_while_clients_may_believe_the_last_leader() {
+fn a_mutation_waits_until_the_previous_leaders_cache_leases_expire() {
     let mut world = World::new();
     world.watches.handle_lead();
     assert!(
         world.run(None, 1, &[]).is_none(),
-        "nobody can have it cached"
+        "no cacheable item changed"
     );
     let told = world.run(None, 2, &[Touched::Inode(InodeId(7))]);
-    let told = told.expect("anybody may have it cached");
-    // It ran under the last leader, and is asked for again.
+    let told = told.expect("any client may have it cached");
+    // The retry of a mutation that the previous leader applied.
     world.watches.begin(None, request(4));
     let again = world.watches.told(request(4)).unwrap();
     world.watches.handle_last_leader_over();
-    assert!(told.has_changed().is_err(), "nobody is waited for");
+    assert!(told.has_changed().is_err(), "the wait is over");
     assert!(again.has_changed().is_err());
     assert!(world.watches.told(request(4)).is_none());
     assert!(world.run(None, 3, &[Touched::Inode(InodeId(7))]).is_none());
 }
 
 #[test]
-fn access_times_are_told_to_all_but_who_has_read() {
+fn an_access_time_change_notifies_all_clients_but_the_reader() {
     let mut world = World::new();
     let [reader, other] = [(); 2].map(|()| world.open());
     world.show(reader, &[inode(7)]);
@@ -259,15 +259,15 @@ fn access_times_are_told_to_all_but_who_has_read() {
     assert_eq!(world.watches.next(reader, world.now), Some(None));
     let (_, changes) = changed(world.watches.next(other, world.now));
     assert_eq!(changes.inodes, [InodeId(7)]);
-    // An answer that was made before shows the old time.
+    // A reply that was built earlier has the old access time.
     let since = world.watches.handle_shown(other, before, &[inode(7)]);
     assert_eq!(since.unwrap().inodes, [InodeId(7)]);
-    // The reader's interest has stayed.
+    // The reader keeps its interest.
     assert!(world.run(None, 1, &[Touched::Inode(InodeId(7))]).is_some());
 }
 
 #[test]
-fn a_request_is_asked_again_while_an_earlier_attempt_is_under_way() {
+fn a_retry_is_detected_while_an_earlier_attempt_is_in_flight() {
     let mut world = World::new();
     world.watches.begin(None, request(1));
     assert!(!world.watches.is_asked_again(request(1)));
@@ -278,11 +278,11 @@ fn a_request_is_asked_again_while_an_earlier_attempt_is_under_way() {
 }
 
 #[test]
-fn who_has_not_heard_of_all_changes_keeps_no_attributes_of_directories() {
+fn directory_attributes_are_not_cached_while_invalidations_are_outstanding() {
     let mut world = World::new();
     let watch = world.open();
     world.show(watch, &[shown("a")]);
-    world.run(None, 1, &[name("a")]).expect("it is to be told");
+    world.run(None, 1, &[name("a")]).expect("must invalidate");
     let attr = |kind| {
         let (owner, group) = (Uid(0), Gid(0));
         let record = InodeRecord::new(kind, 0o700, owner, group, Version(1), Nanos(0));

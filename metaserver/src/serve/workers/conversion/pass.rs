@@ -135,7 +135,7 @@ impl Converter {
         Ok(then)
     }
 
-    /// Scans the whole shard. Adds the due and the waiting data to `pass`, and publishes what is skipped.
+    /// Scans the whole shard. Adds the due and the waiting data to `pass`, and publishes the totals of skipped data.
     async fn count(&self, selector: &Selector<'_>, pass: &mut PassRecord) -> Result<()> {
         let is_concerned = blocking(|| selector.concerns(&*self.service.kv))?;
         let (mut next, mut skipped) = (is_concerned.then(Position::default), Skipped::default());

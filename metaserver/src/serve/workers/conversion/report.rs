@@ -1,4 +1,4 @@
-//! What a shard's leader reports about conversion: its totals, the data that it skips, and the metrics.
+//! A shard leader's reports about conversion: its totals, the data that it skips, and the metrics.
 
 use super::{erasure_pools, has_erasure_pool};
 use crate::serve::ShardService;

@@ -125,7 +125,7 @@ impl ShardService {
     pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
         self.check_not_held("purging")?;
         if self.clock.is_in_doubt() {
-            // Every purge also ends the undelete periods that are over at its time.
+            // A purge also expires undelete periods by its timestamp, so a wrong clock could destroy restorable files.
             let text = format!(
                 "shard {} cannot purge while its clock is in doubt",
                 self.shard()

@@ -22,7 +22,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
-/// A pressure ends unless shard 0 repeats it within this time.
+/// A shard forgets the space pressure unless shard 0 announces it again within this time.
 const PRESSURE_LASTS: Duration = Duration::from_secs(15);
 
 /// The longest grace periods below the two watermarks. A reader that is slower fetches the extents again.
@@ -41,7 +41,7 @@ pub(super) struct ReclaimState {
     pressure: Option<(Pressure, Instant)>,
     /// When a client that relies on the grace period last read from this shard.
     older_reader_at: Option<Instant>,
-    /// In shard 0: when space was last on its way back to disks that are nearly full.
+    /// In shard 0: when space was last being reclaimed for nearly full disks.
     reclaiming_at: Option<Instant>,
 }
 

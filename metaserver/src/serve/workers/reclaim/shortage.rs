@@ -61,7 +61,7 @@ impl ShardService {
         if backlog >= AWAITED_MIN {
             self.reclaim_state().reclaiming_at = Some(begun);
         }
-        // Without every shard's backlog, only time tells when purged bytes have left.
+        // If a shard's backlog is unknown, assume the longest delay until purged bytes are freed.
         let within = match is_complete {
             true => MEASURED_WITHIN,
             false => self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace,
