@@ -49,7 +49,7 @@ async fn main() {
     let cluster = Cluster::bare_in(build_folder()).await.with(3).await;
     let mut client = cluster.client("bench");
     client.capacity = CHUNK_LEN as u32;
-    // The first one warms up: connections, buffers, the path's MTU.
+    // Warm up the connections, the buffers and path MTU discovery.
     client.write(ChunkId(1), &data).await.unwrap();
 
     let (began, cpu) = (Instant::now(), cpu_seconds());
@@ -89,7 +89,7 @@ async fn main() {
     small(&cluster, 32, Duration::from_secs(4)).await;
 }
 
-/// One disk, without any network.
+/// Measures writes to one disk, without the network.
 async fn plain_disk(data: &Bytes, chunks: u64) {
     let dir = tempfile::tempdir_in(build_folder()).unwrap();
     let identity = DiskIdentity {
@@ -118,7 +118,7 @@ async fn plain_disk(data: &Bytes, chunks: u64) {
     );
 }
 
-/// Small chunks of 4 KiB by many clients at once.
+/// Measures concurrent writes of 4 KiB chunks by many clients.
 async fn small(cluster: &Cluster, clients: u64, so_long: Duration) {
     let (began, cpu) = (Instant::now(), cpu_seconds());
     let mut writers = tokio::task::JoinSet::new();

@@ -28,16 +28,16 @@ pub const DEFAULT_PORT: u16 = 7420;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DataserverConfig {
-    /// The UDP address that it serves at.
+    /// The UDP address to listen on.
     #[serde(default = "default_listen", deserialize_with = "values::listen")]
     pub listen: SocketAddr,
-    /// `host:port` at which clients and other servers reach it; without it, `listen`, with the
-    /// machine's name where that is every address.
+    /// The `host:port` at which clients and other servers reach this dataserver. Defaults to `listen`, with the
+    /// hostname in place of a wildcard address.
     #[serde(default)]
     pub advertise: Option<String>,
     /// The metaservers and their addresses (`host:port`).
     pub metaservers: Vec<(ServerId, String)>,
-    /// The failure domain: no two copies of a chunk are in one host. The host's name unless said otherwise.
+    /// The failure domain: placement puts the replicas of a chunk on different hosts. Defaults to the hostname.
     #[serde(default)]
     pub host: Option<String>,
     /// The rack of the host.
@@ -48,13 +48,13 @@ pub struct DataserverConfig {
     pub zone: String,
     /// The data directories.
     pub disks: Vec<DiskConfig>,
-    /// Write past the page cache.
+    /// Whether writes bypass the page cache.
     #[serde(default = "yes")]
     pub direct_io: bool,
-    /// Paths whose former disk is gone for good: the empty directory there becomes a new disk.
+    /// Paths whose previous disk is permanently lost. An empty directory there is formatted as a new disk.
     #[serde(default)]
     pub replace_disk: Vec<PathBuf>,
-    /// Each disk looks this often for chunks that the metaserver does not know.
+    /// The interval between a disk's scans for chunks that the metaservers do not know.
     #[serde(default = "default_collect_every_seconds")]
     pub collect_every_seconds: u64,
 }
@@ -120,7 +120,7 @@ fn default_listen() -> SocketAddr {
     (std::net::Ipv6Addr::UNSPECIFIED, DEFAULT_PORT).into()
 }
 
-/// Writes that were never committed are rare: a client died.
+/// Hourly is enough, because uncommitted chunks are rare: they are left by clients that crashed.
 fn default_collect_every_seconds() -> u64 {
     3_600
 }
@@ -130,10 +130,10 @@ fn yes() -> bool {
 }
 
 impl DataserverConfig {
-    /// Finds what can not work before anything is touched.
+    /// Validates the configuration without accessing any disk.
     ///
     /// # Errors
-    /// `Configuration`, with what to change; begins with the key.
+    /// `Configuration`, with a text that begins with the key and says what to change.
     pub fn check(&self) -> Result<()> {
         let refuse = |text: String| Err(Error::new(Code::Configuration, text));
         if self.metaservers.is_empty() {
@@ -149,7 +149,7 @@ impl DataserverConfig {
             values::check_label("host", host)?;
         }
         for (key, label) in [("rack", &self.rack), ("zone", &self.zone)] {
-            // Without one, all hosts are in one.
+            // An empty label is valid: all hosts without one share a rack or zone.
             if !label.is_empty() {
                 values::check_label(key, label)?;
             }
@@ -198,7 +198,7 @@ impl DataserverConfig {
         self.host.clone().unwrap_or_else(name)
     }
 
-    /// What others are told to dial, when it listens at `local`.
+    /// The address that peers should connect to when this dataserver listens on `local`.
     pub fn advertised(&self, local: SocketAddr) -> String {
         match &self.advertise {
             Some(address) => address.clone(),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_work_is_refused_with_the_remedy() {
+    fn an_invalid_configuration_is_refused_with_the_remedy() {
         assert_eq!(config().check(), Ok(()));
         let mut bad = [(); 12].map(|()| config());
         bad[0].metaservers.clear();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_can_not_be_dialled_is_not_told_to_others() {
+    fn a_wildcard_address_is_not_advertised() {
         let told = config().advertised("0.0.0.0:99".parse().unwrap());
         assert!(told.ends_with(":99") && !told.starts_with("0.0.0.0"));
         assert_eq!(

@@ -40,11 +40,11 @@ const GAP_MAX: u32 = BLOCK_LEN as u32;
 /// The longest read that fits in one message after rounding to whole blocks.
 const READ_LEN_MAX: u32 = SMALL_READ_LEN_MAX - 2 * BLOCK_LEN as u32;
 
-/// Answers a [`DataRequest::Merge`]: the chunk is durable on our disk, and can be read there.
+/// Answers a [`DataRequest::Merge`] once the new chunk is durable and readable on the local disk.
 ///
 /// # Errors
-/// `WrongRole` for others than metaservers; `OldMap` if the group's epoch is another; `NotMember`; `NoLease`; `Overloaded`;
-/// `Malformed` for a chunk that can not be; that of the last source of a part that can not be read; those of the disk.
+/// `WrongRole` unless the caller is a metaserver; `OldMap` if the group's epoch has changed; `NotMember`; `NoLease`;
+/// `Overloaded`; `Malformed` for invalid parts; the last source's error if a part cannot be read; those of the disk.
 pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Result<DataReply> {
     if !matches!(caller, Caller::Metaserver(_)) {
         let text = "only a metaserver may request extent merging";
@@ -90,7 +90,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
         at += data_len;
         writer.append(pieces, &crcs).await?;
     }
-    // It syncs and reads back.
+    // The seal syncs the chunk and reads it back, so it is durable before this disk signs for it.
     writer.seal(len, crc).await?;
     let durable = Durable {
         pool,
@@ -104,7 +104,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     Ok(DataReply::Merged { len, crc, word })
 }
 
-/// The length of a chunk of these parts.
+/// Validates the parts, and returns their total length.
 pub fn checked_len(parts: &[MergePart]) -> Result<u32> {
     let fits = |part: &MergePart| match part {
         MergePart::Chunk { offset, len, .. } => {
@@ -115,7 +115,7 @@ pub fn checked_len(parts: &[MergePart]) -> Result<u32> {
         }
         MergePart::Inline(bytes) => !bytes.is_empty(),
     };
-    // There are no more than a message has room for.
+    // The sum cannot overflow, because the message size limits the number of parts.
     let len: u64 = parts.iter().map(MergePart::len).sum();
     match u32::try_from(len) {
         Ok(len) if len > 0 && len <= CHUNK_LEN_MAX && parts.iter().all(fits) => Ok(len),
@@ -144,7 +144,7 @@ fn next_batch(parts: &mut VecDeque<MergePart>) -> Vec<MergePart> {
     batch
 }
 
-/// The first `at` bytes of a part, and the others.
+/// Splits a part after its first `at` bytes.
 fn split(part: MergePart, at: u32) -> (MergePart, MergePart) {
     match part {
         MergePart::Inline(mut bytes) => {
@@ -279,7 +279,7 @@ fn is_coded(map: &ClusterMap, pool: PoolId) -> bool {
         .is_ok_and(|pool| pool.redundancy.scheme().is_some())
 }
 
-/// Reads a range from any disk that has it. Our own replicas come first.
+/// Reads a range from any disk that has it, preferring local replicas.
 async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> Result<Bytes> {
     let map = node.membership.map();
     let (_, row) = map.locate(wanted.pool, wanted.chunk)?;
@@ -361,7 +361,7 @@ async fn read_from(
     Ok(data.slice(found..found + len as usize))
 }
 
-/// Tells a disk that what it gave is wrong.
+/// Asks a disk that returned corrupt data to verify its replica.
 async fn report(
     node: &Node,
     map: &ClusterMap,
@@ -410,7 +410,7 @@ mod tests {
         (number * 31 + u64::from(offset) * 7 + u64::from(offset >> 8)) as u8
     }
 
-    /// The bytes of some parts, as they should be.
+    /// The expected contents of the parts.
     fn bytes(parts: &[MergePart]) -> Vec<u8> {
         let of = |part: &MergePart| match part {
             MergePart::Inline(bytes) => bytes.to_vec(),
@@ -423,7 +423,7 @@ mod tests {
         parts.iter().flat_map(of).collect()
     }
 
-    /// The same bytes by way of batches and reads.
+    /// The contents as assembled from batches and reads, and the number of reads.
     fn gathered(parts: Vec<MergePart>) -> (Vec<u8>, usize) {
         let (mut all, mut count) = (Vec::new(), 0);
         let mut parts = VecDeque::from(parts);
@@ -456,8 +456,8 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_over_in_small_pieces_is_read_in_few() {
-        // Pages 4 KiB long, each 60 KiB, in a chunk of 4 MiB.
+    fn a_chunk_with_many_small_overwrites_needs_few_reads() {
+        // A 4 MiB chunk in which the first 4 KiB of every 64 KiB were overwritten.
         let mut parts = Vec::new();
         for page in 0..64 {
             parts.push(chunk(100 + u64::from(page), 0, 4 << 10));
@@ -473,7 +473,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
 
         #[test]
-        fn each_byte_comes_to_its_place(
+        fn each_byte_is_gathered_at_its_offset(
             parts in proptest::collection::vec((0u64..4, 0u32..700_000, 1u32..500_000), 1..12)
         ) {
             let of = |(kind, offset, len): (u64, u32, u32)| match kind {
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_can_not_be_is_refused() {
+    fn invalid_parts_are_refused() {
         let most = CHUNK_LEN_MAX;
         assert_eq!(checked_len(&[chunk(1, 0, most)]).unwrap(), most);
         for parts in [

@@ -46,7 +46,7 @@ impl Metaservers {
         metaservers
     }
 
-    /// What is known of restores of the metadata.
+    /// The state that tracks restores of the metadata.
     pub(crate) fn follower(&self) -> &Follower {
         &self.follower
     }

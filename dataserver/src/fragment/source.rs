@@ -58,8 +58,8 @@ pub struct GroupSource<'a> {
 }
 
 impl<'a> GroupSource<'a> {
-    /// Seeks each fragment on the member at its position, and on other disks that may still have it. This dataserver
-    /// must have a member or a holder of the group.
+    /// Creates a source that looks for each fragment on the member at its position, and on other disks that may still
+    /// have it. This dataserver must have a member or a holder of the group.
     ///
     /// # Errors
     /// `Malformed` for a replicated pool; those of [`ClusterMap::locate`].
@@ -147,7 +147,7 @@ fn member_at(row: &Row, index: FragmentIndex) -> Option<DiskId> {
     Some(member.disk)
 }
 
-/// The disk that should have every fragment with this index: the complete member, or its predecessor while it fills.
+/// The disk that should have every fragment with this index: the complete member, or its predecessor during backfill.
 fn keeper(row: &Row, index: FragmentIndex) -> Option<DiskId> {
     let member = row.members.get(index.position())?.as_ref()?;
     match member.state {
@@ -171,7 +171,7 @@ fn candidates(row: &Row, index: FragmentIndex) -> Vec<DiskId> {
 }
 
 impl FragmentSource for GroupSource<'_> {
-    /// Fails with the first error that may pass. A disk that is out and does not answer counts as lacking the fragment.
+    /// Prefers the first transient error. A disk that is out and does not respond counts as lacking the fragment.
     async fn fetch(&self, index: FragmentIndex, offset: u32, len: u32) -> Result<Fetched> {
         let mut failures = Vec::new();
         for disk in self.disks(index) {

@@ -114,8 +114,8 @@ async fn send_frames(
 /// Serves a `WriteFragment` stream after its header, and returns the reply.
 ///
 /// # Errors
-/// `WrongRole` for others than dataservers; `Overloaded`; `Malformed` or `DamagedOnTheWay` unless the announced bytes
-/// arrive; those of [`store`].
+/// `WrongRole` unless the caller is a dataserver; `Overloaded`; `Malformed` or `DamagedOnTheWay` unless the announced
+/// bytes arrive; those of [`store`].
 pub async fn receive(
     node: &Node,
     caller: Caller,
@@ -192,7 +192,8 @@ async fn begin(node: &Node, header: &WriteFragment) -> Result<(CopyWriter, Reser
 async fn finish(node: &Node, header: &WriteFragment, writer: CopyWriter) -> Result<MemberMac> {
     let durable = &header.fragment;
     in_time(SEAL_TIMEOUT, writer.seal(durable.len, durable.crc)).await?;
-    // The lease may have ended or the members changed meanwhile, and a backfill may already have passed this chunk.
+    // Recheck the lease and the epoch after the sync. If the members have changed, a backfill may already have passed
+    // this chunk, so this disk must not sign for it.
     let key = node
         .membership
         .standing(durable.pool, durable.chunk, durable.epoch)?;

@@ -24,13 +24,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How often a disk asks for due chunks. Writers may be waiting for their deletion, so after each one it asks more
-/// often for a while.
+/// How often a disk polls for chunks that are ready to delete. Writers may be waiting for the space, so the disk polls
+/// more often for a while after each deletion.
 const DUE_EVERY: Duration = Duration::from_secs(2);
 const BUSY_EVERY: Duration = Duration::from_millis(200);
 const BUSY_FOR: Duration = Duration::from_secs(10);
 
-/// How often a disk continues its scan, and tidies up without having deleted anything.
+/// How often a disk continues its scan, and expires its trash and compacts even if it has deleted nothing.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// A disk's first pass begins within this time after startup, so that the cluster's disks do not
@@ -47,8 +47,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Chunks with their pools.
 type Chunks = Vec<(PoolId, ChunkId)>;
 
-/// Collects on one disk and keeps it tidy until it is cancelled; what it has begun on the disk then is finished when this
-/// returns. The metaservers may be silent for long meanwhile: room is made all the same.
+/// Runs garbage collection, trash expiry and compaction on one disk until cancelled. Disk operations in progress finish
+/// before this returns. Trash expiry and compaction free space even while the metaservers are unreachable.
 pub async fn run(
     node: Arc<Node>,
     disk: Disk,
@@ -142,7 +142,7 @@ async fn collect(
     }
 }
 
-/// Work on a disk, on a thread for such work; finished though nobody waits any more.
+/// Runs `work` on a blocking thread. It runs to completion even if the future is dropped.
 async fn blocking<T: Send + 'static>(
     disk: &Disk,
     work: impl FnOnce(Disk) -> Result<T> + Send + 'static,
@@ -159,7 +159,7 @@ struct Collector {
     disk: Disk,
     metaservers: Metaservers,
     schedule: Schedule,
-    /// Why a chunk could not be deleted, the first one of this round: the others went.
+    /// The first error from deleting a chunk in this round. It does not stop the deletion of other chunks.
     not_deleted: Option<Error>,
     /// When a due chunk was last deleted.
     deleted_at: Option<Instant>,
@@ -180,7 +180,8 @@ impl Collector {
         deleted.and(asked).and(not_deleted)
     }
 
-    /// Deletes what is due, and says so. What the disk does not have counts as deleted.
+    /// Deletes the chunks that are ready to delete, and reports them. A chunk that is not on the disk counts as
+    /// deleted.
     async fn delete_due(&mut self) -> Result<()> {
         let mut from = None;
         loop {
@@ -191,7 +192,7 @@ impl Collector {
                 if !chunks.is_empty() {
                     self.deleted_at = Some(Instant::now());
                 }
-                // After the moves to the trash: what is said to be gone may be forgotten.
+                // Report only after the moves to the trash, because the metaservers may then drop the pending deletes.
                 self.call(MetaBody::Gone { disk, chunks }).await?;
             }
             from = next;
@@ -201,7 +202,7 @@ impl Collector {
         }
     }
 
-    /// Goes on with the pass over what the disk has, if it is time.
+    /// Continues the scan of the disk's chunks, if one is in progress or due.
     async fn ask(&mut self) -> Result<()> {
         let space = blocking(&self.disk, |disk| disk.space()).await?;
         if space.free < kept_from_clients(space.total) + u64::from(CHUNK_LEN_MAX) {
@@ -241,7 +242,7 @@ impl Collector {
             }
             let mut all = Vec::new();
             for (pool, pg_count) in pools {
-                // Of a bad copy there may be nothing but its mark.
+                // A bad replica may exist only as a quarantine marker.
                 let bad = disk.bad_copies().into_iter();
                 let bad = bad.filter(|name| name.pool == pool);
                 let mut groups = BTreeSet::from_iter(disk.groups(pool, pg_count)?);
@@ -253,7 +254,8 @@ impl Collector {
         .await
     }
 
-    /// Tells the metaservers of a page of a group, and deletes what they want deleted; where the next page begins.
+    /// Reports one page of a group's chunks to the metaservers, and deletes those that they name in the reply. Returns
+    /// the start of the next page.
     async fn ask_page(
         &mut self,
         (pool, pg): Group,
@@ -281,11 +283,11 @@ impl Collector {
         Ok(page.next)
     }
 
-    /// Moves chunks and all their fragments to the trash, and returns those that are gone. One that is being written or
-    /// replaced stays for another time, and so does one that cannot be moved.
+    /// Moves chunks and all their fragments to the trash, and returns those that are no longer on the disk. A chunk
+    /// that is being written or replaced, or cannot be moved, is left for a later round.
     async fn delete(&mut self, chunks: Chunks) -> Result<Chunks> {
         let id = self.id;
-        // Before it is deleted here: else repair might fetch it once more from who still has it.
+        // Record the pending deletes first, or repair could fetch a deleted chunk from a disk that still has it.
         self.node.doomed.note(&chunks);
         let map = self.node.membership.map();
         let deleting = blocking(&self.disk, move |disk| {
@@ -319,7 +321,7 @@ impl Collector {
         Ok(gone)
     }
 
-    /// Asks whichever metaserver leads.
+    /// Sends a request to the leader.
     async fn call(&mut self, body: MetaBody) -> Result<(Chunks, Option<(PoolId, ChunkId)>)> {
         let asking = self.metaservers.call(body, ANSWER_WAIT);
         let stopping = || Err(Error::new(Code::Stopping, "the dataserver is stopping"));

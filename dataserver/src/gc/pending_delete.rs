@@ -26,7 +26,7 @@ impl PendingDeletes {
         lock(&self.0)
     }
 
-    /// These are doomed.
+    /// Records that these chunks are pending delete.
     pub fn note(&self, chunks: &[(PoolId, ChunkId)]) {
         let mut state = self.lock();
         for chunk in chunks {
@@ -46,7 +46,7 @@ impl PendingDeletes {
         *self.lock() = State::default();
     }
 
-    /// Whether a chunk is known to be doomed.
+    /// Whether a chunk is known to be pending delete.
     pub fn contains(&self, pool: PoolId, chunk: ChunkId) -> bool {
         self.lock().chunks.contains(&(pool, chunk))
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_ones_are_remembered() {
+    fn the_most_recent_pending_deletes_are_remembered() {
         let doomed = PendingDeletes::default();
         let pool = PoolId(1);
         for chunk in 0..=REMEMBERED_MAX as u64 {

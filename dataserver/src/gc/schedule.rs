@@ -33,11 +33,11 @@ struct Pass {
 /// The next step of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing.
+    /// Nothing is due.
     Wait,
     /// List the groups of the disk.
     Begin,
-    /// Ask about a page of a group.
+    /// Report one page of a group's chunks to the metaservers.
     Ask {
         /// Its pool.
         pool: PoolId,
@@ -49,7 +49,7 @@ pub enum Step {
 }
 
 impl Schedule {
-    /// The first pass begins at `first_at`, and each later one so long after the end of the one before.
+    /// Schedules the first pass for `first_at`, and each later one for `every` after the previous one ends.
     pub fn new(every: Duration, first_at: Instant) -> Schedule {
         Schedule {
             every,
@@ -58,7 +58,7 @@ impl Schedule {
         }
     }
 
-    /// What is to be done at `now`.
+    /// The step to take at `now`.
     pub fn step(&self, now: Instant) -> Step {
         match &self.pass {
             None if now < self.next_at => Step::Wait,
@@ -74,7 +74,7 @@ impl Schedule {
         }
     }
 
-    /// The disk has these groups; `None` if there is no map yet, which says nothing: then it is asked again.
+    /// Starts a pass over the disk's groups. `None` means that there is no cluster map yet, and the pass remains due.
     pub fn handle_groups(&mut self, groups: Option<Vec<Group>>, now: Instant) {
         let Some(groups) = groups else {
             return;
@@ -86,7 +86,7 @@ impl Schedule {
         self.end_if_done(now);
     }
 
-    /// A page was dealt with; the next one of the group begins at `next`.
+    /// Records that a page is done. `next` is the start of the group's next page, if any.
     pub fn handle_asked(&mut self, next: Option<ChunkId>, now: Instant) {
         if let Some(pass) = &mut self.pass {
             pass.from = next;
@@ -97,7 +97,7 @@ impl Schedule {
         self.end_if_done(now);
     }
 
-    /// Something went wrong: the pass is over.
+    /// Aborts the pass after an error, and schedules a new one.
     pub fn handle_failed(&mut self, now: Instant) {
         self.pass = None;
         self.next_at = now + self.every.min(AGAIN_AFTER);

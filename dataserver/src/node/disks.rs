@@ -226,13 +226,13 @@ impl Disks {
 /// The result of probing a disk.
 #[derive(Clone, Debug)]
 pub struct DiskProbe {
-    /// What the metaserver is told, as if nobody shared its file system.
+    /// The report for the metaservers, before the capacity is divided among disks that share a file system.
     pub report: DiskReport,
-    /// Its file system.
+    /// The device id of the disk's file system.
     pub device: Option<u64>,
 }
 
-/// Looks at a disk. Blocks: asks the file system.
+/// Probes a disk. Blocks on the file system.
 pub fn probe_disk(disk: &Disk) -> DiskProbe {
     disk.measure_volume();
     DiskProbe {
@@ -242,7 +242,7 @@ pub fn probe_disk(disk: &Disk) -> DiskProbe {
 }
 
 impl DiskProbe {
-    /// What is told of a disk that has never answered.
+    /// A placeholder for a disk that has not completed a probe. Does no IO.
     pub fn silent(disk: &Disk) -> DiskProbe {
         DiskProbe {
             report: DiskReport {
@@ -264,7 +264,7 @@ impl DiskProbe {
     }
 }
 
-/// What the metaserver is told of a disk that is open. Blocks.
+/// Builds the report of an open disk for the metaservers. Blocks.
 pub fn report_of(disk: &Disk) -> DiskReport {
     let (space, failed) = match (disk.space(), disk.failure()) {
         (Ok(space), failure) => (Some(space), failure.map(str::to_owned)),
@@ -294,7 +294,7 @@ pub fn share_capacity(reports: &mut [DiskReport], paths: impl Iterator<Item = im
     );
 }
 
-/// The file system of a path; one that is not there yet will be in its parent's.
+/// The device id of a path, or of its nearest existing ancestor.
 fn device_of(path: &Path) -> Option<u64> {
     let found = path.ancestors().find_map(|path| path.metadata().ok());
     found.map(|metadata| metadata.dev())

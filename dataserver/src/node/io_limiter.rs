@@ -57,7 +57,8 @@ impl DiskIoLimiter {
         &self.refusals
     }
 
-    /// Does work on a disk, on a thread for blocking work; it is finished though nobody waits any more.
+    /// Waits for one of the disk's IO slots, and runs `work` on a blocking thread. Once started, the work runs to
+    /// completion even if the future is dropped.
     ///
     /// # Errors
     /// `Overloaded` if the disk does not answer in time; those of the work.
@@ -94,7 +95,8 @@ impl DiskIoLimiter {
         let queue_wait = if is_brief { REQUEST_WAIT } else { wait };
         let working = async {
             let turn = queue.admit(client, cost, queue_wait).await?;
-            // The turn ends with the work, not with whoever waits for it: there are no more threads than turns.
+            // The thread holds the slot until the work ends, even if the caller times out. The slots therefore bound
+            // the number of threads.
             let work = move || {
                 let _turn = turn;
                 work()
@@ -107,7 +109,7 @@ impl DiskIoLimiter {
     }
 }
 
-/// Waits for work that has its own thread, not longer than a turn may take; it is finished though nobody waits any more.
+/// Applies the disk operation timeout to work that runs on its own thread. A timeout does not cancel the work.
 ///
 /// # Errors
 /// `Overloaded` if the disk does not answer in time; those of the work.
@@ -136,7 +138,7 @@ mod tests {
     use std::sync::{Arc, mpsc};
 
     #[tokio::test]
-    async fn a_disk_that_hangs_keeps_nobody_from_another_and_has_so_many_threads() {
+    async fn a_hung_disk_uses_bounded_threads_and_blocks_no_other_disk() {
         let (bad, good) = (DiskId(1), DiskId(2));
         let turns = DiskIoLimiter::of([bad, good].into_iter());
         let (release, hanging) = mpsc::channel::<()>();
@@ -148,8 +150,8 @@ mod tests {
             let hung = turns.take_within(soon, bad, 1, hang).await;
             assert_eq!(hung.unwrap_err().code, Code::Overloaded);
         }
-        // It is not even begun.
-        let hopeless = turns.take_within(soon, bad, 1, || panic!("it has no turn"));
+        // Without a free slot, the work never starts.
+        let hopeless = turns.take_within(soon, bad, 1, || panic!("it has no slot"));
         let refused: Result<()> = hopeless.await;
         assert_eq!(refused.unwrap_err().code, Code::Overloaded);
         let long = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, watch};
 /// How long a write with a newer epoch waits for the matching cluster map.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
-/// Time since boot, suspends included: a machine that slept has lost its lease.
+/// Time since boot, including suspend, so that the lease also expires while the machine sleeps.
 pub fn boot_time() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(
@@ -31,12 +31,12 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A heartbeat that was sent at that time was answered.
+    /// Renews the lease after a reply to the heartbeat that was sent at `sent_at`.
     pub fn renew(&mut self, sent_at: Duration) {
         self.sent_at = self.sent_at.max(Some(sent_at));
     }
 
-    /// Whether writes may be taken or acknowledged.
+    /// Checks that the dataserver may accept and acknowledge writes at `now`.
     ///
     /// # Errors
     /// `NoLease`.
@@ -67,7 +67,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Knows nothing but its keys: takes no writes until a heartbeat was answered.
+    /// Starts with keys, but without a map or a lease. Writes are refused until a heartbeat succeeds.
     pub fn new(keys: Keys) -> Membership {
         Membership {
             map: watch::Sender::default(),
@@ -100,8 +100,10 @@ impl Membership {
             .cloned()
     }
 
-    /// Takes over what a heartbeat brought that was sent at `sent_at` (of [`boot_time`]). The map is complete
-    /// before the lease begins: with a lease and an old map, writes of an old epoch would be acknowledged.
+    /// Applies the reply to a heartbeat that was sent at `sent_at` (by [`boot_time`]).
+    ///
+    /// The new map is installed before the lease is renewed, under the map's lock. With a renewed lease and the old
+    /// map, the dataserver would acknowledge writes of a stale epoch.
     pub fn take_over(&self, map: Option<ClusterMap>, keys: Keys, sent_at: Duration) {
         *lock(&self.keys) = Arc::new(keys);
         self.map.send_modify(|ours| {
@@ -113,7 +115,7 @@ impl Membership {
         });
     }
 
-    /// The right to take writes.
+    /// Checks that this dataserver holds a write lease.
     ///
     /// # Errors
     /// `NoLease`.
@@ -122,7 +124,7 @@ impl Membership {
         lease.check(boot_time())
     }
 
-    /// Waits until the first heartbeat was answered; false if none was for so long.
+    /// Waits until this dataserver holds a write lease. Returns false if that takes longer than `so_long`.
     pub async fn wait_for_lease(&self, so_long: Duration) -> bool {
         let mut changes = self.map.subscribe();
         let held = tokio::time::timeout(so_long, async {
@@ -135,7 +137,8 @@ impl Membership {
         held.await.is_ok()
     }
 
-    /// The right to acknowledge a write of `epoch` now: the key to sign with.
+    /// Returns the receipt key if this dataserver may acknowledge a write of `epoch` now: it holds a lease, and the
+    /// chunk's group still has that epoch.
     ///
     /// # Errors
     /// `NoLease`; `OldMap` if the chunk's group has a newer epoch.
@@ -152,10 +155,10 @@ impl Membership {
         })
     }
 
-    /// A map in which the chunk's group has at least `epoch`: the newest, or the next to come.
+    /// Returns a map in which the chunk's group has at least `epoch`, waiting for a newer map if necessary.
     ///
     /// # Errors
-    /// `Overloaded` (later) if the metaserver did not give one in time; those of [`ClusterMap::locate`].
+    /// `Overloaded` (retryable) if no such map arrives in time; those of [`ClusterMap::locate`].
     pub async fn map_of(
         &self,
         pool: PoolId,
@@ -173,10 +176,11 @@ impl Membership {
         map
     }
 
-    /// A map that knows what somebody else does whose map has `epoch`: the newest, or the next to come.
+    /// Returns a map that satisfies `knows`. If the current one does not, triggers a heartbeat and waits. `epoch` is
+    /// the caller's epoch, for the error text.
     ///
     /// # Errors
-    /// `Overloaded` (later) if the metaserver did not give one in time.
+    /// `Overloaded` (retryable) if no such map arrives in time.
     pub async fn map_with(
         &self,
         epoch: Epoch,
@@ -202,7 +206,7 @@ impl Membership {
         ))
     }
 
-    /// Tells of each map that comes.
+    /// Subscribes to the cluster map. Every successful heartbeat signals a change.
     pub fn changes(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.map.subscribe()
     }
@@ -213,7 +217,7 @@ impl Membership {
     }
 }
 
-/// Whether a write of `epoch` is of the newest epoch of its group.
+/// Checks that a write's `epoch` is the current epoch of its group.
 ///
 /// # Errors
 /// `OldMap`.
@@ -245,13 +249,13 @@ mod tests {
         assert_eq!(
             lease.check(second(14) - Duration::from_nanos(1)),
             Ok(()),
-            "an answer to an older heartbeat takes nothing away"
+            "a reply to an older heartbeat does not shorten the lease"
         );
         assert_eq!(lease.check(second(14)).unwrap_err().code, Code::NoLease);
     }
 
     #[test]
-    fn without_a_heartbeat_there_is_no_standing() {
+    fn no_write_is_acknowledged_before_the_first_heartbeat() {
         let membership = Membership::new(Keys::default());
         let standing = membership.standing(PoolId(1), ChunkId(1), Epoch(1));
         assert_eq!(standing.unwrap_err().code, Code::NoLease);

@@ -52,13 +52,13 @@ const SMALL_WRITE_WAIT: Duration = Duration::from_secs(10);
 pub struct Node {
     /// The cluster.
     pub cluster: ClusterId,
-    /// What is known of the cluster.
+    /// The cluster map, the keys and the write lease.
     pub membership: Membership,
     /// The disks.
     pub disks: Disks,
     /// Connections to other dataservers.
     pub dial: Dial,
-    /// Files for clients on this host, if the system lets us hand them out.
+    /// The state for short-circuit reads; `None` if the Unix socket could not be opened.
     pub files: Option<Files>,
     /// The TCP port for large reads.
     pub tcp: Arc<crate::read::tcp::TcpPort>,
@@ -72,13 +72,13 @@ pub struct Node {
     pub confirms: Semaphore,
     /// One permit for each chunk that is being converted to erasure coding.
     pub(crate) conversions: Semaphore,
-    /// How fast repair may go.
+    /// Throttles repair traffic.
     pub pace: RepairThrottle,
-    /// What repair did and found.
+    /// Repair statistics.
     pub tally: RepairStats,
-    /// What is not to be copied any more.
+    /// Chunks that are pending delete, which repair must not fetch.
     pub doomed: PendingDeletes,
-    /// Chunks that are to be looked at.
+    /// Chunks that are queued for verification.
     pub suspects: VerifyQueue,
     /// The disks from which fragments are fetched last.
     pub(crate) suspect_disks: crate::fragment::SuspectDisks,
@@ -86,7 +86,7 @@ pub struct Node {
     pub backlog: Backlog,
     /// The scrubbers' orders and reports.
     pub(crate) scrub: ScrubLink,
-    /// Who works on a disk on behalf of others.
+    /// Limits concurrent blocking IO on each disk.
     pub turns: DiskIoLimiter,
     /// Admits the requests of clients.
     pub queues: overload::ClientQueues,
@@ -100,7 +100,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Knows nothing of the cluster yet.
+    /// Creates the shared state, with empty queues and default options.
     pub fn new(
         cluster: ClusterId,
         membership: Membership,
@@ -157,12 +157,12 @@ impl Node {
         self.disks.insert(disk, probe)
     }
 
-    /// What the metaserver is told of each disk. Blocks: asks the file systems.
+    /// Builds each disk's report for the metaservers. Blocks on the file systems.
     pub fn reports(&self) -> Vec<DiskReport> {
         self.complete(self.disks.reports())
     }
 
-    /// Adds what is known without a look at the disks.
+    /// Adds the repair statistics to the reports. Does no IO.
     pub fn complete(&self, mut reports: Vec<DiskReport>) -> Vec<DiskReport> {
         for report in &mut reports {
             self.tally.complete(report);
@@ -170,7 +170,7 @@ impl Node {
         reports
     }
 
-    /// Another dataserver.
+    /// Returns a connection to another dataserver.
     ///
     /// # Errors
     /// Those of [`Dial::get`].
@@ -179,10 +179,10 @@ impl Node {
         self.dial.get(&name, address).await
     }
 
-    /// Asks another dataserver.
+    /// Sends a request to another dataserver.
     ///
     /// # Errors
-    /// Its own, or that it can not be reached or does not answer in time.
+    /// The peer's error, a connection failure or a timeout.
     pub async fn call(
         &self,
         server: ServerId,
@@ -198,7 +198,7 @@ impl Node {
     }
 }
 
-/// Seconds since 1970, by which capabilities expire.
+/// Unix time in seconds, for checking the expiry of capabilities.
 pub fn unix_seconds() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| now.as_secs())

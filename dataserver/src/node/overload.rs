@@ -1,4 +1,4 @@
-//! Admits the requests of clients fairly, and refuses what cannot be served in time.
+//! Admits client requests fairly, and refuses those that cannot be served in time.
 //!
 //! A write is admitted at the head of its pipeline only. The later members never make it wait for a slot, because
 //! pipelines pass through the servers in every order and would wait for each other.
@@ -45,7 +45,7 @@ tokio::task_local! {
     static REQUESTER: Requester;
 }
 
-/// For whom the current task works.
+/// The client on whose behalf the current task runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Requester {
     /// The connection.
@@ -149,7 +149,7 @@ impl ClientQueues {
     /// Admits the write of a small chunk.
     ///
     /// # Errors
-    /// `Overloaded` if its turn does not come in time.
+    /// `Overloaded` if no slot becomes free in time.
     pub async fn small_write(
         &self,
         caller: Caller,
@@ -168,7 +168,7 @@ impl ClientQueues {
         .await
     }
 
-    /// The turn of a stream that writes up to `capacity` bytes.
+    /// Creates the slot handle for a stream that writes up to `capacity` bytes.
     pub fn transfer(&self, caller: Caller, disk: DiskId, capacity: u32) -> TransferTurn {
         let queue = lock(&self.disks)
             .get(&disk)
@@ -195,7 +195,7 @@ impl TransferTurn {
     /// Takes the slots because data has arrived. Only the first data waits, so a refusal wastes no work.
     ///
     /// # Errors
-    /// `Overloaded` if the stream's turn does not come in time.
+    /// `Overloaded` if no slots become free in time.
     pub async fn take(&mut self) -> Result<()> {
         if let (Some((queue, client)), None) = (&self.queue, &self.permit) {
             self.permit = Some(match self.is_admitted {

@@ -12,13 +12,13 @@ use quarry_common::{Code, Error, Result};
 
 /// An accepted write.
 pub struct Admitted {
-    /// Its place in the pipeline.
+    /// This hop's position in the pipeline.
     pub place: HopPosition,
-    /// Our disk.
+    /// The local disk.
     pub disk: Disk,
-    /// Whose right it is.
+    /// The client whose capability authorizes the write.
     pub client: CertificateHash,
-    /// The member after us.
+    /// The next member, unless this hop is the tail.
     pub next: Option<Next>,
 }
 
@@ -34,7 +34,7 @@ pub struct Next {
 }
 
 impl Admitted {
-    /// The target as the next member is to see it.
+    /// The write target to forward to the next member.
     pub fn target_of(&self, next: &Next, target: &WriteTarget) -> WriteTarget {
         WriteTarget {
             disk: next.disk,
@@ -44,12 +44,12 @@ impl Admitted {
     }
 }
 
-/// Checks a write on its arrival: the capability, the disk, the lease, the epoch, our place among the
-/// members. Waits shortly if the writer's map is newer than ours.
+/// Checks an incoming write: the capability, the disk, the lease, the epoch and the disk's position in the pipeline.
+/// Waits briefly for a newer map if the writer has one.
 ///
 /// # Errors
-/// `BadCapability`; `NoLease`; `OldMap` for an epoch that has passed; `NotMember`; `TooFewDisks`;
-/// `DiskFailed`; `Overloaded` if no newer map came in time; `Malformed` for an impossible length or an erasure pool.
+/// `BadCapability`; `NoLease`; `OldMap` for a stale epoch; `NotMember`; `TooFewDisks`; `DiskFailed`; `Overloaded` if no
+/// newer map arrives in time; `Malformed` for an invalid length or an erasure pool.
 pub async fn admit(
     node: &Node,
     caller: Caller,

@@ -56,8 +56,8 @@ pub async fn write(
         let unanswered = || Error::bug("the disk returned too few results");
         written.next().ok_or_else(unanswered)??;
         node.metrics.written_bytes.add(durable.len.into());
-        // The chunk is durable. The lease may have ended or the members changed meanwhile, and a backfill may already
-        // have listed this disk without the chunk.
+        // The chunk is durable. Recheck the lease and the epoch before signing: if the members have changed, a backfill
+        // may already have listed this disk without the chunk.
         let key = node
             .membership
             .standing(durable.pool, durable.chunk, durable.epoch)?;

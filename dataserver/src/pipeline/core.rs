@@ -23,13 +23,13 @@ pub struct HopPosition {
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// The epoch of its group's row, under which it is written.
+    /// The epoch of the placement group under which the chunk is written.
     pub epoch: Epoch,
-    /// Our disk.
+    /// The local disk.
     pub disk: DiskId,
-    /// The members after it, in the order of the pipeline.
+    /// The downstream members, in pipeline order.
     pub after: Vec<DiskId>,
-    /// The chunk is at most this long.
+    /// The maximum length of the chunk.
     pub capacity: u32,
 }
 
@@ -47,27 +47,27 @@ pub struct SyncPoint {
 /// An action for the IO layer. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Hand the frame that was just received and checked to the disk.
+    /// Append the frame that was just verified to the chunk on disk.
     Append,
     /// Send the point to the next member.
     Forward(SyncPoint),
     /// Make everything up to the point durable, then call [`Core::handle_durable`].
     Sync(SyncPoint),
-    /// Tell the hop before that the point is durable here and on all members after us.
+    /// Acknowledge to the previous hop that the point is durable on this disk and on all downstream members.
     Acknowledge {
-        /// Which point.
+        /// The acknowledged point.
         point: SyncPoint,
-        /// Our word and those of all members after us.
+        /// The MACs of this member and of all downstream members.
         macs: Vec<MemberMac>,
     },
-    /// Tell the hop before that the chunk goes no further, and close everything.
+    /// Report the failure to the previous hop, and close the streams.
     Fail {
         /// The member that failed, if it is known.
         disk: Option<DiskId>,
-        /// Why.
+        /// The cause.
         error: Error,
     },
-    /// The seal is acknowledged: nothing more happens on this stream.
+    /// Close the stream, because the seal has been acknowledged.
     Finish,
 }
 
@@ -80,7 +80,8 @@ pub type AckPermit = Result<Key>;
 struct Pending {
     point: SyncPoint,
     durable: bool,
-    /// The words of the members after us, once they have acknowledged it; empty from the start at the tail.
+    /// The MACs of the downstream members, once they have acknowledged the point. At the tail it starts as an empty
+    /// list.
     words: Option<Vec<MemberMac>>,
 }
 
@@ -94,12 +95,12 @@ pub struct Core {
     acknowledged: u32,
     /// Points that are not acknowledged, oldest first.
     pending: VecDeque<Pending>,
-    /// The data frame whose head was taken and whose data is on its way.
+    /// The length of the data frame whose header was accepted and whose data is still arriving.
     expected: Option<u32>,
     flushes: u32,
     /// A seal was received.
     sealing: bool,
-    /// It failed or finished: whatever happens now means nothing.
+    /// The write has failed or finished, and further events are ignored.
     over: bool,
 }
 
@@ -120,7 +121,7 @@ impl Core {
         }
     }
 
-    /// What it is part of.
+    /// This hop's position in the pipeline.
     pub fn place(&self) -> &HopPosition {
         &self.place
     }
@@ -135,27 +136,27 @@ impl Core {
         self.durable
     }
 
-    /// Bytes of which the hop before was told that they are durable here and on all members after us.
+    /// Bytes acknowledged to the previous hop as durable on this disk and on all downstream members.
     pub fn acknowledged(&self) -> u32 {
         self.acknowledged
     }
 
-    /// Whether it failed or finished.
+    /// Whether the write has failed or finished.
     pub fn is_over(&self) -> bool {
         self.over
     }
 
-    /// Whether a point is on its way.
+    /// Whether a sync point is still unacknowledged.
     pub fn is_waiting(&self) -> bool {
         !self.pending.is_empty()
     }
 
-    /// Whether frames may still come: after a seal there are none.
+    /// Whether the hop accepts more frames. It accepts none after a seal or a failure.
     pub fn takes_frames(&self) -> bool {
         !self.over && !self.sealing
     }
 
-    /// The head of a frame arrived. Data follows a head of data that was not refused.
+    /// Handles a frame header. If a data header is accepted, its data must follow.
     pub fn handle_head(&mut self, head: Head) -> Vec<Action> {
         if self.over {
             return Vec::new();
@@ -197,7 +198,7 @@ impl Core {
         Vec::new()
     }
 
-    /// The data of the frame whose head came last has arrived and matches `crcs`.
+    /// Handles the data for the latest header. The caller has verified it against `crcs`.
     pub fn handle_data(&mut self, crcs: &[Crc]) -> Vec<Action> {
         if self.over {
             return Vec::new();
@@ -243,7 +244,7 @@ impl Core {
         }
     }
 
-    /// The oldest point that was not durable here is so now.
+    /// Handles the completion of the oldest outstanding local sync.
     pub fn handle_durable(&mut self, standing: &AckPermit) -> Vec<Action> {
         if self.over {
             return Vec::new();
@@ -256,7 +257,7 @@ impl Core {
         self.acknowledge(standing)
     }
 
-    /// The next member answered.
+    /// Handles a reply from the next member.
     pub fn handle_reply(&mut self, reply: WriteReply, standing: &AckPermit) -> Vec<Action> {
         if self.over {
             return Vec::new();
@@ -297,13 +298,13 @@ impl Core {
         }
     }
 
-    /// Something of our own failed: the disk, a checksum, a frame.
+    /// Handles a local failure: a disk error, a checksum mismatch or an invalid frame.
     pub fn handle_failure(&mut self, error: Error) -> Vec<Action> {
         self.refuse(error)
     }
 
-    /// The stream to the next member broke or ended. That it ends after the acknowledgement of the seal is as
-    /// it should be, even if our own disk is not done yet.
+    /// Handles the failure or end of the stream to the next member. The end is expected once that member has
+    /// acknowledged the seal, even if the local sync is still running.
     pub fn handle_next_lost(&mut self, error: Error) -> Vec<Action> {
         let answered = |pending: &Pending| pending.words.is_some();
         if self.sealing && self.pending.iter().all(answered) {
@@ -313,7 +314,7 @@ impl Core {
         self.fail(next, error)
     }
 
-    /// Nothing happened for `so_long`.
+    /// Handles a timeout after `so_long` without events.
     pub fn handle_silence(&mut self, so_long: Duration) -> Vec<Action> {
         let silent = |what: &str| {
             let text = format!("{what} for {} s", so_long.as_secs());
@@ -326,9 +327,10 @@ impl Core {
         }
     }
 
-    /// Acknowledges every point, in order, that is durable here and on all members after us, as long as we
-    /// have the right to: the epoch that was checked on arrival is checked again now, because a member that
-    /// was replaced meanwhile must not vouch for what its substitute does not have.
+    /// Acknowledges, in order, every point that is durable on this disk and on all downstream members.
+    ///
+    /// `standing` repeats the lease and epoch checks that were made on arrival. A member that has been replaced since
+    /// then must not sign for data that its substitute lacks.
     fn acknowledge(&mut self, standing: &AckPermit) -> Vec<Action> {
         let mut actions = Vec::new();
         let ready = |pending: &Pending| pending.durable && pending.words.is_some();

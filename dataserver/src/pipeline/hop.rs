@@ -46,7 +46,7 @@ const PAUSED_AFTER: Duration = Duration::from_millis(20);
 /// Input from the previous hop.
 enum Arrival {
     Head(Head, Vec<Crc>),
-    /// A slice of the data of the frame whose head came last.
+    /// A slice of the current frame's data.
     Slice(Bytes),
 }
 
@@ -113,8 +113,8 @@ struct Hop {
 }
 
 impl Hop {
-    /// Checks, opens the stream to the next member, and begins the chunk on our disk; the error names the
-    /// member that failed.
+    /// Admits the write, opens the stream to the next member, and creates the chunk on the local disk. An error names
+    /// the member that failed.
     async fn start(
         node: &Node,
         caller: Caller,
@@ -133,7 +133,7 @@ impl Hop {
         };
         let place = admitted.place;
         let (pool, chunk, capacity) = (place.pool, place.chunk, place.capacity);
-        // It looks into the index and at the free space.
+        // This blocks, because it checks the index and the free space.
         let create = move |disk: &Disk| disk.create_chunk(pool, chunk, capacity);
         let created = node.turns.take(&admitted.disk, create).await;
         let disk = created.map_err(own)?;
@@ -156,8 +156,8 @@ impl Hop {
         let (arrivals_in, arrivals) = mpsc::channel(SLICES_WAITING);
         let (replies_in, replies) = mpsc::channel(1);
         let (work, work_out) = mpsc::channel(1);
-        // Never full, since there are no more points: the disk's loop must not wait for the owner, which
-        // may be waiting for the disk's loop.
+        // The channel has capacity for every possible sync point, so the disk loop never waits for the owner. That
+        // could deadlock, because the owner may be waiting for the disk loop.
         let (done_in, done) = mpsc::channel(FLUSHES_MAX as usize + 2);
         let owner = Owner {
             node,
@@ -176,7 +176,7 @@ impl Hop {
                 read_replies(next_reader, replies_in),
                 feed_disk(disk, work_out, done_in),
             );
-            // Only the owner knows when it is over.
+            // Only the owner loop ends the hop.
             std::future::pending::<()>().await;
         };
         tokio::select! {
@@ -231,7 +231,7 @@ async fn read_frames(mut reader: BulkReader, arrivals: mpsc::Sender<Result<Arriv
             Ok(true) => {}
             Ok(false) => return,
             Err(error) => {
-                // If the owner has gone, nobody wants to know.
+                // The send fails only if the owner has ended, and then the error no longer matters.
                 arrivals.send(Err(error)).await.unwrap_or_default();
                 return;
             }
@@ -239,7 +239,7 @@ async fn read_frames(mut reader: BulkReader, arrivals: mpsc::Sender<Result<Arriv
     }
 }
 
-/// Reads one frame; false at the end of the stream, or if nobody wants more.
+/// Reads one frame. Returns false at the end of the stream, or if the receiver was dropped.
 async fn read_frame(
     reader: &mut BulkReader,
     arrivals: &mpsc::Sender<Result<Arrival>>,
@@ -272,7 +272,7 @@ async fn read_frame(
     Ok(true)
 }
 
-/// Reads what the next member answers.
+/// Reads the next member's replies.
 async fn read_replies(next: Option<(BulkReader, Peer)>, replies: mpsc::Sender<Result<WriteReply>>) {
     let Some((mut reader, peer)) = next else {
         return std::future::pending().await;
@@ -289,7 +289,7 @@ async fn read_replies(next: Option<(BulkReader, Peer)>, replies: mpsc::Sender<Re
     }
 }
 
-/// Hands work to the disk in order, and says when a point is durable.
+/// Submits work to the disk in order, and reports each completed sync and any failure on `done`.
 async fn feed_disk(
     writer: ChunkWriter,
     mut work: mpsc::Receiver<DiskWork>,
@@ -323,10 +323,10 @@ struct Owner<'a> {
     core: Core,
     upstream: BulkWriter,
     next: Option<(BulkWriter, Peer)>,
-    /// Nothing can be passed on any more; the reason comes on the other direction of that stream.
+    /// Sending to the next member has failed. Its reason arrives on the receiving half of the stream.
     next_broken: bool,
-    /// Who took nothing for too long: a disk or a member that hangs must not keep the stream, whose writer
-    /// has long gone elsewhere, and with it the right of another one to write here.
+    /// Set when the disk or the next member has accepted no data for too long. The hop then fails, so that a stream
+    /// that its writer has abandoned does not hold a permit that other writers need.
     stuck: Option<Stalled>,
     turn: TransferTurn,
     work: mpsc::Sender<DiskWork>,
@@ -346,9 +346,9 @@ struct Incoming {
     /// Bytes that have not arrived.
     left: usize,
     crcs: Vec<Crc>,
-    /// What has arrived.
+    /// The slices received so far.
     data: Vec<Bytes>,
-    /// What is to be passed on next.
+    /// The bytes to forward next.
     outgoing: Vec<Bytes>,
 }
 
@@ -361,7 +361,7 @@ impl Owner<'_> {
     ) {
         loop {
             let takes_frames = self.core.takes_frames() && !self.next_broken;
-            // Who takes no more says why soon, or ends its stream.
+            // A member that stops accepting data should soon send its reason or close its stream.
             let silence_max = match self.core.is_waiting() || self.next_broken {
                 true => SYNC_WAIT,
                 false => STREAM_SILENCE_MAX,
@@ -385,7 +385,7 @@ impl Owner<'_> {
                 arrival = arrivals.recv(), if takes_frames => match arrival {
                     Some(Ok(arrival)) => self.take_arrival(arrival).await,
                     Some(Err(error)) => self.core.handle_failure(error),
-                    // The writer gave the chunk up: it ends at its last flush, here and after us.
+                    // The writer abandoned the chunk. It ends at its last flush, here and downstream.
                     None => return,
                 },
                 () = tokio::time::sleep(PAUSED_AFTER), if takes_frames && self.turn.is_held() => {
@@ -422,7 +422,7 @@ impl Owner<'_> {
         }
     }
 
-    /// Whether we may acknowledge at this moment.
+    /// Checks the lease and the epoch for an acknowledgement at this moment.
     fn standing(&self) -> AckPermit {
         let place = self.core.place();
         let membership = &self.node.membership;
@@ -481,7 +481,7 @@ impl Owner<'_> {
                 let sending = tokio::time::timeout(SYNC_WAIT, work.send(append));
                 let (taken, ()) = tokio::join!(sending, self.pass_on(frame.outgoing));
                 match taken {
-                    // A disk that takes nothing more has said why.
+                    // If the disk loop has ended, it has already reported its error.
                     Ok(taken) => taken.unwrap_or_default(),
                     Err(_) => self.stuck = Some(Stalled::Disk),
                 }
@@ -502,7 +502,7 @@ impl Owner<'_> {
                 }
             }
             Action::Acknowledge { point, macs } => {
-                // The core says so only after our disk and all after us have it on stable storage.
+                // The state machine emits this only after this disk and all downstream members have synced.
                 let reply = WriteReply::Ack {
                     len: point.len,
                     crc: point.crc,
@@ -530,7 +530,8 @@ impl Owner<'_> {
         let Some((next, peer)) = self.next.as_mut().filter(|_| !self.next_broken) else {
             return;
         };
-        // Replies are not looked at meanwhile: a member that is gone would keep us until its connection's time is over.
+        // The owner handles no replies during this write. Without pings, a dead member would block it until the
+        // connection times out.
         let writing = peer.while_alive(DataRequest::ping(), next.write_pieces(&mut pieces));
         let _timer = trace::phase(Phase::Replica);
         match tokio::time::timeout(SYNC_WAIT, writing).await {

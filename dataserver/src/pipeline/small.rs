@@ -17,8 +17,8 @@ use quarry_common::{Code, Error, Result};
 /// Writes a small chunk here and on all later members concurrently, and returns the MACs of all of them.
 ///
 /// # Errors
-/// Those of [`admit::admit`]; `DamagedOnTheWay`; those of the disk and of the members after us, which are
-/// named in the text.
+/// Those of [`admit::admit`]; `DamagedOnTheWay`; those of the local disk and of the downstream members, with the failed
+/// disk named in the text.
 pub async fn write(
     node: &Node,
     caller: Caller,
@@ -49,7 +49,8 @@ pub async fn write(
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;
     node.metrics.written_bytes.add(len.into());
     let words = passed_on?;
-    // Durable here and on all after us; the epoch and the lease are checked again, as they may have passed.
+    // The chunk is durable here and downstream. Recheck the lease and the epoch before signing: if the members have
+    // changed, a backfill may already have listed this disk without the chunk.
     let key = node
         .membership
         .standing(place.pool, place.chunk, place.epoch)?;

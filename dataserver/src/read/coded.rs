@@ -64,7 +64,7 @@ impl<'a> CodedRead<'a> {
     /// Describes the chunk as a sealed replica, or returns `None` if no fragment is found.
     ///
     /// # Errors
-    /// Those of [`erasure::read_trailer`] that may pass.
+    /// The transient errors of [`erasure::read_trailer`].
     pub async fn stat(&self) -> Result<Option<ReplicaInfo>> {
         match self.trailer().await {
             Ok(trailer) => Ok(Some(ReplicaInfo {

@@ -29,7 +29,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// The socket and the tickets for short-circuit reads.
 pub struct Files {
-    /// Makes the name of the Unix socket.
+    /// The random value from which the Unix socket's name is derived.
     socket: Secret,
     tickets: Tickets,
 }
@@ -38,7 +38,7 @@ impl Files {
     /// Listens on a Unix socket under a new name. Needs a tokio runtime.
     ///
     /// # Errors
-    /// The system's: then nothing is handed out, and all is read over the network.
+    /// The error from binding the socket. Local clients then read over the network.
     pub fn listen() -> io::Result<(Files, UnixListener)> {
         let socket = rand::random();
         let listener = UnixListener::bind(socket_name(&socket))?;
@@ -66,7 +66,7 @@ pub async fn ticket(
     let readable = Readable::admit(node, caller, disk, name, None, capability)?;
     // The reads that follow bypass this process.
     node.pace.note_client();
-    // A client would take the cells in a fragment's file for the bytes of the chunk.
+    // No ticket for an erasure-coded chunk: the client would mistake a fragment's cells for the chunk's bytes.
     let Some(files) = node.files.as_ref().filter(|_| readable.coded.is_none()) else {
         return Ok(DataReply::FileTicket(None));
     };
@@ -75,7 +75,7 @@ pub async fn ticket(
         Err(error) if error.code == Code::ChunkMissing => {
             return Err(readable.lacking(0, error.text));
         }
-        // What is left of one that was set aside is read over the network.
+        // The intact blocks of a quarantined replica are read over the network.
         Err(error) if error.code == Code::ChecksumMismatch => None,
         layout => layout?,
     };
@@ -108,8 +108,8 @@ pub async fn ticket(
     })))
 }
 
-/// Hands out files for tickets. Any program of this host may call: it is listened to for a moment, and
-/// gets nothing without a ticket. Callers are tasks of `tasks`, so that a stop can wait for them.
+/// Exchanges tickets for file descriptors. Any local process can connect, but it has a short timeout and gets nothing
+/// without a ticket. Connections run in `tasks`, so that shutdown can wait for them.
 pub async fn hand_out(node: Arc<Node>, listener: UnixListener, tasks: TaskTracker) {
     let callers = Arc::new(Semaphore::new(REDEEMED_AT_ONCE_MAX));
     // The semaphore is never closed.
@@ -160,7 +160,7 @@ fn send(stream: &UnixStream, proof: &Secret, file: &File) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&files));
-    // It goes into the empty buffer of the socket whole, or not at all.
+    // The socket's buffer is empty, so this short message is never sent partially.
     let proof = [IoSlice::new(proof)];
     rustix::net::sendmsg(stream, &proof, &mut control, SendFlags::NOSIGNAL)?;
     Ok(())

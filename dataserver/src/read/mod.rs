@@ -29,13 +29,13 @@ use quarry_common::{Code, Error, Result};
 /// A disk's role in a chunk's placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
-    /// A member that has everything.
+    /// A complete member, which must have every chunk.
     Complete,
-    /// A member that still fetches, or a holder: it has some of it. Which chunks those are their names do not tell.
+    /// A backfilling member or a holder. It has some of the chunks, and a chunk's id does not show whether it is one.
     Partial,
-    /// Nothing: it may have what was not deleted yet.
+    /// Neither a member nor a holder. It may still have chunks that await cleanup.
     None,
-    /// Our map does not know the group.
+    /// The local map does not contain the group.
     Unknown,
 }
 
@@ -89,7 +89,7 @@ fn check_place(map: &ClusterMap, pool: PoolId, chunk: ChunkId, server: ServerId)
 struct Readable<'a> {
     node: &'a Node,
     disk: Disk,
-    /// The pool in its name on the disk.
+    /// The pool number under which the disk stores it.
     pool: PoolId,
     chunk: ChunkId,
     /// Set if the original bytes of an erasure-coded chunk are wanted, which no single disk has.
@@ -100,12 +100,13 @@ struct Readable<'a> {
 }
 
 impl Readable<'_> {
-    /// Checks the right to read, and that the chunk is to be sought here. A dataserver with a place in the chunk's group
-    /// needs no capability, and may ask any disk: one that left the group may have the last copy.
+    /// Authorizes a read, and checks that the disk serves the chunk's group. A dataserver with a member or holder of
+    /// the group needs no capability. It may read from any disk, because a former member may have the last replica.
     ///
     /// # Errors
-    /// `BadCapability`; `NotMember` if the disk is not here, or is neither member nor holder and a client asks, or the dataserver
-    /// that asks has neither; `Malformed` for a fragment that the pool does not have.
+    /// `BadCapability`; `NotMember` if the disk belongs to another dataserver, if a client asks a disk that is neither
+    /// member nor holder, or if the calling dataserver is not authorized; `Malformed` for a fragment that the pool does
+    /// not have.
     fn admit<'a>(
         node: &'a Node,
         caller: Caller,
@@ -120,7 +121,7 @@ impl Readable<'_> {
             capability.check(key, client, Access::Read, pool, chunk, unix_seconds())
         };
         match caller {
-            // It has one when the metaserver lets it make another chunk out of this.
+            // A dataserver outside the group gets a capability from the leader for merging or conversion.
             Caller::Dataserver(hash, server) => {
                 check_place(&map, pool, chunk, server)
                     .or_else(|refused| check(&hash).map_err(|_| refused))?;
@@ -162,7 +163,7 @@ impl Readable<'_> {
         })
     }
 
-    /// Whole blocks around a range.
+    /// Reads the whole blocks that cover a range.
     ///
     /// # Errors
     /// Those of [`Readable::read_stored`] or [`CodedRead::read`].
@@ -180,10 +181,11 @@ impl Readable<'_> {
         Ok(data)
     }
 
-    /// Whole blocks from this disk, of a bad copy as well, which may be the last one: whoever reads checks each block.
+    /// Reads whole blocks from this disk. A quarantined replica is served too, since it may be the last one. That is
+    /// safe because the reader verifies each block's CRC.
     ///
     /// # Errors
-    /// `NotYet` where a filling member or a holder lacks the chunk; `Overloaded` if the disk hangs; else those of
+    /// `NotYet` if a backfilling member or a holder lacks the chunk; `Overloaded` if the disk hangs; otherwise those of
     /// the disk.
     async fn read_stored(&self, offset: u32, len: u32) -> Result<ChunkData> {
         let (pool, chunk) = (self.pool, self.chunk);
@@ -197,7 +199,7 @@ impl Readable<'_> {
         };
         Err(match error.code {
             Code::ChunkMissing => self.lacking(offset + len, error.text),
-            // It is looked at and replaced.
+            // Queue the replica for verification and repair, and try to serve it from quarantine.
             Code::ChecksumMismatch => {
                 self.suspect(offset + len);
                 let read = move |disk: &Disk| disk.read_quarantined(pool, chunk, offset, len);
@@ -228,7 +230,7 @@ impl Readable<'_> {
         }
     }
 
-    /// Its bytes up to `end` should be here, and can not be read.
+    /// Queues the replica for verification, because its bytes up to `end` should be readable here but are not.
     fn suspect(&self, end: u32) {
         // A coded read reports the fragments that fail it, and the whole chunk is on no disk.
         if self.coded.is_some() {
@@ -296,7 +298,7 @@ pub(crate) async fn answer_fragment(
 /// Answers a [`quarry_common::wire::data::DataRequest::Read`].
 ///
 /// # Errors
-/// `Malformed` for nothing or more than [`SMALL_READ_LEN_MAX`]; `BadCapability`, `NotMember`, `NotYet`,
+/// `Malformed` for a length of 0 or more than [`SMALL_READ_LEN_MAX`]; `BadCapability`, `NotMember`, `NotYet`,
 /// `ChunkMissing`, `ChecksumMismatch`.
 pub async fn small(node: &Node, caller: Caller, wanted: ReadChunk) -> Result<DataReply> {
     read_small(node, caller, wanted, None).await
@@ -347,7 +349,7 @@ pub async fn stat(
     readable.stat().await
 }
 
-/// Answers a [`quarry_common::wire::data::DataRequest::Verify`]: the disk looks soon.
+/// Answers a [`quarry_common::wire::data::DataRequest::Verify`] by queuing the replica for verification.
 ///
 /// # Errors
 /// `BadCapability`, `NotMember`.
@@ -362,7 +364,7 @@ pub fn verify(
     Ok(DataReply::Pong)
 }
 
-/// What a disk knows of a chunk, as it is sent.
+/// Converts a disk's record of a chunk to the wire type.
 pub fn replica_info(info: ChunkInfo) -> ReplicaInfo {
     ReplicaInfo {
         len: info.len,

@@ -118,7 +118,7 @@ fn runs_between(runs: &[Run], from: u32, to: u32) -> VecDeque<Run> {
     parts
 }
 
-/// Sends the runs of `file`, and removes what was sent from them, also if it fails.
+/// Sends the runs of `file`, and removes the sent bytes from `runs`, even on failure.
 fn send_runs(to: impl AsFd, file: &File, runs: &mut VecDeque<Run>) -> io::Result<()> {
     while let Some(run) = runs.front_mut() {
         let mut at = run.file_at;

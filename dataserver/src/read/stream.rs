@@ -133,16 +133,17 @@ async fn next_frame(readable: &Readable<'_>, from: u32, len: u32, in_place: bool
     let data = match Frame::load(readable, from, len, in_place).await? {
         Frame::Memory(data) => data,
         frame if frame.end() == from + len => return Ok(frame),
-        // The chunk has grown, and only data in memory can be cut.
+        // The chunk has grown, and only a frame in memory can be truncated.
         Frame::File(_) => readable.read(from, len).await?,
     };
     cut(data, len).map(Frame::Memory)
 }
 
-/// Cuts a frame to `len` bytes: a chunk that is being written may have grown since the stream began.
+/// Truncates a frame to `len` bytes, because an open chunk may have grown since the stream began.
 ///
 /// # Errors
-/// `ChecksumMismatch`: the cut needs a checksum of its own, and the block does not match the stored one.
+/// `ChecksumMismatch` if the last block does not match its stored CRC. It is verified first, so that the new CRC of the
+/// truncated block cannot hide corruption.
 fn cut(mut frame: ChunkData, len: u32) -> Result<ChunkData> {
     let len = len as usize;
     if frame.data.len() <= len {
@@ -172,7 +173,7 @@ mod tests {
     use quarry_common::checksum;
 
     #[test]
-    fn a_frame_of_a_chunk_that_grew_is_cut_under_its_checksums() {
+    fn a_frame_of_a_chunk_that_grew_is_verified_and_truncated() {
         let data: Vec<u8> = (0..100_000u32).map(|i| (i % 251) as u8).collect();
         let frame = |crcs| ChunkData {
             offset: 0,

@@ -121,7 +121,8 @@ async fn accept(port: &Arc<TcpPort>, listener: &TcpListener) {
     }
 }
 
-/// Passes a connection to the task of its ticket, or closes it. A stranger gets no reply and causes no cryptography.
+/// Passes a connection to the task of its ticket, or closes it. A peer without a ticket gets no reply and causes no
+/// cryptographic work.
 async fn redeem(port: Arc<TcpPort>, mut stream: TcpStream) {
     let mut secret = Secret::default();
     let read = timeout(TICKET_LIFE, stream.read_exact(&mut secret)).await;

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Instant;
 
-/// What a ticket grants.
+/// The access that a ticket grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
     /// The disk.
@@ -17,7 +17,7 @@ pub struct Granted {
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// What is shown to whoever redeems it.
+    /// The secret that the dataserver sends with the file descriptor, to authenticate itself to the client.
     pub proof: Secret,
 }
 
@@ -26,7 +26,7 @@ pub struct Granted {
 pub struct Tickets(Mutex<HashMap<Secret, (Granted, Instant)>>);
 
 impl Tickets {
-    /// Gives out a ticket under a secret that nobody can guess; whether there was room for it.
+    /// Issues a ticket under `secret`, which must be unguessable. Returns false if too many tickets are outstanding.
     #[must_use]
     pub fn issue(&self, secret: Secret, granted: Granted, now: Instant) -> bool {
         let mut open = lock(&self.0);
@@ -46,7 +46,7 @@ impl Tickets {
         open.clear();
     }
 
-    /// Takes a ticket back; `None` if it was never given out, was redeemed, or is too old.
+    /// Consumes a ticket. Returns `None` if it is unknown, already redeemed or expired.
     pub fn redeem(&self, secret: &Secret, now: Instant) -> Option<Granted> {
         let mut open = lock(&self.0);
         let (granted, until) = open.remove(secret)?;
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_is_good_once_and_for_what_it_was_given() {
+    fn a_ticket_is_valid_once_and_only_for_its_chunk() {
         let (tickets, now) = (Tickets::default(), Instant::now());
         assert!(tickets.issue(secret(1), granted(1), now));
         assert!(tickets.issue(secret(2), granted(2), now));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_only_so_many_and_old_ones_make_room() {
+    fn tickets_are_bounded_and_expired_ones_are_evicted() {
         let (tickets, now) = (Tickets::default(), Instant::now());
         for number in 0..TICKETS_MAX {
             assert!(tickets.issue(secret(number), granted(1), now));

@@ -12,10 +12,10 @@ use tokio::sync::watch;
 /// The delays between attempts: one second, doubling up to ten minutes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 
-/// What the attempts to repair a replica have shown.
+/// The result of the attempts to repair a replica so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepairState {
-    /// Nothing yet.
+    /// No attempt has been conclusive yet.
     Pending,
     /// Nothing refers to the chunk, so garbage collection removes the replica.
     Unreferenced,

@@ -38,19 +38,19 @@ const MISSING_AT_ONCE: usize = 256;
 const FORMER_ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 const FORMER_ASKED_FOR: Duration = Duration::from_secs(5);
 
-/// What to do about a copy that is bad or missing.
+/// How to find the length and CRC of the replacement for a bad or missing replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
-    /// Others have it.
+    /// Use those of this replica on another disk.
     Copy(ReplicaInfo),
-    /// The metaservers know what it must be; if nothing refers to it yet, it is what others have.
+    /// Ask the metaservers. If the chunk is not referenced yet, use those of this replica on another disk.
     AskOr(ReplicaInfo),
-    /// The metaservers know what it must be, if anything.
+    /// Ask the metaservers. If the chunk is not referenced, fetch nothing.
     Ask,
 }
 
-/// Decides by what our disk has, and what the others have who could be asked. What is missing may have been deleted
-/// here before it is deleted there: only the metaservers know whether it is to be here.
+/// Decides from the local replica and those on the disks that responded. A missing replica always needs the
+/// metaservers, because garbage collection may have deleted it here before deleting it on the other disks.
 fn decide(own: Option<ReplicaInfo>, others: &[ReplicaInfo]) -> Decision {
     let Some(own) = own else {
         return Decision::Ask;
@@ -60,9 +60,9 @@ fn decide(own: Option<ReplicaInfo>, others: &[ReplicaInfo]) -> Decision {
         .filter(|info| info.state != ReplicaState::SetAside);
     let longest = good.max_by_key(|info| info.len);
     match longest {
-        // How long ours was is not known: the longest of those who answer may be a short one.
+        // The local replica's length is unknown, so even the longest reported replica may be too short.
         Some(info) if info.len > 0 && own.len == 0 => Decision::AskOr(*info),
-        // What was committed is not longer than the bad copy was.
+        // The committed length is at most that of the bad replica, so this replacement covers it.
         Some(info) if info.len > 0 && own.len <= info.len => Decision::Copy(*info),
         Some(_) | None => Decision::Ask,
     }
@@ -141,7 +141,7 @@ fn note(node: &Node, disk: DiskId, name: ChunkName, outcome: Result<RepairOutcom
     node.backlog.postpone(disk, name, state, Instant::now());
 }
 
-/// Looks at what somebody could not read; those that are bad or missing, or shorter than what was read.
+/// Verifies the replicas that failed a read. Returns those that are bad, missing or shorter than the read required.
 async fn suspects(node: &Node, disk: &Disk) -> Vec<ChunkName> {
     let (looking, names) = (disk.clone(), node.suspects.take(disk.identity().disk));
     let look = move || {
@@ -169,11 +169,11 @@ fn is_good(disk: &Disk, name: ChunkName, end: u32) -> Result<bool> {
 
 /// The result of a repair attempt.
 pub(crate) enum RepairOutcome {
-    /// The copy is good, or needs not be here.
+    /// The replica is good, or is not needed on this disk.
     Done,
-    /// It is bad, and nothing refers to it: whoever collects it deletes it.
+    /// The replica is bad and unreferenced, and is left to garbage collection.
     Nobodys,
-    /// It is referenced, and nobody has it.
+    /// The chunk is referenced, and no disk can supply it.
     Lost,
 }
 
@@ -191,20 +191,20 @@ async fn repair_copy(
     let id = disk.identity().disk;
     match state_of(row, id) {
         Some(MemberState::Complete) => {}
-        // It lists what it lacks, and is asked again when it has everything.
+        // Backfill finds the missing chunks. This repair is retried until the member is complete.
         Some(MemberState::Filling) => {
             return Err(Error::new(
                 Code::Busy,
                 "its placement group is being backfilled",
             ));
         }
-        // It deletes it.
+        // The disk is not a member, so the replica is left to cleanup.
         None => return Ok(RepairOutcome::Done),
     }
     let look = move |disk: &Disk| disk.stat(pool, chunk);
     let own = node.turns.take(disk, look).await?.map(replica_info);
     let state = own.map(|own| own.state);
-    // It may still be published, and is then asked for again by whoever reads it.
+    // An unreferenced chunk may still be committed later. A failed read then triggers its repair again.
     let nobodys = || match state {
         Some(ReplicaState::SetAside) => RepairOutcome::Nobodys,
         Some(ReplicaState::Sealed | ReplicaState::Open) | None => RepairOutcome::Done,
@@ -218,7 +218,7 @@ async fn repair_copy(
         crc: info.crc,
     };
     let wanted = match state {
-        // What there is of it is good: a start may have found less than was acknowledged.
+        // The stored bytes are intact, but recovery at startup may have found fewer than were acknowledged.
         Some(ReplicaState::Sealed) => match committed(node, metaservers, group, chunk).await? {
             Some(wanted) => wanted,
             None => return Ok(nobodys()),
@@ -245,7 +245,7 @@ async fn repair_copy(
         Outcome::Stored => Ok(RepairOutcome::Done),
         Outcome::Later(error) => Err(error),
         Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(RepairOutcome::Done),
-        // It may have been deleted everywhere since, because nothing refers to it.
+        // Ask again before declaring it lost: it may have become unreferenced and been deleted everywhere.
         Outcome::Nobody => match committed(node, metaservers, group, chunk).await? {
             Some(wanted) if is_assembled(node, disk, own, wanted, &map, row).await? => {
                 Ok(RepairOutcome::Done)
@@ -285,8 +285,8 @@ async fn is_assembled(
     Box::pin(fetch::assemble(node, disk, wanted, &sources)).await
 }
 
-/// Whether our bad copy of a chunk that nobody else has is good after all, as far as it is wanted: after a power cut in the middle of a seal
-/// all may have the same.
+/// Rechecks the local quarantined replica of a chunk that no other disk can supply, and returns whether its first
+/// `wanted.len` bytes are intact. A power cut during a seal can leave the same damage on every replica.
 ///
 /// # Errors
 /// Those of the index.
@@ -298,7 +298,7 @@ pub async fn is_good_again(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> R
     Ok(node.turns.take(disk, look).await? && is_held(node, disk, wanted).await?)
 }
 
-/// What the metaservers say that a chunk must be; `None` if nothing refers to it.
+/// The committed length and CRC of a chunk according to the metaservers; `None` if it is unreferenced.
 ///
 /// # Errors
 /// Those of the metaservers.
@@ -324,7 +324,7 @@ fn state_of(row: &Row, disk: DiskId) -> Option<MemberState> {
     member.map(|member| member.state)
 }
 
-/// What other disks of the row have of a chunk; why one did not answer.
+/// Asks the row's other disks about a chunk. Returns their replicas, and the last error if a disk failed to respond.
 async fn ask_others(
     node: &Node,
     map: &ClusterMap,
@@ -342,8 +342,8 @@ async fn ask_others(
     (found, silent)
 }
 
-/// Disks without a place in the group that have a chunk of it. Who was a member once may have it still: it deletes nothing that not all
-/// members have. In a large cluster each attempt asks others first.
+/// Finds disks outside the placement group that have the chunk. A former member may, because it deletes a chunk only
+/// when all members have it. The search has a time limit, so each attempt uses a new random order.
 async fn former(
     node: &Node,
     map: &ClusterMap,
@@ -365,7 +365,7 @@ async fn former(
         let asking = fetch::stat(node, map, disk, (name.pool, name.chunk));
         match timeout(FORMER_ANSWERS_WITHIN, asking).await {
             Ok(Ok(has)) => found.extend(has.map(|_| disk)),
-            // It does not have this disk, or not now.
+            // The server may only lack this disk or be unable to use it now, so its other disks are still asked.
             Ok(Err(error)) if error.code != Code::Disconnected => {}
             Ok(Err(_)) | Err(_) => drop(silent.insert(server)),
         }

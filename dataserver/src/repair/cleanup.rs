@@ -1,8 +1,9 @@
 //! Deletes the chunks of placement groups that a disk has left.
 //!
-//! Each deletion needs two independent reasons: the group is clean without this disk, and every
-//! member has listed the chunk in that epoch with the same length and CRC. In addition, no newer
-//! epoch may be known at the moment of deletion. Any error aborts the work on the group.
+//! Each deletion needs two independent reasons: the group is clean without this disk, and every member has listed a
+//! sealed replica in that epoch that makes the local one redundant. Normally that means the same length and CRC;
+//! `is_held` has the rules for longer and quarantined local replicas. At the moment of deletion the dataserver must
+//! also hold a lease and know no newer row. Any error aborts the work on the group.
 //!
 //! Pools are numbered as the disk stores them, so each fragment index of an erasure pool is cleaned up by itself,
 //! under the rules in `fragments::leftovers`.
@@ -46,8 +47,9 @@ fn split_stored(pool: PoolId) -> (PoolId, Option<FragmentIndex>) {
     )
 }
 
-/// The row under which a disk may delete its chunks of a group: it has no place in it, every member has
-/// everything, and no holder is needed any more. A disk that is to come back keeps what it has.
+/// Returns the row that permits a disk to delete its chunks of a group: the disk is not a member, the group has enough
+/// members, all are complete, and no holder remains. A disk that is out or in the group's target keeps its chunks,
+/// because it may become a member again.
 fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&Row> {
     if let (pool, Some(index)) = split_stored(pool) {
         return leftovers::permit(map, (pool, pg), index, disk);
@@ -63,7 +65,8 @@ fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&
     (is_clean && own.state != DiskState::Out && !comes_back()).then_some(row)
 }
 
-/// Whether the newest known map still has the chunk in this group, and the row that permitted its deletion.
+/// Whether the dataserver holds a lease, and its newest map still has the chunk in this group and the row that
+/// permitted the deletion.
 ///
 /// The row alone is not enough. A map whose pages were read across a split has the parent's old row under the same
 /// number, while the chunk may belong to a child of which this disk is a member.
@@ -72,7 +75,7 @@ fn still_holds(membership: &Membership, (pool, pg): Group, chunk: ChunkId, permi
     map.locate(pool, chunk).ok() == Some((pg, permit)) && membership.check_lease().is_ok()
 }
 
-/// Whether a member's copy makes ours superfluous. `prefix` gives the CRC of the first bytes of ours.
+/// Whether a member's replica makes the local one redundant. `prefix` returns the CRC of a prefix of the local one.
 async fn is_held<Reading: Future<Output = Result<Option<Crc>>>>(
     own: &ChunkInfo,
     member: Option<ReplicaInfo>,
@@ -83,15 +86,15 @@ async fn is_held<Reading: Future<Output = Result<Option<Crc>>>>(
     };
     Ok(match own.state {
         ChunkState::Open => false,
-        // What of it was good, if anything, the member has.
+        // A replica that is at least as long contains every intact block of the quarantined one.
         ChunkState::SetAside => member.len >= own.len,
-        // A tail that the member does not have is nobody's, unless it was committed: see below.
+        // The extra local tail is garbage unless it was committed, which `clean_up_group` checks.
         ChunkState::Sealed if member.len < own.len => prefix(member.len).await? == Some(member.crc),
         ChunkState::Sealed => (member.len, member.crc) == (own.len, own.crc),
     })
 }
 
-/// Deletes until it is dropped. Cancel-safe.
+/// Runs the cleanup of one disk until it is dropped. Cancel-safe.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
     let mut changes = node.membership.changes();
@@ -185,11 +188,11 @@ async fn groups(map: &ClusterMap, disk: Disk) -> Result<Vec<Group>> {
 struct CleanupStats {
     deleted: usize,
     kept: usize,
-    /// Of those that are kept: here or at a member still being written.
+    /// The kept chunks that are still being written, here or on a member.
     open: usize,
 }
 
-/// Deletes what the members have.
+/// Deletes the local chunks of a group that the members' replicas make redundant.
 async fn clean_up_group(
     node: &Arc<Node>,
     disk: &Disk,
@@ -224,7 +227,8 @@ async fn clean_up_group(
                     };
                     is_everywhere &= is_held(&info, found, prefix).await?;
                 }
-                // A member may have lost the end of what was committed, and not know it yet.
+                // A member may have lost committed bytes at the end of its replica without noticing yet. Keep the
+                // longer local replica unless every member has the committed length.
                 if is_everywhere && shortest < info.len {
                     let committed = committed(node, metaservers, group, chunk).await?;
                     is_everywhere = committed.is_none_or(|committed| committed.len <= shortest);
@@ -240,7 +244,7 @@ async fn clean_up_group(
             let is_permitted = move || still_holds(&node.membership, group, chunk, &row);
             let delete = move || own.delete(pool, chunk, is_permitted);
             if !blocking(delete).await? {
-                // The permit has ended.
+                // The permit is no longer valid, or the chunk was already deleted.
                 return Ok(left);
             }
             left.deleted += 1;
@@ -283,7 +287,7 @@ impl Cursor {
         }
     }
 
-    /// What the member has of a chunk; chunks are asked for in their order.
+    /// Returns the member's replica of a chunk. Calls must follow the order of the listing.
     async fn find(&mut self, node: &Node, chunk: ChunkId) -> Result<Option<ReplicaInfo>> {
         let place = |chunk| {
             let name = ChunkName {

@@ -26,12 +26,12 @@ const CONFIRM_WAIT: Duration = Duration::from_secs(30);
 /// How often to check whether that write has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// Answers a [`quarry_common::wire::data::DataRequest::Confirm`]: our disk's word that it holds these bytes, which
-/// it fetches if it does not.
+/// Answers a [`quarry_common::wire::data::DataRequest::Confirm`] with the disk's MAC that these bytes are durable on
+/// it. The disk fetches them first if necessary.
 ///
 /// # Errors
-/// `WrongRole` for others than metaservers; `OldMap` if the group's epoch is another; `NotMember`; `NoLease`;
-/// `ChunkMissing` if nobody has these bytes; `Overloaded` if it could not be found out now; those of the disk.
+/// `WrongRole` unless the caller is a metaserver; `OldMap` if the group's epoch has changed; `NotMember`; `NoLease`;
+/// `ChunkMissing` if no disk has these bytes; `Overloaded` after a transient failure; those of the disk.
 pub async fn answer(
     node: &Node,
     caller: Caller,
@@ -57,7 +57,8 @@ pub async fn answer(
         )));
     }
     let found = &node.disks.find(disk)?;
-    // From here on no deletion of a former member's chunks is allowed that an older map allowed.
+    // Get the map before checking the disk. It invalidates any cleanup permit from an older map in which this disk was
+    // not a member, so cleanup cannot delete the chunk after the check.
     let map = node.membership.map_of(pool, chunk, epoch).await?;
     let (_, row) = map.locate(pool, chunk)?;
     check_epoch(row, epoch, chunk)?;
@@ -83,20 +84,21 @@ pub async fn answer(
         let got = tokio::time::timeout(CONFIRM_WAIT, getting).await;
         got.unwrap_or_else(late)?;
     }
-    // These bytes are on stable storage here; the epoch and the lease are checked again.
+    // The bytes are durable here. Recheck the lease and the epoch before signing, since either may have ended
+    // meanwhile.
     let key = node.membership.standing(pool, chunk, epoch)?;
     Ok(durable.sign(&key, disk))
 }
 
-/// Sees to it that our disk has the chunk, once nobody writes it here any more. A copy that is not whole when this is dropped
-/// leaves nothing.
+/// Waits for any local write of the chunk to end, and then fetches the chunk unless the disk has it. Cancel-safe: a
+/// partial copy is discarded.
 async fn get(node: &Node, disk: &Disk, wanted: ExpectedChunk, sources: &[DiskId]) -> Result<()> {
     wait_for_end(node, disk, wanted).await?;
     let ExpectedChunk { chunk, len, .. } = wanted;
     if is_held(node, disk, wanted).await? {
         return Ok(());
     }
-    // A client waits for it.
+    // Not throttled, because a client is waiting.
     match fetch::fetch(node, disk, wanted, sources, Priority::Now).await {
         Outcome::Stored => Ok(()),
         Outcome::Nobody if is_good_again(node, disk, wanted).await? => Ok(()),
@@ -111,7 +113,7 @@ async fn get(node: &Node, disk: &Disk, wanted: ExpectedChunk, sources: &[DiskId]
     }
 }
 
-/// Waits until nobody writes the chunk here.
+/// Waits until the chunk is no longer open on this disk.
 async fn wait_for_end(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result<()> {
     let ExpectedChunk { pool, chunk, .. } = wanted;
     let waiting = async {

@@ -59,7 +59,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(3);
 pub enum Action {
     /// Ask a source for a page, then [`Core::handle_page`] or [`Core::handle_list_failure`].
     List(u64, ListChunks),
-    /// Copy a chunk from one of these, then [`Core::handle_copy`].
+    /// Copy a chunk from one of the sources, then [`Core::handle_copy`].
     Copy {
         /// The group.
         group: Group,
@@ -67,10 +67,10 @@ pub enum Action {
         epoch: Epoch,
         /// The chunk.
         wanted: ExpectedChunk,
-        /// The best first.
+        /// The sources, in order of preference.
         sources: Vec<DiskId>,
     },
-    /// Ask the metaservers what is referenced in the group, then [`Core::handle_committed`] or
+    /// Ask the metaservers for the group's referenced chunks, then [`Core::handle_committed`] or
     /// [`Core::handle_ask_failure`].
     Ask {
         /// The group.
@@ -80,7 +80,7 @@ pub enum Action {
         /// Where the page begins.
         from: Option<ChunkId>,
     },
-    /// Tell the metaservers that these are complete.
+    /// Report to the metaservers that these backfills are complete.
     Report(Vec<Complete>),
 }
 
@@ -109,7 +109,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// Of that disk; it fills nothing yet.
+    /// Creates an idle planner for `disk`.
     pub fn new(disk: DiskId) -> Core {
         Core {
             disk,
@@ -122,17 +122,17 @@ impl Core {
         }
     }
 
-    /// Groups that are being filled.
+    /// The number of groups that are being backfilled.
     pub fn backfilling(&self) -> usize {
         self.fills.len()
     }
 
-    /// Chunks that were referenced and that nobody could give, since this was last called.
+    /// Returns the referenced chunks that no source could supply since the last call.
     pub fn take_lost(&mut self) -> BTreeSet<(PoolId, ChunkId)> {
         std::mem::take(&mut self.lost)
     }
 
-    /// Takes over a map: which groups are to be filled, and from whom.
+    /// Updates the groups to backfill, and their sources, from a new map.
     pub fn handle_map(&mut self, map: &ClusterMap) {
         let mut before = std::mem::take(&mut self.fills);
         for (pool, rows) in &map.rows {
@@ -171,11 +171,11 @@ impl Core {
         }
     }
 
-    /// What is to be done now.
+    /// Returns the actions to start now.
     pub fn next(&mut self, now: Duration) -> Vec<Action> {
         let mut actions = Vec::new();
         self.quiet_until.retain(|_, until| *until > now);
-        // Those with the fewest live replicas first.
+        // Groups with the fewest complete members go first.
         let mut order: Vec<(usize, Group)> = self
             .fills
             .iter()
@@ -241,7 +241,7 @@ impl Core {
             }
         }
         for ((_, source, pool), mut groups) in batches {
-            // One at a time from each, so that a silent one does not keep the others from being asked.
+            // One listing per source at a time, so that an unresponsive source cannot take every slot.
             let is_busy = self.lists.values().any(|list| list.wanted.disk == source);
             if is_busy || self.lists.len() >= LISTS_MAX || waiting >= WAITING_MAX {
                 continue;
@@ -282,7 +282,7 @@ impl Core {
         self.lists.insert(id, Listing { wanted, on_its_way });
     }
 
-    /// A group, if its members are still those of that epoch.
+    /// The backfill of a group, if the group still has that epoch.
     fn fill(&mut self, group: Group, epoch: Epoch) -> Option<&mut Backfill> {
         let fill = self.fills.get_mut(&group)?;
         (fill.epoch == epoch).then_some(fill)
@@ -315,7 +315,7 @@ impl Core {
                 lacking.on_its_way = true;
                 let mut sources: Vec<DiskId> =
                     fill.sources.iter().map(|source| source.disk).collect();
-                // The complete ones take turns.
+                // Spread the copies over the complete sources.
                 if complete > 0 {
                     sources[..complete].rotate_left(chunk.0 as usize % complete);
                 }
@@ -334,7 +334,7 @@ impl Core {
         }
     }
 
-    /// Asks for further pages when there is room for what they bring.
+    /// Requests the next page of each listing, unless too many copies are queued.
     fn turn_pages(&mut self, actions: &mut Vec<Action>) {
         if self.waiting() >= WAITING_MAX {
             return;
@@ -347,7 +347,8 @@ impl Core {
         }
     }
 
-    /// A page of a listing has come: each chunk with what our own disk has of it. `next` is where it goes on.
+    /// Handles a page of a listing, in which each chunk comes with its local replica, if any. `next` is the start of
+    /// the next page.
     pub fn handle_page(
         &mut self,
         id: u64,
@@ -388,7 +389,8 @@ impl Core {
         }
     }
 
-    /// A page did not come: its groups begin anew, soon if our map was old, and elsewhere if the source is silent.
+    /// Handles a failed listing. Its groups are listed again from the start, and the source is skipped for a while:
+    /// only briefly if the local map was stale.
     pub fn handle_list_failure(&mut self, id: u64, error: &Error, now: Duration) {
         let Some(listing) = self.lists.remove(&id) else {
             return;
@@ -405,7 +407,7 @@ impl Core {
         }
     }
 
-    /// An attempt to copy a chunk is over.
+    /// Handles the outcome of a copy.
     pub fn handle_copy(
         &mut self,
         group: Group,
@@ -420,7 +422,7 @@ impl Core {
             return;
         };
         let lacking = fill.lacking.get_mut(&chunk);
-        // More of it may have been listed since.
+        // Ignore the outcome if a longer replica has been listed since the copy began.
         let is_it =
             |lacking: &&mut MissingChunk| (lacking.len, lacking.crc) == (wanted.len, wanted.crc);
         let Some(lacking) = lacking.filter(is_it) else {
@@ -433,13 +435,13 @@ impl Core {
                 fill.lacking.remove(&chunk);
                 self.lost.insert((group.0, chunk));
             }
-            // If it is referenced, the metaservers say so in the end.
+            // Safe to skip: if the chunk is referenced, the final check against the metaservers' list finds it.
             Outcome::Nobody => drop(fill.lacking.remove(&chunk)),
             Outcome::Later(_) => lacking.again_at = now + AGAIN_AFTER,
         }
     }
 
-    /// A page of the metaservers' list has come: each chunk with whether our disk has it.
+    /// Handles a page of the metaservers' referenced chunks, each with whether the local disk has it.
     pub fn handle_committed(
         &mut self,
         group: Group,
@@ -469,7 +471,7 @@ impl Core {
         fill.step = Step::Idle;
     }
 
-    /// The metaservers' list did not come.
+    /// Schedules a retry after a request for the referenced chunks has failed.
     pub fn handle_ask_failure(&mut self, group: Group, epoch: Epoch, now: Duration) {
         if let Some(fill) = self.fill(group, epoch)
             && let Step::Asking { from, .. } = fill.step

@@ -40,7 +40,7 @@ fn key() -> Key {
     }
 }
 
-/// The map of an epoch: complete members, and one that fills since this epoch.
+/// The map of an epoch, with complete members and optionally one that starts its backfill in this epoch.
 fn map(epoch: u64, complete: &[u32], filling: Option<u32>, holder: Option<u32>) -> ClusterMap {
     let epoch = Epoch(epoch);
     let mut map = ClusterMap {
@@ -114,7 +114,7 @@ struct Source {
 }
 
 impl Source {
-    /// Has just started: no heartbeat was answered.
+    /// Starts without a map or a lease, as before the first heartbeat.
     fn start(disk: u32) -> Source {
         let dir = tempfile::tempdir().unwrap();
         let disk = DiskId(disk);
@@ -140,7 +140,7 @@ impl Source {
         }
     }
 
-    /// A heartbeat brings a map.
+    /// Delivers a map as a heartbeat reply would.
     fn heartbeat(&self, map: ClusterMap) {
         let keys = Keys {
             capability: Vec::new(),
@@ -160,7 +160,7 @@ impl Source {
         list::answer(&self.node, lister, wanted).await
     }
 
-    /// Lengths of x0 in the list for the lister's epoch; 0 if it is not there.
+    /// The length of x0 in a listing for `epoch`; 0 if it is not listed.
     async fn listed(&self, epoch: u64) -> u32 {
         match self.list(epoch).await.unwrap() {
             DataReply::Listed { chunks, .. } => {
@@ -175,7 +175,7 @@ impl Source {
     }
 }
 
-/// A hop that writes x0 under epoch 1 with these after it: it has received byte 0 and a flush.
+/// A hop that writes x0 in epoch 1 with the downstream members `after`. It has received one byte and a flush.
 fn received(disk: u32, after: &[u32]) -> (Hop, SyncPoint) {
     let mut hop = Hop::new(HopPosition {
         pool: POOL,
@@ -193,7 +193,7 @@ fn received(disk: u32, after: &[u32]) -> (Hop, SyncPoint) {
     (hop, SyncPoint { len: 1, crc, seal })
 }
 
-/// The hop's disk is durable, after all those after it: what it acknowledges.
+/// Completes the sync on this hop and all downstream members, and returns the hop's acknowledgements.
 fn acknowledged(source: &Source, hop: &mut Hop, point: SyncPoint, after: &[u32]) -> Vec<HopAction> {
     let standing = || source.node.membership.standing(POOL, X0, Epoch(1));
     let mut actions = hop.handle_durable(&standing());
@@ -219,30 +219,30 @@ fn acknowledged(source: &Source, hop: &mut Hop, point: SyncPoint, after: &[u32])
     actions
 }
 
-/// d0 is the head, received x0, and is cut off; the members become d1, d2, d3; d3 lists d0 with e2 and sees
-/// nothing; then d0 becomes durable. That must not become a receipt.
+/// The head d0 receives x0 and is partitioned. The members become d1, d2 and d3. d3 lists d0 with e2 and sees nothing,
+/// and then d0's sync completes. d0 must not acknowledge the write.
 #[tokio::test]
 async fn trace_r_arrival() {
     let d0 = Source::start(0);
     d0.heartbeat(map(1, &[0, 1, 2], None, None));
-    // Without the listing it does.
+    // Without the listing, d0 acknowledges.
     let (mut hop, point) = received(0, &[1, 2]);
     assert_eq!(acknowledged(&d0, &mut hop, point, &[1, 2]).len(), 1);
     let (mut hop, point) = received(0, &[1, 2]);
-    // Cut off, d0 can not learn of e2 from the metaservers: it lists nothing for somebody who knows it.
+    // While partitioned, d0 cannot get e2 from the metaservers, so it refuses a listing for e2.
     assert_eq!(d0.list(2).await.unwrap_err().code, Code::Overloaded);
-    // With its heartbeat it does, and from then on acknowledges nothing of e1.
+    // After a heartbeat it serves the listing, and no longer acknowledges writes of e1.
     d0.heartbeat(map(2, &[1, 2], Some(3), Some(0)));
     assert_eq!(d0.listed(2).await, 0);
     assert_eq!(acknowledged(&d0, &mut hop, point, &[1, 2]), []);
 }
 
-/// A listing that was refused counts for nothing: d3 is not complete.
+/// A refused listing does not count, so d3 is not complete.
 #[tokio::test]
 async fn trace_r_nofence() {
     let d0 = Source::start(0);
     d0.heartbeat(map(1, &[0, 1, 2], None, None));
-    // d1 is cut off and down; d0 stays the head and has not heard of it.
+    // d1 is partitioned and marked down. d0 remains the head, and still has the old map.
     let at_e2 = map(2, &[0, 2], Some(3), Some(1));
     let (mut hop, point) = received(0, &[1, 2]);
     let mut d3 = Core::new(DiskId(3));
@@ -262,9 +262,9 @@ async fn trace_r_nofence() {
     let is_report = |action: &Action| matches!(action, Action::Report(_));
     let later = |seconds| Duration::from_secs(seconds);
     assert!(!(0..9).any(|at| d3.next(later(at)).iter().any(is_report)));
-    // The refusal took its time.
+    // Renew the lease, because the refusal came only after a timeout.
     d0.heartbeat(map(1, &[0, 1, 2], None, None));
-    // d0 acknowledges, since it knows nothing else; that listing comes after it and sees it.
+    // d0 still has e1, so it acknowledges. That is safe, because the successful listing comes later and includes x0.
     assert_eq!(acknowledged(&d0, &mut hop, point, &[1, 2]).len(), 1);
     let disk = d0.node.disks.get(d0.disk).unwrap();
     disk.write_small(POOL, X0, Bytes::from_static(b"x"), point.crc)
@@ -274,7 +274,7 @@ async fn trace_r_nofence() {
     assert_eq!(d0.listed(2).await, 1);
 }
 
-/// No lease protects: d0 has one that never ends, and is asked all the same.
+/// Fencing does not depend on lease expiry: d0 is listed while its lease is still valid.
 #[tokio::test]
 async fn trace_r_nofence_nolease_and_two_leaseonly() {
     let d0 = Source::start(0);
@@ -284,12 +284,12 @@ async fn trace_r_nofence_nolease_and_two_leaseonly() {
     assert_eq!(d0.listed(2).await, 0);
     assert!(d0.node.membership.check_lease().is_ok());
     assert_eq!(acknowledged(&d0, &mut hop, point, &[1]), []);
-    // A lister that does not know e2 itself learns nothing.
+    // A listing for the stale epoch e1 is refused.
     assert_eq!(d0.list(1).await.unwrap_err().code, Code::OldMap);
 }
 
-/// A restarted dataserver has forgotten the epochs that it knew: it takes no write and lists nothing before it has a
-/// map, and what it then acknowledges is of that one.
+/// A restarted dataserver has forgotten its epochs. It refuses writes and listings until it has a map, and then
+/// acknowledges only writes of that map's epoch.
 #[tokio::test]
 async fn trace_r_forget_and_two_forget() {
     let d1 = Source::start(1);
@@ -300,7 +300,7 @@ async fn trace_r_forget_and_two_forget() {
     for epoch in [1, 2] {
         assert_eq!(d1.list(epoch).await.unwrap_err().kind(), Kind::Retry);
     }
-    // 8: it restarted after d2 had listed it with e2.
+    // Step 8: d1 restarted after d2 had listed it with e2.
     d1.heartbeat(map(2, &[1], Some(2), Some(0)));
     let (mut hop, point) = received(1, &[]);
     assert_eq!(acknowledged(&d1, &mut hop, point, &[]), []);

@@ -33,7 +33,7 @@ pub struct ExpectedChunk {
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// Its first so many bytes.
+    /// The number of bytes to fetch, from the start of the chunk.
     pub len: u32,
     /// Their CRC.
     pub crc: Crc,
@@ -42,34 +42,34 @@ pub struct ExpectedChunk {
 /// The result of an attempt to copy a chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// Our disk has it.
+    /// The local disk has the chunk.
     Stored,
-    /// Every source that there is said that it can not give it, or it is doomed.
+    /// No source can supply the chunk, or it is pending delete. Sources that are out and unresponsive are disregarded.
     Nobody,
-    /// Not now: a source can not be reached, or our disk can not take it.
+    /// Retry later: a source is unreachable, or the local disk cannot store the chunk.
     Later(Error),
 }
 
 /// Why a copy from one source failed.
 enum Failure {
-    /// It does not have it, or has it damaged.
+    /// The source's replica is missing or corrupt.
     CanNot(Error),
-    /// It may have it.
+    /// The source failed, but may have a good replica.
     Unknown(Error),
-    /// Our own disk does not take it.
+    /// The local disk failed to store the chunk.
     Own(Error),
 }
 
 /// Whether a copy yields to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// It keeps to the pace of repair.
+    /// Throttled to the repair rate.
     Paced,
-    /// It does not.
+    /// Not throttled.
     Now,
 }
 
-/// Copies a chunk to `disk` from the first of `sources` that can give it.
+/// Copies a chunk to `disk` from the first of `sources` that can supply it.
 pub async fn fetch(
     node: &Node,
     disk: &Disk,
@@ -91,7 +91,8 @@ pub async fn fetch(
     let own = disk.identity().disk;
     let others = sources.iter().filter(|source| **source != own);
     for (attempt, source) in others.enumerate() {
-        // The copy of the attempt before has just been given up; who else has the chunk may take long.
+        // After a failed attempt, wait for its aborted copy to release the chunk. On the first attempt, a busy chunk
+        // belongs to another operation, which may take long.
         let busy_timeout = if attempt == 0 {
             Duration::ZERO
         } else {
@@ -106,11 +107,11 @@ pub async fn fetch(
                     wanted.chunk
                 );
             }
-            // A disk that is out and silent will hardly ever give it; if it does come back, it brings it.
+            // Do not wait for a disk that is out and unresponsive. If it ever returns, its replica returns with it.
             Err(Failure::Unknown(error)) if is_out(&map, *source) => {
                 tracing::debug!("disk {source} is out and not responding: {error}");
             }
-            // One that was set aside may end in the middle, where its disk can not read it.
+            // The stream of a quarantined replica may break off at an unreadable block, so a retry would not help.
             Err(Failure::Unknown(error)) if is_bad_there(node, &map, *source, wanted).await => {
                 tracing::debug!(
                     "cannot fetch chunk {} from disk {source}: {error}",
@@ -133,7 +134,7 @@ async fn is_bad_there(
     matches!(found, Ok(Some(found)) if found.state == ReplicaState::SetAside)
 }
 
-/// Whether the first bytes of a chunk are durable on a disk, with that CRC. A longer tail is nobody's.
+/// Whether the first `wanted.len` bytes of a chunk are durable on a disk with the expected CRC. Any tail is ignored.
 ///
 /// # Errors
 /// Those of the index; `Overloaded` if the disk does not answer in time.
@@ -142,7 +143,7 @@ pub async fn is_held(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result<
     node.turns.take(disk, look).await
 }
 
-/// The same, without waiting for a turn. Blocks.
+/// Like `is_held`, but without taking an IO slot. Blocks.
 ///
 /// # Errors
 /// Those of the index.
@@ -155,22 +156,22 @@ pub fn has(disk: &Disk, wanted: ExpectedChunk) -> Result<bool> {
     } = wanted;
     match disk.prefix_crc(pool, chunk, len) {
         Ok(found) => Ok(found == Some(crc)),
-        // The block that is cut is bad: the rest may be as well.
+        // The block in which the prefix ends is corrupt, so verify the whole replica.
         Err(error) if error.kind() == Kind::Corrupt => disk.verify(pool, chunk).map(|_| false),
         Err(error) => Err(error),
     }
 }
 
-/// Whether a disk takes no part in placement, or is not there any more.
+/// Whether a disk is out, or no longer in the map.
 pub fn is_out(map: &ClusterMap, disk: DiskId) -> bool {
     let disk = map.topology.disks.get(&disk);
     disk.is_none_or(|disk| disk.state == DiskState::Out)
 }
 
-/// What a source knows of a chunk.
+/// Returns the length, CRC and state of a source's replica, if it has one.
 ///
 /// # Errors
-/// Its own, or that it can not be reached.
+/// The source's error, or a connection failure.
 pub async fn stat(
     node: &Node,
     map: &ClusterMap,
@@ -199,7 +200,7 @@ pub async fn stat(
 enum Feed {
     /// Another disk of this dataserver.
     Own(Disk),
-    /// All of it, in one piece.
+    /// The whole chunk, from a single reply.
     Whole(Frame),
     /// A stream.
     Stream(BulkReader),
@@ -234,14 +235,14 @@ async fn copy(
         let text = "the metaservers marked the chunk for deletion in the meantime";
         return Err(Failure::CanNot(Error::new(Code::ChunkMissing, text)));
     }
-    // The seal syncs, reads back, and only then replaces what was there.
+    // The seal syncs the copy and reads it back before it replaces the old replica.
     let sealed = writer.seal(wanted.len, wanted.crc).await;
     sealed.map_err(Failure::Own)?;
     node.tally.add_copied(disk.identity().disk, wanted.len);
     Ok(())
 }
 
-/// Begins a copy, once whoever else writes, copies or deletes the chunk has ended.
+/// Begins a copy. Waits up to `busy_timeout` for another write, copy or deletion of the chunk to end.
 pub(super) async fn create(
     node: &Node,
     disk: &Disk,
@@ -265,7 +266,7 @@ pub(super) async fn create(
 
 fn of_source(error: Error) -> Failure {
     match error.code {
-        // A filling member may get it later, from those whom we ask as well.
+        // A backfilling member may get the chunk later, but only from sources that this disk also tries.
         Code::ChunkMissing | Code::NotYet => Failure::CanNot(error),
         Code::ChecksumMismatch | Code::DamagedOnTheWay => Failure::CanNot(error),
         _ => Failure::Unknown(error),
@@ -291,7 +292,7 @@ async fn open(
         offset: 0,
         len: wanted.len,
     };
-    // Whole blocks travel.
+    // The reply contains whole blocks.
     if wanted.len.next_multiple_of(BLOCK_LEN as u32) <= SMALL_READ_LEN_MAX {
         let request = DataRequest::Read(request);
         return match node.call(found.server, &server.address, &request).await? {
@@ -334,7 +335,7 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     done.unwrap_or_else(late)
 }
 
-/// Takes the bytes, checks each block and the whole, and hands them to the disk.
+/// Receives the chunk, verifies the CRC of each block and of the whole, and appends the data to `writer`.
 async fn take_all(
     node: &Node,
     disk: &Disk,
@@ -373,7 +374,7 @@ async fn next(node: &Node, feed: &mut Feed, wanted: ExpectedChunk, at: u32) -> R
             let ExpectedChunk { pool, chunk, .. } = wanted;
             let read = move |disk: &Disk| {
                 let read = disk.read(pool, chunk, at, len);
-                // What is good of a bad copy may be all that is wanted.
+                // The intact blocks of a quarantined replica may cover the wanted range.
                 read.or_else(|error| {
                     disk.read_quarantined(pool, chunk, at, len)
                         .map_err(|_| error)
@@ -412,7 +413,7 @@ async fn next(node: &Node, feed: &mut Feed, wanted: ExpectedChunk, at: u32) -> R
     }
 }
 
-/// Checks a frame, and cuts it to what is wanted: whole blocks come, of a chunk that may be longer.
+/// Verifies a frame and truncates it at `wanted_len`. The source sends whole blocks, and its replica may be longer.
 fn check(mut frame: Frame, at: u32, wanted_len: u32) -> Result<Frame> {
     let len: usize = frame.pieces.iter().map(Bytes::len).sum();
     if frame.offset != at || len == 0 {
@@ -430,7 +431,7 @@ fn check(mut frame: Frame, at: u32, wanted_len: u32) -> Result<Frame> {
     Ok(frame)
 }
 
-/// Tells a source that what it gave is wrong.
+/// Asks a source that returned corrupt data to verify its replica.
 async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: ExpectedChunk) {
     let ExpectedChunk { pool, chunk, .. } = wanted;
     if node.disks.find(source).is_ok() {
@@ -460,7 +461,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_checked_and_cut_to_what_is_wanted() {
+    fn a_frame_is_verified_and_truncated_to_the_wanted_length() {
         let data: Vec<u8> = (0..200_000u32).map(|i| (i % 251) as u8).collect();
         let pieces = vec![
             Bytes::copy_from_slice(&data[..70_000]),

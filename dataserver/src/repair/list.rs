@@ -26,13 +26,13 @@ pub struct Page {
 
 /// Answers a [`quarry_common::wire::data::DataRequest::List`].
 ///
-/// Before it looks, the whole dataserver has a map that is not older than the lister's: whatever is acknowledged
-/// from then on was written under an epoch of which the lister knows, and whatever was acknowledged before is
-/// durable and found. So nothing of an older epoch is ever acknowledged unseen.
+/// A listing fences writes of older epochs. Before it reads the disk, the dataserver waits until its map has the
+/// caller's epoch for every group. Each write rechecks its epoch against that map after its sync. So a write of an
+/// older epoch either passed that check earlier, and is durable and listed, or is never acknowledged.
 ///
 /// # Errors
-/// `WrongRole` for others than dataservers; `OldMap` if the lister's map is older than ours; `Overloaded` if ours
-/// is older and no newer one came, or none has come since our start; `NotMember`, `Malformed`; those of the disk.
+/// `WrongRole` unless the caller is a dataserver; `OldMap` if the caller's map is stale; `Overloaded` if the local map
+/// is stale or missing and no newer one arrives in time; `NotMember`, `Malformed`; those of the disk.
 pub async fn answer(node: &Node, caller: Caller, wanted: ListChunks) -> Result<DataReply> {
     if !matches!(caller, Caller::Dataserver(..)) {
         return Err(Error::new(
@@ -44,7 +44,7 @@ pub async fn answer(node: &Node, caller: Caller, wanted: ListChunks) -> Result<D
     Ok(DataReply::Listed { chunks, next })
 }
 
-/// A page of one of our disks.
+/// Lists one page of a local disk.
 ///
 /// # Errors
 /// As [`answer`].
@@ -72,7 +72,7 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     node.turns.take(disk, looking).await
 }
 
-/// Whether the lister's epochs are the newest of their groups; how many groups the pool has.
+/// Checks that the caller has the current epoch of each group, and returns the pool's number of groups.
 fn check_epochs(map: &ClusterMap, wanted: &ListChunks) -> Result<u32> {
     let rows = map.rows.get(&wanted.pool).map_or(&[][..], Vec::as_slice);
     for (pg, epoch) in &wanted.groups {

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const BURST_FOR: Duration = Duration::from_millis(200);
 const BURST_LEN: u64 = 16 << 20;
 
-/// The longest rest. A burst that would earn more has waited for a timeout.
+/// The longest rest. A burst only implies a longer one if it has waited for a timeout.
 const REST_MAX: Duration = Duration::from_secs(120);
 
 /// How often a waiting copy checks whether it may start.
@@ -269,7 +269,7 @@ impl BackfillWorker {
         }
     }
 
-    /// Updates the pace and the progress, given the number of groups that are still to be filled.
+    /// Updates the pace and the progress, given the number of groups that are still to be backfilled.
     pub(super) fn update(&mut self, node: &Node, groups: usize) {
         let left = groups as u64;
         if left == 0 && self.left > 0 {

@@ -12,7 +12,7 @@ pub struct RepairStats(Mutex<BTreeMap<DiskId, OfDisk>>);
 
 #[derive(Default)]
 struct OfDisk {
-    /// Chunks that it should have, that are referenced, and that nobody has.
+    /// Referenced chunks that the disk should have and that no disk can supply.
     lost: u64,
     /// Bytes of chunks that were copied to it.
     copied: u64,
@@ -23,17 +23,17 @@ impl RepairStats {
         lock(&self.0)
     }
 
-    /// What a disk should have and nobody has, all of it.
+    /// Sets a disk's count of lost chunks from the complete list of them.
     pub fn set_lost(&self, disk: DiskId, chunks: impl Iterator<Item = (PoolId, ChunkId)>) {
         self.lock().entry(disk).or_default().lost = chunks.count() as u64;
     }
 
-    /// A chunk was copied to a disk.
+    /// Counts a chunk that was copied to a disk.
     pub fn add_copied(&self, disk: DiskId, bytes: u32) {
         self.lock().entry(disk).or_default().copied += u64::from(bytes);
     }
 
-    /// Adds what is known of a disk to its report.
+    /// Adds a disk's statistics to its report.
     pub fn complete(&self, report: &mut DiskReport) {
         let all = self.lock();
         if let Some(known) = report.disk.and_then(|disk| all.get(&disk)) {

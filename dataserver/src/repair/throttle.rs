@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repair_is_slow_while_clients_are_served_and_free_afterwards() {
+    fn repair_is_throttled_only_while_clients_are_served() {
         let (mut state, now) = (State::default(), Instant::now());
         let (disk, second) = (Some(DiskId(1)), state.bytes_per_second as usize);
         assert_eq!(state.take(disk, second, now), Duration::ZERO);

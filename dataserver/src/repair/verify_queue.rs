@@ -13,7 +13,7 @@ const WAITING_MAX: usize = 4_096;
 /// Chunks that are waiting for verification, by disk.
 #[derive(Default)]
 pub struct VerifyQueue {
-    /// With the end of the bytes that were wanted.
+    /// For each replica, the highest end offset of its failed reads.
     waiting: Mutex<BTreeMap<(DiskId, ChunkName), u32>>,
     came: watch::Sender<()>,
 }
@@ -23,12 +23,12 @@ impl VerifyQueue {
         lock(&self.waiting)
     }
 
-    /// A chunk of a disk could not be read, or not be had. Whether there was room for it.
+    /// Queues a replica that could not be read or fetched. Returns false if the queue is full.
     pub fn put(&self, disk: DiskId, pool: PoolId, chunk: ChunkId) -> bool {
         self.put_wanted(disk, pool, chunk, 0)
     }
 
-    /// Nor could its bytes up to `end`, which it may not have.
+    /// Like `put`, and also requests a check that the replica has at least `end` bytes.
     pub fn put_wanted(&self, disk: DiskId, pool: PoolId, chunk: ChunkId, end: u32) -> bool {
         let mut waiting = self.lock();
         if waiting.len() >= WAITING_MAX {
@@ -42,7 +42,7 @@ impl VerifyQueue {
         true
     }
 
-    /// Those of one disk, with the end of the bytes that were wanted.
+    /// Removes and returns the queued replicas of one disk, each with the highest end offset of its failed reads.
     pub fn take(&self, disk: DiskId) -> Vec<(ChunkName, u32)> {
         let mut waiting = self.lock();
         let all = std::mem::take(&mut *waiting).into_iter();
@@ -53,7 +53,7 @@ impl VerifyQueue {
             .collect()
     }
 
-    /// Tells of each that comes, of any disk.
+    /// Signals each addition to the queue, for any disk.
     pub fn subscribe(&self) -> watch::Receiver<()> {
         self.came.subscribe()
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_disk_takes_its_own_once() {
+    fn each_disk_dequeues_its_own_chunks_once() {
         let suspects = VerifyQueue::default();
         for (disk, chunk) in [(1, 5), (2, 6), (1, 5), (1, 7)] {
             suspects.put(DiskId(disk), PoolId(1), ChunkId(chunk));

@@ -61,7 +61,7 @@ struct Committed {
     next: Option<ChunkId>,
 }
 
-/// Fills the groups of a disk until it is dropped. Cancel-safe: a copy that is not whole leaves nothing.
+/// Backfills the groups of a disk until it is dropped. Cancel-safe: a partial copy is discarded.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let began = Instant::now();
     let mut core = Core::new(disk.identity().disk);
@@ -101,7 +101,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             },
             () = tokio::time::sleep(LOOK_EVERY) => {}
         }
-        // Those who mend look for it on and on, and whether it is referenced still.
+        // Pass lost chunks to the repair loop, which keeps searching for them while they are referenced.
         lost.extend(core.take_lost());
         let id = disk.identity().disk;
         lost.retain(|(pool, chunk)| !node.suspects.put(id, *pool, *chunk));
@@ -166,7 +166,7 @@ fn handle(core: &mut Core, event: Event, now: Duration) {
         Event::Committed(group, epoch, Ok(page)) => {
             core.handle_committed(group, epoch, &page.chunks, page.next);
         }
-        // After a restore, until all disks have been searched.
+        // Expected after a restore, until all disks have been searched.
         Event::Committed(group, epoch, Err(error)) if error.code == quarry_common::Code::Busy => {
             core.handle_ask_failure(group, epoch, now);
         }
@@ -184,10 +184,10 @@ fn handle(core: &mut Core, event: Event, now: Duration) {
     }
 }
 
-/// A page of a disk, which may be ours.
+/// Lists one page of a local or remote disk.
 ///
 /// # Errors
-/// Those of the source, or that it can not be reached.
+/// The source's error, or a connection failure.
 pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     if node.disks.find(wanted.disk).is_ok() {
         return list::page(node, wanted).await;
@@ -199,7 +199,8 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     let DataReply::Listed { chunks, next } = reply else {
         return Err(Error::malformed("unexpected reply type"));
     };
-    // Pages go on, through what was asked for: else a listing might not end, or speak for other groups.
+    // The cursor must move, and the page must stay within the requested groups. Otherwise a listing might never end, or
+    // be counted for other groups.
     let asked = |pg: &PgId| wanted.groups.iter().any(|(group, _)| group == pg);
     let goes_on = next.is_none_or(|next| Some(next) != wanted.from && asked(&next.0));
     if !goes_on || !chunks.iter().all(|(pg, _)| asked(pg)) {
@@ -210,7 +211,7 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     Ok(Page { chunks, next })
 }
 
-/// Adds what our disk has of each chunk.
+/// Adds the state of the local replica to each listed chunk.
 async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> Result<LocalPage> {
     let (pool, Page { chunks, next }) = (wanted.pool, page);
     let look = move |disk: &Disk| {
@@ -224,7 +225,7 @@ async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> 
     node.turns.take(disk, look).await
 }
 
-/// A page of what is referenced in a group.
+/// Fetches a page of a group's referenced chunks, and checks which of them the local disk has.
 async fn ask(
     node: &Node,
     disk: &Disk,
@@ -254,7 +255,7 @@ async fn ask(
     Ok(Committed { chunks, next })
 }
 
-/// A page of what is referenced in a group, from one chunk on.
+/// Fetches a page of a group's referenced chunks, starting at `from`.
 ///
 /// # Errors
 /// Those of the metaservers.

@@ -1,8 +1,9 @@
 //! A disk's position in the scrub, and the schedule that follows from it.
 //!
-//! The cursor moves round the ring of orders, which is cut into [`SLICES`] equal slices. It remembers when each slice
-//! was last verified. Left alone, it begins one slice at a time at even intervals. A request takes it round the ring
-//! once from where it is, so repeated requests starve no part of the disk.
+//! A chunk's *order* is its position on a ring of hash values, which is cut into [`SLICES`] equal slices. The cursor
+//! moves round the ring and records when each slice was last verified. By default it begins one slice at a time at even
+//! intervals. A request takes it round the ring once from its current position, so repeated requests starve no part of
+//! the disk.
 
 use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::time::Nanos;

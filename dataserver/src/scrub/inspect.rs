@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// A check begins no further chunk after this long, so that it is answered within the caller's timeout.
 const CHECK_FOR: Duration = Duration::from_secs(1);
 
-/// How long a request waits for a repair, and the interval at which it looks.
+/// How long a request waits for a repair, and its polling interval.
 const REPAIR_WAIT: Duration = Duration::from_secs(5);
 const REPAIR_POLL: Duration = Duration::from_millis(10);
 

@@ -1,4 +1,4 @@
-//! Compares what a disk has with what the metadata says it must have.
+//! Compares a disk's replicas with those that the metadata requires it to have.
 //!
 //! Every complete member of a placement group compares itself with the same list of committed lengths and CRCs. That
 //! finds each difference between members, shows which of them is wrong, and also finds a chunk that all have lost.
@@ -32,9 +32,9 @@ pub struct Inventory<'a> {
     pub node: &'a Node,
     /// The disk.
     pub disk: &'a Disk,
-    /// The way to the leader.
+    /// The client for requests to the leader.
     pub metaservers: &'a Metaservers,
-    /// What the disk had before the leader was asked.
+    /// The disk's replicas, listed before the request to the leader.
     pub batch: &'a Batch,
 }
 
@@ -74,7 +74,7 @@ impl Inventory<'_> {
             if self.batch.lists(pool, &committed) || self.node.backlog.state(id, name).is_some() {
                 continue;
             }
-            // It may be open, longer than what was committed, or newer than the batch.
+            // The replica may be open, longer than its committed length, or newer than the batch.
             let check = move |disk: &Disk| disk.check(pool, committed, None);
             let verdict = self.node.turns.take(self.disk, check).await?;
             if verdict != Verdict::Good && self.node.backlog.add(id, name) {
@@ -86,7 +86,7 @@ impl Inventory<'_> {
     }
 }
 
-/// What a member must have of the chunks on a page, and the order at which the next page begins.
+/// The replicas or fragments that a member must have for a page, and the order at which the next page begins.
 fn expected_on(
     map: &ClusterMap,
     disk: DiskId,
@@ -126,8 +126,8 @@ pub fn check_backlog(node: &Node, disk: DiskId) -> Result<()> {
     }
 }
 
-/// The parts of a range of orders in whose placement groups a disk is a complete member. A member that is still filling
-/// makes the same comparison when it finishes its backfill.
+/// The parts of a range of orders in whose placement groups a disk is a complete member. A backfilling member makes the
+/// same comparison at the end of its backfill.
 fn complete_ranges(
     rows: &[Row],
     disk: DiskId,

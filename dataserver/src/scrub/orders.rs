@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// The interval between reports, and the least when something has changed.
+/// The regular interval between reports, and the minimum interval after a change.
 const EVERY: Duration = Duration::from_secs(1);
 const EVERY_MIN: Duration = Duration::from_millis(20);
 
@@ -57,7 +57,7 @@ impl ScrubLink {
         self.orders.subscribe()
     }
 
-    /// Sets what is reported of a disk.
+    /// Sets a disk's scrub report.
     pub(super) fn publish(&self, report: ScrubReport) {
         let outline = |report: &ScrubReport| {
             let run = report.run.map(|run| (run.request, run.slices_left == 0));

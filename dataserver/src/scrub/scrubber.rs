@@ -35,7 +35,7 @@ struct Scrubber {
     metaservers: Metaservers,
     stop: CancellationToken,
     activity: Activity,
-    /// What the disk's file holds, and when it was written.
+    /// The cursor as last saved on the disk, and when it was saved.
     saved: Option<Cursor>,
     saved_at: Instant,
 }

@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 /// The timeout for a bulk stream's header, from its first byte.
 const HEADER_WAIT: Duration = Duration::from_secs(10);
 
-/// Serves one connection until it ends; its streams are tasks of `tasks`, so that a stop can wait for them.
+/// Serves one connection until it ends. Its streams run in `tasks`, so that shutdown can wait for them.
 pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTracker) {
     let hash = connection.peer_hash();
     let caller = match (connection.peer().role, connection.peer().server_id()) {
@@ -209,7 +209,7 @@ async fn answer(
 /// The header of a bulk stream.
 ///
 /// # Errors
-/// `Malformed` for nonsense, an early end, or one that does not come in time.
+/// `Malformed` if the header is invalid, truncated or late.
 async fn header<T: serde::de::DeserializeOwned>(reader: &mut BulkReader) -> Result<T> {
     codec::decode("a stream header", &encoded_header(reader).await?)
 }
@@ -262,7 +262,7 @@ async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStr
     }
 }
 
-/// Tells the peer what was wrong and ends its stream; nothing else is harmed.
+/// Sends the failure and closes the stream. The connection and its other streams are unaffected.
 async fn refuse<T: serde::Serialize>(
     reader: &mut BulkReader,
     writer: &mut BulkWriter,

@@ -11,7 +11,7 @@ use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 
-/// Waits for the metaservers as long as it takes.
+/// Whether the cluster requires encrypted data directories. Waits for the metaservers indefinitely.
 pub(super) async fn is_required(metaservers: &Metaservers) -> Result<bool> {
     let op = AdminOp::Account(AccountOp::Switch(Switch::RequireEncryption));
     match Box::pin(insist(metaservers, MetaBody::Admin(op))).await {

@@ -35,7 +35,7 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 /// The timeout for the shutdown notice. Without it, the metaservers notice the missing heartbeats.
 const GOODBYE_WAIT: Duration = Duration::from_millis(500);
 
-/// Sends heartbeats until all is to stop, and then says goodbye, so that others take our places at once.
+/// Sends heartbeats until `stop`, and then a shutdown notice, so that the leader assigns substitutes at once.
 pub async fn run(node: Arc<Node>, metaservers: Metaservers, stop: CancellationToken) {
     stop.run_until_cancelled(beats(&node, &metaservers)).await;
     let goodbye = metaservers.call(MetaBody::Goodbye, GOODBYE_WAIT);
@@ -96,18 +96,18 @@ fn note_metaservers(node: &Node, noted: &mut BTreeMap<OpenNumber, BTreeMap<Serve
 struct Probers(Vec<Prober>);
 
 struct Prober {
-    /// What it is told by, on a thread for blocking work.
+    /// The probe function, which runs on a blocking thread.
     work: Arc<dyn Fn() -> DiskProbe + Send + Sync>,
     running: Option<JoinHandle<DiskProbe>>,
-    /// What was seen last.
+    /// The result of the latest completed probe.
     last: DiskProbe,
-    /// When that was, or the first look began.
+    /// When the latest probe completed, or else when the first one began.
     at: Instant,
     answered: bool,
 }
 
 impl Probers {
-    /// Follows the disks that were opened or closed.
+    /// Adds and removes probers for the disks that were opened or closed.
     fn update(&mut self, node: &Node) {
         let mut old = std::mem::take(&mut self.0);
         for disk in node.disks.list() {
@@ -121,8 +121,8 @@ impl Probers {
         }
     }
 
-    /// What is known of each disk after a wait of at most `wait`. One that never answered is left out, and one that
-    /// has not answered for `silence_max` is said to have failed.
+    /// Probes the disks for at most `wait`, and returns the latest result of each. A disk without a result for
+    /// `silence_max` is reported as failed. Until then, one that has never responded is omitted.
     async fn take(&mut self, wait: Duration, silence_max: Duration) -> Vec<DiskProbe> {
         let now = tokio::time::Instant::now();
         // A probe that has missed one heartbeat delays no further one.
@@ -162,7 +162,7 @@ impl Prober {
         let Some(running) = &mut self.running else {
             return;
         };
-        // A look that is not over goes on.
+        // A probe that times out keeps running.
         let Ok(ended) = tokio::time::timeout_at(until, running).await else {
             tracing::debug!("the health probe of {} timed out", self.last.report.path);
             return;
@@ -193,14 +193,15 @@ impl Prober {
     }
 }
 
-/// One heartbeat, and what it brings.
+/// Sends one heartbeat and applies the reply.
 async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers) -> Result<()> {
     probers.update(node);
     let timeout = node.options().disk_timeout;
     let probed = probers.take(REPORT_WAIT, timeout).await;
     let reports = node.complete(node.disks.gather(probed));
     let ours = node.membership.map();
-    // The lease counts from here: the metaservers count our silence from later at the earliest.
+    // The lease starts before the heartbeat is sent. The leader's timeout for this dataserver starts on receipt, so
+    // never earlier than the lease.
     let sent_at = boot_time();
     let body = MetaBody::Heartbeat(Heartbeat {
         epoch: ours.epoch,
@@ -222,7 +223,7 @@ async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers
 /// The map after an update and the pages that follow it; `None` if nothing has changed.
 ///
 /// # Errors
-/// `Malformed` for an update that does not fit; those of the metaservers.
+/// `Malformed` for an update that is inconsistent with the map; those of the metaservers.
 async fn follow(
     ours: &ClusterMap,
     first: MapUpdate,
@@ -258,8 +259,8 @@ async fn follow(
         next = page.next;
         map.apply(page)?;
     }
-    // A later page may be of a newer map than the first one: what changed in between in earlier rows
-    // comes with the next heartbeat.
+    // Later pages may come from a newer map. Keep the first page's epoch, so that the next heartbeat fetches any rows
+    // of earlier pages that changed in between.
     map.epoch = epoch;
     Ok(Some(map))
 }
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_is_looked_at_once_and_fails_in_the_end() {
+    async fn a_hung_disk_has_one_probe_in_flight_and_is_eventually_reported_as_failed() {
         let count = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&count);
         let good = move || probed(1, counted.fetch_add(1, Ordering::SeqCst) as u64);
@@ -321,18 +322,18 @@ mod tests {
             seen(probers.take(long, long).await),
             [(0, false), (5, false)]
         );
-        // What it said last is told, and the other goes on.
+        // The hung disk's last result is reused, and the other disk is still probed.
         for round in 1..4 {
-            // However slow this machine is, the good one has answered.
+            // Wait for the healthy disk's probe, so that a slow machine cannot fail the test.
             probers.0[0].begin();
             probers.0[0].end(tokio::time::Instant::now() + long).await;
             let told = seen(probers.take(soon, long).await);
             assert_eq!(told[1], (5, false), "{round}");
         }
         assert!(count.load(Ordering::SeqCst) >= 4);
-        assert_eq!(begun.load(Ordering::SeqCst), 2, "one look at a time");
+        assert_eq!(begun.load(Ordering::SeqCst), 2, "one probe at once");
         assert_eq!(seen(probers.take(soon, Duration::ZERO).await)[1], (5, true));
-        // It answers again.
+        // The hung disk responds again.
         go_on.send(6).unwrap();
         probers.0[1].end(tokio::time::Instant::now() + long).await;
         drop(go_on);

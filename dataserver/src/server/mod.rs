@@ -73,13 +73,13 @@ pub struct Dataserver {
 }
 
 impl Dataserver {
-    /// Opens the disks, registers with the metaservers (waiting for them as long as it takes), makes disks
-    /// of new directories, and serves. Needs a tokio runtime with several threads. If this is dropped
-    /// before it is done, the disks are closed.
+    /// Opens the disks, registers with the metaservers (waiting for them indefinitely), formats new directories, and
+    /// starts serving. Needs a multi-threaded tokio runtime. Dropping the future early closes the disks.
     ///
     /// # Errors
-    /// `Configuration` and others whose text says what to settle: an address in use, another cluster's or
-    /// a foreign directory, two copies of a disk, a second process with this identity; disks that the metaservers refuse, if they refuse all.
+    /// `Configuration` and others whose text says what to fix: an address in use, a directory with another cluster's
+    /// disk or unrelated files, two copies of a disk, a second process with this identity, or the metaservers' refusal
+    /// of all disks.
     pub async fn start(config: DataserverConfig, identity: Arc<Identity>) -> Result<Dataserver> {
         Dataserver::start_with(config, DataserverOptions::default(), identity).await
     }
@@ -246,24 +246,24 @@ impl Dataserver {
         Ok(())
     }
 
-    /// The address that it serves at.
+    /// The address on which the dataserver listens.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// What its parts share; for status and tests.
+    /// The dataserver's shared state, for status and tests.
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
-    /// Stops: no new connections and heartbeats, a goodbye to the metaservers, then the end of all streams, then the disks. What was
-    /// acknowledged is durable whether this runs or not.
+    /// Shuts down: stops accepting connections and sending heartbeats, notifies the metaservers, closes all streams,
+    /// and then stops the disks. Acknowledged data is durable even without a clean shutdown.
     ///
     /// # Errors
     /// Those of the disks; all of them are stopped anyway.
     pub async fn stop(self) -> Result<()> {
         self.cancel.cancel();
-        // The goodbye takes a moment; no task of ours panics.
+        // Wait for the shutdown notice. The join could only fail with a panic, which is not expected.
         let _ = self.beats.await;
         self.endpoint.close("the dataserver is stopping").await;
         self.tasks.close();
@@ -313,7 +313,7 @@ async fn read_hints(config: &DataserverConfig) -> (Vec<(ServerId, String)>, Vec<
     (addresses, incarnations)
 }
 
-/// Users come with capabilities, dataservers with those of users; metaservers may ask what there is.
+/// Accepts users, dataservers and metaservers. Each request is authorized separately, by capability or by role.
 fn may_connect(name: &PeerName, _hash: &[u8; 32]) -> bool {
     match name.role {
         Role::User | Role::Dataserver | Role::Metaserver => true,
@@ -347,14 +347,14 @@ fn registration(
     }
 }
 
-/// Opens, registers and formats.
+/// Opens the existing disks, registers all directories, and formats the new ones.
 async fn disks(
     config: &DataserverConfig,
     name: &PeerName,
     (address, process): (SocketAddr, ProcessNumber),
     metaservers: &Metaservers,
 ) -> Result<(Directories, BTreeMap<PathBuf, Opening>, Registered)> {
-    // Before a disk is opened: each start writes its number, and the metaservers are to hear of each one.
+    // Reach the metaservers before opening any disk: each open writes a new open number, which they must record.
     let introduction = MetaBody::Introduce {
         address: config.advertised(address),
         process,
@@ -416,7 +416,7 @@ async fn disks(
             };
             return Ok((blocking(confirming).await?, late, registered));
         }
-        // And once more: the new disks' first start is to be known as well.
+        // Format, then register again, so that the metaservers also record the new disks' first open numbers.
         let ids: Vec<DiskId> = registered.disks;
         directories = blocking(move || {
             directories.format_new(&ids)?;
@@ -426,11 +426,11 @@ async fn disks(
     }
 }
 
-/// Finds out which of the disks the metaservers refuse, by their place in `reports`: they are registered one after the other,
-/// and all of those again that were not refused. What is known comes first: an empty directory may be where one of them was.
+/// Finds the disks that the metaservers refuse, by index in `reports`. Registers one more disk at a time, together with
+/// those accepted so far. Formatted disks go first, because an empty directory may be at the former path of one.
 ///
 /// # Errors
-/// `why` the metaservers refused all of them together, if they refuse each.
+/// `why`, the error of the joint registration, if the metaservers refuse every disk.
 async fn refused(
     metaservers: &Metaservers,
     registration: impl Fn(Vec<DiskReport>) -> Registration,
@@ -465,7 +465,7 @@ async fn register(metaservers: &Metaservers, registration: Registration) -> Resu
     }
 }
 
-/// Asks until there is an answer that waiting does not change.
+/// Retries a request until it succeeds or fails permanently.
 async fn insist(metaservers: &Metaservers, body: MetaBody) -> Result<MetaReply> {
     let began = Instant::now();
     let mut said_at: Option<Instant> = None;

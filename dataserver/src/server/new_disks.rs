@@ -33,7 +33,7 @@ pub struct EmptyDirectory {
     pub is_replacement: bool,
 }
 
-/// What a starting dataserver knows about its disks.
+/// The recorded and the discovered disks of a starting dataserver.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
     pub recorded: Vec<RecordedDisk>,

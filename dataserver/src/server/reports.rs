@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 /// How often the device classes are repeated, for a cluster that was upgraded or restored meanwhile.
 const CLASSES_EVERY: Duration = Duration::from_secs(5);
 
-/// What this dataserver has served since its start.
+/// The traffic that this dataserver has served since startup.
 struct Counters {
     at: Instant,
     read_bytes: u64,
     written_bytes: u64,
-    /// Whole chunks. Their duration depends on the client, so it is no latency.
+    /// The number of chunk streams. Their duration depends on the client, so it does not count as latency.
     streams: u64,
     small: Histogram,
 }
@@ -35,7 +35,7 @@ impl Counters {
         small.add(&metrics.requests.latency(Class::Write));
         Counters {
             at: Instant::now(),
-            // Of a read on this host, the server knows only the size of the chunk that it handed out.
+            // For a short-circuit read, the server knows only the size of the chunk that it passed to the client.
             read_bytes: metrics.read_bytes.get() + metrics.local_open_bytes.get(),
             written_bytes: metrics.written_bytes.get(),
             streams: metrics.requests.latency(Class::Stream).count(),

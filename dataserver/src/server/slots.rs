@@ -30,7 +30,7 @@ use tokio_util::task::TaskTracker;
 /// How often a slot checks what is mounted at its path.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// What the slots of a dataserver share.
+/// The state that the slots of a dataserver share.
 pub(super) struct Slots {
     pub node: Arc<Node>,
     pub metaservers: Metaservers,
@@ -41,7 +41,7 @@ pub(super) struct Slots {
     pub config: watch::Sender<DataserverConfig>,
     /// The paths that have a task.
     pub started: Mutex<BTreeSet<PathBuf>>,
-    /// The latest finding about each configured directory.
+    /// The latest encryption status of each configured directory.
     pub encryption: Mutex<BTreeMap<PathBuf, Encryption>>,
     pub stop: CancellationToken,
     pub tasks: TaskTracker,

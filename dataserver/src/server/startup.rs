@@ -24,10 +24,10 @@ use std::time::{Duration, Instant};
 /// The directories of a starting dataserver, in the order of its configuration.
 pub struct Directories {
     found: Vec<Found>,
-    /// Disks that can not be opened. They are not registered, since nothing was read of their last start,
-    /// but heartbeats report them.
+    /// Disks that cannot be opened. They are not registered, since their open numbers are unknown, but heartbeats
+    /// report them.
     broken: Vec<DiskReport>,
-    /// Directories of which not even the identity can be read.
+    /// Directories whose identity could not be read.
     unreadable: Vec<PathBuf>,
     cluster: ClusterId,
     options: DiskOptions,
@@ -35,20 +35,20 @@ pub struct Directories {
 }
 
 pub(super) enum Found {
-    /// A disk, open.
+    /// An open disk.
     Open(Disk),
-    /// Nothing yet.
+    /// An empty or missing directory.
     Empty(PathBuf),
 }
 
 impl Directories {
-    /// Looks at every directory and opens those that are disks, all at the same time. Changes nothing else. Blocks for as
-    /// long as recovery takes.
+    /// Inspects all directories concurrently, and opens those that are disks. Changes nothing else. Blocks for as long
+    /// as recovery takes.
     ///
     /// # Errors
-    /// What an operator must settle: another cluster's disk, a directory with other files in it, one in
-    /// use, one without permission, a newer format. A disk that can not be opened for another reason is none of these: the
-    /// others serve without it.
+    /// Problems that an operator must fix: another cluster's disk, a directory with unrelated files, one in use,
+    /// missing permissions, or a newer format. A disk that fails to open for another reason is skipped, and the others
+    /// serve without it.
     pub fn open(config: &DataserverConfig, cluster: ClusterId) -> Result<Directories> {
         Ok(Directories::open_within(config, cluster, Duration::MAX)?.0)
     }
@@ -192,7 +192,7 @@ impl Directories {
         inventory
     }
 
-    /// What to tell the metaservers. Blocks.
+    /// The reports with which the directories are registered. Blocks.
     pub fn reports(&self) -> Vec<DiskReport> {
         let mut reports: Vec<DiskReport> = self
             .found
@@ -210,17 +210,17 @@ impl Directories {
         reports
     }
 
-    /// Whether there are directories that are to become disks.
+    /// Whether any directory still needs to be formatted.
     pub fn has_new(&self) -> bool {
         let is_new = |found: &Found| matches!(found, Found::Empty(_));
         self.found.iter().any(is_new)
     }
 
-    /// Makes disks of the empty directories, with the ids that the registration gave, in its order. One that can not be made
-    /// is left out: the others serve without it. Blocks.
+    /// Formats the empty directories with the ids from the registration, which are in the order of the reports. A
+    /// directory that cannot be formatted is skipped, and the others serve without it. Blocks.
     ///
     /// # Errors
-    /// Those of [`Disk::format`] and [`Disk::open`] that an operator must settle; `Malformed` for an answer of another length.
+    /// Those of [`Disk::format`] and [`Disk::open`] that an operator must fix; `Malformed` for the wrong number of ids.
     pub fn format_new(&mut self, ids: &[DiskId]) -> Result<()> {
         if ids.len() != self.found.len() {
             return Err(Error::malformed(format!(
@@ -251,14 +251,14 @@ impl Directories {
         Ok(())
     }
 
-    /// Whether two directories say that they are the same disk: one is a copy, and an operator must say which.
+    /// Whether two directories have the same disk id. Only an operator can decide which is the copy.
     pub fn has_copies(&self) -> bool {
         let mut seen = BTreeSet::new();
         let mut ids = self.found.iter().filter_map(Found::id);
         !ids.all(|id| seen.insert(id))
     }
 
-    /// Leaves out those that the metaservers refuse, by their place in the reports: the others serve without them. Blocks.
+    /// Skips the refused directories, given by their index in the reports. The others serve without them. Blocks.
     pub fn leave_out(&mut self, mut refused: BTreeMap<usize, Error>) {
         for (at, found) in std::mem::take(&mut self.found).into_iter().enumerate() {
             match (refused.remove(&at), found) {
@@ -275,8 +275,8 @@ impl Directories {
         }
     }
 
-    /// Remembers on every disk that its start is registered. A disk that can not is left out: the others serve
-    /// without it. Blocks.
+    /// Records on every disk that its open number is registered. A disk on which that fails is skipped, and the others
+    /// serve without it. Blocks.
     pub fn confirm(&mut self) {
         let found = std::mem::take(&mut self.found);
         for found in found {
@@ -293,7 +293,7 @@ impl Directories {
         }
     }
 
-    /// The disks, once there are no empty directories any more.
+    /// Returns the disks. Call this after the empty directories are formatted.
     pub fn into_disks(self) -> Disks {
         let open = self.found.into_iter().filter_map(|found| match found {
             Found::Open(disk) => Some(disk),
@@ -334,7 +334,7 @@ pub(super) fn recorded_disks(topology: &Topology, server: ServerId) -> Vec<Recor
     recorded.collect()
 }
 
-/// What this host knows about an empty directory. Blocks.
+/// Inspects an empty directory's path and file system. Blocks.
 pub(super) fn empty_directory(path: &Path, replace: &[PathBuf]) -> EmptyDirectory {
     EmptyDirectory {
         path: path.to_owned(),
@@ -380,7 +380,7 @@ impl Opening {
         })
     }
 
-    /// Blocks until the result is there.
+    /// Blocks until the thread has finished.
     pub(super) fn wait(self) -> Result<Inspection> {
         let lost = |_| Err(Error::bug("a disk inspection thread failed"));
         self.0.join().unwrap_or_else(lost)
@@ -431,7 +431,7 @@ fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Insp
     }
 }
 
-/// What is reported of a disk that does not serve.
+/// Logs that a disk is out of service, and returns its report.
 fn broken(disk: DiskId, path: &Path, error: Error) -> DiskReport {
     tracing::error!("disk {disk} is out of service: {error}");
     DiskReport {
@@ -450,7 +450,7 @@ fn broken(disk: DiskId, path: &Path, error: Error) -> DiskReport {
     }
 }
 
-/// Whether an error of a disk whose identity is known is for an operator to settle; after any other the disk is broken.
+/// Whether an error from a disk with a known identity needs an operator. Any other error marks the disk as broken.
 fn is_to_be_settled(error: &Error) -> bool {
     matches!(
         error.code,
@@ -458,7 +458,7 @@ fn is_to_be_settled(error: &Error) -> bool {
     )
 }
 
-/// Whether an error of a directory of which nothing is known means that it is broken, not that the configuration is.
+/// Whether an error from an unidentified directory indicates a broken disk rather than a wrong configuration.
 fn is_breakage(error: &Error) -> bool {
     matches!(
         error.code,
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_must_settle_is_refused() {
+    fn problems_that_need_an_operator_fail_startup() {
         let (_dir, config) = two_disks();
         let in_use = Disk::open(&config.disks[0].path, CLUSTER, DiskOptions::default());
         let refused = Directories::open(&config, CLUSTER).err().unwrap();
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_without_its_identity_is_refused_with_what_to_do() {
+    fn a_disk_without_its_identity_is_refused_with_the_remedy() {
         let (_dir, config) = two_disks();
         drop(Directories::open(&config, CLUSTER).unwrap());
         let path = &config.disks[0].path;
@@ -563,12 +563,12 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_can_not_be_made_a_disk_keeps_no_other_from_serving() {
+    fn a_directory_that_cannot_be_formatted_does_not_block_other_disks() {
         let (_dir, config) = two_disks();
         for disk in &config.disks {
             fs::remove_dir_all(&disk.path).unwrap();
         }
-        // In the way of its identity.
+        // Make the write of the identity file fail.
         fs::create_dir_all(config.disks[0].path.join("identity.new")).unwrap();
         let mut directories = Directories::open(&config, CLUSTER).unwrap();
         directories.format_new(&[DiskId(1), DiskId(2)]).unwrap();
@@ -599,7 +599,7 @@ mod tests {
         assert_eq!(fs::read_dir(host.path("b")).unwrap().count(), 0);
     }
 
-    /// The first one does not go on until the second one has begun its start.
+    /// Opening the first disk blocks until the second has begun to open.
     #[test]
     fn disks_are_opened_at_the_same_time() {
         let (_dir, config) = two_disks();

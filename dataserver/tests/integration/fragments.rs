@@ -302,7 +302,7 @@ async fn members_decode_around_two_bad_fragments_and_refuse_with_three() {
         }
     }
 
-    // Positions say nothing about what a disk has: the first two members trade places, and both must fill again.
+    // A position does not imply which fragment a disk has: the first two members swap places, and both must backfill.
     let chunk = ChunkId(100);
     coded.store(chunk, &data).await;
     let (filling, complete) = (MemberState::Filling, MemberState::Complete);

@@ -13,7 +13,7 @@ const OPTIONS: DiskOptions = DiskOptions {
     free_percent: 0,
 };
 
-/// Two dataservers that look for work every second, with chunks 1 (large), 2 (small) and 3 (large).
+/// Two dataservers that collect garbage every second, with chunks 1 (large), 2 (small) and 3 (large).
 async fn begun() -> Cluster {
     let mut cluster = Cluster::bare().await;
     for server in [1, 2] {
@@ -43,9 +43,9 @@ fn has(disk: &Disk, chunk: u64) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_due_is_moved_to_the_trash_and_said_to_be_gone() {
+async fn due_chunks_are_moved_to_the_trash_and_reported_as_deleted() {
     let cluster = begun().await;
-    // Chunk 9 was never here: that is as good as deleted.
+    // Chunk 9 never existed, which counts as deleted.
     let due = [1, 2, 9].map(ChunkId);
     cluster.meta.state.due.lock().unwrap().extend(due);
     let expected = || {
@@ -72,10 +72,10 @@ async fn what_is_due_is_moved_to_the_trash_and_said_to_be_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_being_written_is_not_deleted_and_not_said_to_be_gone() {
+async fn an_open_chunk_is_neither_deleted_nor_reported_as_deleted() {
     let cluster = begun().await;
     let client = cluster.client("anna");
-    // In a group in which there is something to ask about.
+    // Put the open chunk in a group that also has a sealed chunk to report.
     let group = |chunk| pg_of(chunk, 8);
     let mut ids = (5..).map(ChunkId);
     let open = ids
@@ -86,7 +86,7 @@ async fn what_is_being_written_is_not_deleted_and_not_said_to_be_gone() {
     writing.data(&data).await.unwrap();
     writing.point(false).await.unwrap();
     until(|| has(&disk(&cluster, 1), open.0)).await;
-    // A whole pass, after one that had perhaps begun.
+    // Wait twice, because the first pass may have begun before the write.
     for _ in 0..2 {
         cluster.meta.state.told.lock().unwrap().clear();
         let told = || cluster.meta.state.told.lock().unwrap().clone();
@@ -104,14 +104,14 @@ async fn what_is_being_written_is_not_deleted_and_not_said_to_be_gone() {
     assert_eq!(info.state, ChunkState::Open);
     let told = cluster.meta.state.told.lock().unwrap().clone();
     assert!(!told.contains(&(DiskId(1), open)), "it is not asked about");
-    // Once its writer has ended it goes like any other.
+    // After its writer has gone, the chunk is deleted normally.
     drop(writing);
     until(|| cluster.meta.state.gone.lock().unwrap().len() == 4).await;
     assert!(!has(&disk(&cluster, 1), open.0) && !has(&disk(&cluster, 2), open.0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_tells_all_it_has_and_deletes_what_is_nobodys() {
+async fn a_disk_reports_all_its_chunks_and_deletes_the_unreferenced_ones() {
     let cluster = begun().await;
     disk(&cluster, 2)
         .quarantine(POOL, ChunkId(1), "a test")
@@ -136,16 +136,16 @@ async fn a_disk_tells_all_it_has_and_deletes_what_is_nobodys() {
     assert!(cluster.meta.state.gone.lock().unwrap().is_empty());
 }
 
-/// One chunk that does not go, as on a damaged file system, keeps no other.
+/// A chunk that cannot be deleted, as on a damaged file system, does not block the deletion of others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_chunk_that_can_not_be_moved_to_the_trash_keeps_no_other() {
+async fn a_chunk_that_cannot_be_moved_to_the_trash_does_not_block_other_deletions() {
     let cluster = begun().await;
     let client = cluster.client("anna");
     for chunk in 4..8 {
         let data = pattern(chunk, 200_000).into();
         client.write(ChunkId(chunk), &data).await.unwrap();
     }
-    // What can not be opened.
+    // Replace the chunk files with links to a socket, which cannot be opened.
     let socket = cluster.dir.path().join("s");
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     for chunk in [3, 6] {
@@ -168,8 +168,7 @@ async fn a_chunk_that_can_not_be_moved_to_the_trash_keeps_no_other() {
     until(|| (said(1), said(2)) == (vec![1, 2, 4, 5], vec![1, 2, 3, 4, 5])).await;
 }
 
-/// A disk that has deleted a doomed chunk gets it back from nobody, though another still has it.
-/// Reads from disk 2, which comes to know with its next heartbeat that it should have everything.
+/// Reads from disk 2 until it returns `ChunkMissing`. It returns `NotYet` until a heartbeat shows it as complete.
 async fn read_until_missing(client: &crate::harness::client::Client, chunk: ChunkId) {
     loop {
         let wanted = client.wanted(DiskId(2), chunk, 0, 10);
@@ -185,7 +184,7 @@ async fn read_until_missing(client: &crate::harness::client::Client, chunk: Chun
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_doomed_is_not_fetched_again_and_not_lost() {
+async fn a_chunk_pending_delete_is_neither_fetched_again_nor_counted_as_lost() {
     let mut cluster = begun().await;
     let state = std::sync::Arc::clone(&cluster.meta.state);
     for chunk in [1, 3] {
@@ -197,7 +196,7 @@ async fn what_is_doomed_is_not_fetched_again_and_not_lost() {
             .unwrap()
             .insert(ChunkId(chunk), committed);
     }
-    // Disk 2 has deleted what disk 1 has not yet.
+    // Set up a chunk that disk 2 has deleted and disk 1 still has.
     state.unwanted.lock().unwrap().insert(ChunkId(2));
     until(|| !has(&disk(&cluster, 1), 2) && !has(&disk(&cluster, 2), 2)).await;
     state.unwanted.lock().unwrap().clear();
@@ -210,27 +209,27 @@ async fn what_is_doomed_is_not_fetched_again_and_not_lost() {
     copy.seal(3_000, crc).await.unwrap();
     again.stop().unwrap();
     drop(again);
-    // So that it does not ask.
+    // Restart with the default scan interval, so that disk 1 does not report the chunk.
     cluster.start_server(1).await;
     assert!(has(&disk(&cluster, 1), 2));
     let client = cluster.client("anna");
-    // A read of it there wakes nothing.
+    // A failed read on disk 2 does not make repair fetch the chunk.
     let wanted = client.wanted(DiskId(2), ChunkId(2), 0, 10);
     crate::harness::assert_code(client.read(wanted).await, quarry_common::Code::ChunkMissing);
-    // Nor does it come when the disk fills the group anew.
+    // Neither does a new backfill of the group.
     cluster.exchange(&[1]).await;
     assert!(has(&disk(&cluster, 2), 1));
     let epoch = cluster.exchange(&[1, 2]).await;
     until(|| cluster.meta.is_clean()).await;
     assert!(cluster.epoch_of(ChunkId(2)) >= epoch);
     assert!(!has(&disk(&cluster, 2), 2) && has(&disk(&cluster, 2), 3));
-    // One that is missing and referenced does come, after the same read.
+    // The same read does repair a missing chunk that is referenced.
     let gone = disk(&cluster, 2).delete(POOL, ChunkId(3), || true);
     assert!(gone.unwrap());
     read_until_missing(&client, ChunkId(3)).await;
     until(|| has(&disk(&cluster, 2), 3)).await;
     assert!(!has(&disk(&cluster, 2), 2));
-    // Deleted everywhere, it is not lost; and what was lost is so no more when nothing refers to it.
+    // A chunk that is missing on all disks counts as lost only while it is referenced.
     let node = std::sync::Arc::clone(cluster.servers[&2].node());
     for id in [1, 2] {
         let deleted = disk(&cluster, id).delete(POOL, ChunkId(1), || true);

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_is_there_after_a_restart() {
+async fn written_chunks_survive_a_restart() {
     let mut cluster = Cluster::start(2).await;
     let client = cluster.client("anna");
     let (large, small) = (pattern(1, 300_000), pattern(2, 3_000));
@@ -68,7 +68,7 @@ async fn a_directory_is_formatted_only_after_the_registration() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_metaserver_with_an_expired_certificate_stands_in_nobodys_way() {
+async fn a_metaserver_with_an_expired_certificate_is_skipped() {
     let cluster = Cluster::bare().await;
     let (longer, name) = (2 * SERVER_VALID, PeerName::metaserver(CLUSTER, ServerId(3)));
     let expired = cluster
@@ -76,12 +76,12 @@ async fn a_metaserver_with_an_expired_certificate_stands_in_nobodys_way() {
         .issue(&name, SERVER_VALID, SystemTime::now() - longer);
     let third = Meta::start(Arc::new(expired.unwrap()));
     let mut config = cluster.config(1);
-    // It is asked first.
+    // The metaserver with the expired certificate is tried first.
     config
         .metaservers
         .push((ServerId(3), third.address.to_string()));
     let server = Dataserver::start(config.clone(), cluster.identity_of(1)).await;
-    // And again, when the other one was silent for a while.
+    // It is tried again while the other metaserver is unresponsive.
     let state = &cluster.meta.state;
     state.silent.store(true, Ordering::SeqCst);
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -89,7 +89,7 @@ async fn a_metaserver_with_an_expired_certificate_stands_in_nobodys_way() {
     state.reports.lock().unwrap().clear();
     until(|| !state.reports.lock().unwrap().is_empty()).await;
     server.unwrap().stop().await.unwrap();
-    // Where there is no other, it says why.
+    // If it is the only metaserver, startup fails with the reason.
     config.metaservers.remove(0);
     let started = Dataserver::start(config, cluster.identity_of(1)).await;
     let text = assert_code(started.map(|_| ()), Code::Configuration);
@@ -97,7 +97,7 @@ async fn a_metaserver_with_an_expired_certificate_stands_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_not_reached_touches_no_disk_and_asks_again() {
+async fn an_unreachable_dataserver_retries_without_touching_its_disks() {
     let mut cluster = Cluster::bare().await;
     cluster
         .meta
@@ -109,7 +109,7 @@ async fn who_is_not_reached_touches_no_disk_and_asks_again() {
         started = Dataserver::start(cluster.config(1), cluster.identity_of(1)) => {
             panic!("it does not wait: {:?}", started.err());
         }
-        // It asks again.
+        // The dataserver retries.
         () = until(|| left() < usize::MAX - 1) => {}
     }
     assert!(!cluster.disk_path(1).exists());
@@ -137,7 +137,7 @@ async fn disks_on_one_file_system_share_its_capacity() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_can_not_remember_its_start_is_left_out_and_the_others_serve() {
+async fn a_disk_that_cannot_record_its_open_number_is_left_out_and_the_others_serve() {
     let cluster = Cluster::bare().await;
     let mut config = cluster.config(1);
     config.disks.push(DiskConfig {
@@ -145,7 +145,7 @@ async fn a_disk_that_can_not_remember_its_start_is_left_out_and_the_others_serve
     });
     let started = Dataserver::start(config.clone(), cluster.identity_of(1)).await;
     started.unwrap().stop().await.unwrap();
-    // The number of this start is written before its registration, and once more after it.
+    // The open number is written before the registration, and again after it.
     let open = Disk::open(&cluster.disk_path(1), CLUSTER, DiskOptions::default()).unwrap();
     drop(open);
     std::fs::create_dir(cluster.disk_path(1).join("open.new")).unwrap();
@@ -195,11 +195,11 @@ async fn a_disk_that_the_metaservers_refuse_is_left_out_and_the_others_serve() {
     };
     until(|| failed() == [Some(DiskId(1)), Some(DiskId(102))]).await;
     server.stop().await.unwrap();
-    // Nothing is left to serve.
+    // Startup fails if all disks are refused.
     refuse(&[1, 101, 102]);
     let text = assert_code(start().await.map(drop), Code::Configuration);
     assert!(text.contains("rolled back"), "{text}");
-    // It was mounted again.
+    // The right disks are mounted again.
     refuse(&[]);
     let server = start().await.unwrap();
     assert_eq!(server.node().disks.all().count(), 3);
@@ -255,7 +255,7 @@ async fn an_unmounted_disk_is_recognized_under_another_name() {
     assert_needs_confirmation(&cluster, renamed, "disk 1, last seen at").await;
 }
 
-/// Which one is the copy only an operator can say.
+/// Only an operator can decide which one is the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_copies_of_a_disk_are_refused_together() {
     let cluster = Cluster::bare().await;
@@ -283,7 +283,7 @@ async fn a_foreign_directory_is_refused_and_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_stops_says_goodbye_and_no_metaserver_keeps_it_from_stopping() {
+async fn shutdown_notifies_the_metaservers_but_does_not_depend_on_them() {
     let mut cluster = Cluster::start(2).await;
     cluster.stop_server(1).await;
     assert_eq!(*cluster.meta.state.goodbyes.lock().unwrap(), [ServerId(1)]);

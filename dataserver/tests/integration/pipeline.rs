@@ -97,7 +97,7 @@ async fn a_member_that_stops_in_the_middle_is_named_and_acknowledges_nothing_mor
     let (disk, error) = writing.receipt_or_failure().await.unwrap_err();
     assert_eq!(disk, Some(DiskId(3)), "{error}");
     for disk in [1, 2].map(DiskId) {
-        // What was acknowledged stays, and nothing after it.
+        // Exactly the acknowledged bytes remain.
         let mut info = client.stat(disk, chunk).await.unwrap().unwrap();
         for _ in 0..200 {
             if info.state == ReplicaState::Sealed {
@@ -109,7 +109,7 @@ async fn a_member_that_stops_in_the_middle_is_named_and_acknowledges_nothing_mor
         assert_eq!(info.state, ReplicaState::Sealed);
         assert!(info.len == 100_000, "disk {disk}: {}", info.len);
     }
-    // The next one is refused at once, until the members change.
+    // Further writes are refused at once, until the members change.
     let (disk, _) = refused(&cluster, ChunkId(2)).await;
     assert_eq!(disk, Some(DiskId(3)));
     let data = Bytes::from_static(b"x");
@@ -127,8 +127,8 @@ async fn refused(cluster: &Cluster, chunk: ChunkId) -> (Option<DiskId>, quarry_c
     writing.receipt_or_failure().await.unwrap_err()
 }
 
-/// The refusal travels against the data: whoever sends meets a stream that takes no more before, or while,
-/// it reads why.
+/// The refusal travels upstream while data is still being sent, so a send may fail before the sender has read the
+/// reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_refuses_a_chunk_is_named_with_its_reason_however_much_is_being_sent() {
     let cluster = Cluster::start(2).await;
@@ -139,7 +139,7 @@ async fn a_member_that_refuses_a_chunk_is_named_with_its_reason_however_much_is_
         let small = client.write_small(client.target(chunk), data.slice(..10));
         small.await.unwrap();
     }
-    // By the head itself, and by the member after it.
+    // First the head refuses, then the second member.
     for (members, chunks) in [([2, 1], 1..=20), ([1, 2], 21..=40)] {
         cluster.place(&members).await;
         for chunk in chunks.map(ChunkId) {
@@ -192,7 +192,7 @@ async fn forged_foreign_and_expired_capabilities_are_refused() {
             assert_code(client.read(wanted).await, Code::BadCapability);
         }
     }
-    // To act for somebody is the privilege of dataservers.
+    // Only a dataserver may act on behalf of a client.
     let mut target = thief.target(ChunkId(5));
     target.capability = capability(&client.hash, write);
     target.on_behalf_of = Some(client.hash);
@@ -278,7 +278,7 @@ async fn a_frame_damaged_on_the_way_reaches_no_disk() {
         (Some(DiskId(1)), Code::DamagedOnTheWay),
         "{error}"
     );
-    // Good frames under a wrong sum of all are no better.
+    // Intact frames with a wrong CRC for the whole chunk are refused too.
     let mut writing = client.open(client.target(ChunkId(2))).await;
     writing.data(&data).await.unwrap();
     writing.crc.0 ^= 1;
@@ -321,16 +321,16 @@ async fn garbage_closes_its_stream_and_harms_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_should_not_have_a_chunk_says_so_and_one_that_should_is_missing_it() {
+async fn the_error_for_a_missing_chunk_depends_on_the_role_of_the_disk() {
     let cluster = Cluster::start(5).await;
     let client = cluster.client("anna");
     use MemberState::{Complete, Filling};
-    // The second is to leave again: it fetches nothing.
+    // Disk 2 is not in the target, so it does not backfill.
     *cluster.meta.state.target.lock().unwrap() = vec![1, 3, 4];
     cluster
         .place_as(&[(1, Complete), (2, Filling), (3, Complete), (4, Complete)])
         .await;
-    // The third stays as a holder.
+    // Disk 3 remains as a holder.
     cluster.exchange(&[1, 2, 4]).await;
     let expected = [
         (1, Code::ChunkMissing),

@@ -58,7 +58,7 @@ fn call(socket: &Secret) -> UnixStream {
     stream
 }
 
-/// Shows a secret on a socket; the proof and the file, or nothing.
+/// Presents a secret on a socket. Returns the proof and the file, or `None` if it is refused.
 async fn redeem(socket: Secret, secret: Secret) -> Option<(Secret, File)> {
     let redeemed = tokio::task::spawn_blocking(move || {
         let mut stream = call(&socket);
@@ -77,7 +77,7 @@ async fn redeem(socket: Secret, secret: Secret) -> Option<(Secret, File)> {
         }
         match files.pop() {
             None => {
-                assert_eq!(received.bytes, 0, "something was said");
+                assert_eq!(received.bytes, 0, "unexpected reply");
                 None
             }
             Some(file) => {
@@ -89,7 +89,7 @@ async fn redeem(socket: Secret, secret: Secret) -> Option<(Secret, File)> {
     redeemed.await.unwrap()
 }
 
-/// The chunk as the ticket says it stands in the file.
+/// Reads the chunk from the file, using the layout in the ticket.
 fn read(ticket: &FileTicket, file: &File) -> Vec<u8> {
     let mut bytes = Vec::new();
     for run in &ticket.runs {
@@ -107,7 +107,7 @@ async fn a_ticket_gets_the_file_of_its_chunk_for_reading_only() {
     let chunk = ChunkId(7);
     let data = Bytes::from(pattern(1, 3_500_001));
     let mut writing = client.open(client.target(chunk)).await;
-    // A flush that ends within a sector: the data goes on in the next one.
+    // After a flush within a sector, the data continues in the next sector.
     writing.data(&data.slice(..1_234_567)).await.unwrap();
     writing.point(false).await.unwrap();
     writing.receipt().await.unwrap();
@@ -126,18 +126,18 @@ async fn a_ticket_gets_the_file_of_its_chunk_for_reading_only() {
         assert_eq!(proof, ticket.proof);
         assert!(read(&ticket, &file) == data);
         assert!(file.write_all(b"x").is_err(), "it can be written");
-        assert!(file.set_len(1).is_err(), "it can be cut");
+        assert!(file.set_len(1).is_err(), "it can be truncated");
     }
 }
 
-/// Whoever has the file open goes on to read what he opened; whoever opens it again gets the other one.
+/// An open descriptor keeps reading the old file, and a new ticket opens the replacement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_open_stays_good_when_a_copy_takes_its_place_or_it_is_deleted() {
+async fn an_open_file_stays_readable_after_it_is_replaced_or_deleted() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client("anna");
     let chunk = ChunkId(7);
     let data = Bytes::from(pattern(1, 300_000));
-    // What is here ends at a flush within a block; what others have is longer.
+    // The local replica ends at a flush within a block, and its replacement is longer.
     let mut writing = client.open(client.target(chunk)).await;
     writing.data(&data.slice(..100_001)).await.unwrap();
     writing.point(false).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_file_that_is_open_stays_good_when_a_copy_takes_its_place_or_it_is_del
         .unwrap();
     copy.seal(300_000, Crc::of(&data)).await.unwrap();
     assert!(read(&old, &open) == data[..100_001]);
-    // A ticket says where the bytes stood; those of the file that is there now are checked.
+    // An earlier ticket has the old layout but opens the new file, so the bytes are checked against its CRCs.
     let (_, file) = redeem(late.socket, late.secret).await.unwrap();
     assert_eq!(read(&late, &file).len(), 100_001);
     let new = ticket(&client, 1, chunk).await;
@@ -200,7 +200,7 @@ async fn forged_reused_old_and_foreign_tickets_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_who_may_read_a_chunk_gets_a_ticket_and_only_for_a_file() {
+async fn a_ticket_requires_read_access_and_a_chunk_file() {
     let mut cluster = Cluster::start(2).await;
     let (client, other) = (cluster.client("anna"), cluster.client("berta"));
     let chunk = ChunkId(7);
@@ -223,7 +223,7 @@ async fn only_who_may_read_a_chunk_gets_a_ticket_and_only_for_a_file() {
         .unwrap();
     assert_eq!(ask(&client, 1, small, right(Access::Read)).await, Ok(None));
 
-    // Set aside after the ticket, and before the next.
+    // Quarantine the replica between two tickets.
     let early = ticket(&client, 1, chunk).await;
     let disk = cluster.servers[&1].node().disks.get(DiskId(1)).unwrap();
     disk.quarantine(POOL, chunk, "a test").unwrap();
@@ -232,13 +232,13 @@ async fn only_who_may_read_a_chunk_gets_a_ticket_and_only_for_a_file() {
     assert_eq!(
         aside,
         Ok(None),
-        "what is good of it is read over the network"
+        "its intact blocks are read over the network"
     );
-    // No member any more.
+    // Disk 2 is no longer a member.
     cluster.place(&[1]).await;
     let former = ask(&client, 2, chunk, right(Access::Read)).await;
     assert_code(former, Code::NotMember);
-    // The socket goes with the server.
+    // The socket closes when the server stops.
     let name = socket_name(&early.socket);
     let address = SocketAddr::from_abstract_name(&name.as_bytes()[1..]).unwrap();
     assert!(UnixStream::connect_addr(&address).is_ok());
@@ -247,7 +247,7 @@ async fn only_who_may_read_a_chunk_gets_a_ticket_and_only_for_a_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tickets_that_nobody_redeems_are_bounded_and_harm_only_themselves() {
+async fn unredeemed_tickets_are_bounded_and_do_not_affect_other_requests() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client("anna");
     let chunk = ChunkId(7);
@@ -263,7 +263,7 @@ async fn tickets_that_nobody_redeems_are_bounded_and_harm_only_themselves() {
         let lifetimes = 1 + (by_now.as_millis() / TICKET_LIFE.as_millis()) as usize;
         assert!(
             given <= lifetimes * TICKETS_MAX && by_now < Duration::from_secs(120),
-            "there is no end to them: {given} in {by_now:?}"
+            "tickets are unbounded: {given} in {by_now:?}"
         );
     }
     assert!(given >= TICKETS_MAX, "only {given} were issued");
@@ -275,27 +275,27 @@ async fn tickets_that_nobody_redeems_are_bounded_and_harm_only_themselves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_without_a_ticket_are_let_go_soon_and_harm_nobody() {
+async fn callers_without_a_ticket_are_disconnected_and_do_not_affect_others() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client("anna");
     let chunk = ChunkId(7);
     let data = Bytes::from(pattern(1, 100_000));
     client.write(chunk, &data).await.unwrap();
     let socket = ticket(&client, 1, chunk).await.socket;
-    // As many as are listened to at once say nothing, or stop in the middle.
+    // Fill every connection slot with a caller that sends nothing or only part of a secret.
     let begun = Instant::now();
     let mut silent: Vec<UnixStream> = (0..REDEEMED_AT_ONCE_MAX).map(|_| call(&socket)).collect();
     for (at, stream) in silent.iter_mut().enumerate() {
         stream.write_all(&[7; 15][..at % 16]).unwrap();
     }
-    // What others do goes on meanwhile.
+    // Network reads still work meanwhile.
     let whole = client.wanted(DiskId(1), chunk, 0, 100_000);
     assert!(client.read(whole).await.unwrap() == data);
     let closed = tokio::task::spawn_blocking(move || {
         for mut stream in silent {
-            // A socket that is closed over unread bytes is reset.
+            // Closing a socket with unread bytes resets it.
             let said = stream.read(&mut [0; 64]).unwrap_or(0);
-            assert_eq!(said, 0, "something was said");
+            assert_eq!(said, 0, "unexpected reply");
         }
     });
     closed.await.unwrap();

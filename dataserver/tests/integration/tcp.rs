@@ -159,7 +159,7 @@ async fn a_ticket_admits_its_holder_once_and_while_its_connection_lasts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unused_tickets_and_silent_strangers_are_bounded_and_expire() {
+async fn unused_tickets_and_anonymous_connections_are_bounded_and_expire() {
     let cluster = Cluster::start(1).await;
     let (client, other) = (cluster.client("anna"), cluster.client("ben"));
     let (first, begun) = (next_ticket(&client).await, Instant::now());
@@ -187,7 +187,7 @@ async fn unused_tickets_and_silent_strangers_are_bounded_and_expire() {
             .expect_err("it got a reply");
     }
 
-    // The last stranger has waited for as long as a ticket lasts.
+    // The last connection without a ticket has waited for a ticket's lifetime.
     assert_code(redeem(&client, &first).await.map(drop), Code::Disconnected);
     connect(&client).await;
 }

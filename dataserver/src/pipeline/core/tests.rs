@@ -106,7 +106,7 @@ fn ack_waits_for_own_sync() {
 }
 
 #[test]
-fn the_next_members_end_after_the_seal_is_no_failure() {
+fn the_next_member_may_close_its_stream_after_the_seal() {
     let (mut core, point) = received(place(1, &[2]), 100, true);
     let own = Ok(key(1));
     let end = || Error::new(Code::Disconnected, "it ended its stream");
@@ -149,7 +149,7 @@ fn stale_epoch_seal_is_refused() {
 }
 
 #[test]
-fn several_points_on_their_way_are_acknowledged_in_order() {
+fn outstanding_sync_points_are_acknowledged_in_order() {
     let (mut core, first) = received(place(1, &[2]), 100, false);
     let own = Ok(key(1));
     core.handle_head(head(first));
@@ -184,7 +184,7 @@ fn several_points_on_their_way_are_acknowledged_in_order() {
 }
 
 #[test]
-fn a_point_that_is_not_what_was_received_is_refused() {
+fn a_sync_point_that_differs_from_the_received_data_is_refused() {
     let (mut core, point) = received(place(1, &[2]), 100, true);
     let other = SyncPoint {
         crc: Crc(1),
@@ -235,7 +235,7 @@ fn one_flush_more_than_the_disk_can_record_is_refused() {
 }
 
 #[test]
-fn the_members_after_us_must_all_speak() {
+fn ack_requires_the_macs_of_all_downstream_members() {
     for macs in [vec![], vec![2], vec![3, 2], vec![2, 3, 4]] {
         let (mut core, point) = received(place(1, &[2, 3]), 100, true);
         core.handle_head(head(point));
@@ -269,16 +269,16 @@ fn a_failure_names_the_member_that_failed() {
     assert_eq!(fresh().handle_failure(error()), failed(1, error()));
 }
 
-/// A chain of three hops whose events happen in every order that a seed can think of.
+/// A chain of three hops whose events are interleaved randomly from a seed.
 struct Chain {
     hops: Vec<Core>,
-    /// What is on its way to each hop.
+    /// Frames in flight to each hop.
     down: Vec<VecDeque<Head>>,
     /// Syncs that run in each hop.
     syncs: Vec<VecDeque<SyncPoint>>,
-    /// Answers on their way from each hop.
+    /// Replies in flight from each hop.
     up: Vec<VecDeque<WriteReply>>,
-    /// What really is on each disk.
+    /// The length that is actually durable on each disk.
     on_disk: Vec<u32>,
     stale: Vec<bool>,
 }

@@ -75,7 +75,7 @@ fn row(map: &ClusterMap) -> &Row {
 }
 
 #[test]
-fn a_disk_leaves_a_clean_group_that_it_has_no_place_in_and_none_else() {
+fn cleanup_is_permitted_only_in_a_clean_group_that_the_disk_has_left() {
     let own = DiskId(0);
     assert!(cleanup_permit(&clean(2), GROUP, own).is_some());
     assert!(
@@ -122,25 +122,25 @@ fn a_disk_leaves_a_clean_group_that_it_has_no_place_in_and_none_else() {
     );
 }
 
-/// A leaver's deletion is checked against the newest epoch that it knows.
+/// A former member checks each deletion against the newest epoch that it knows.
 #[test]
 fn trace_r_leaver() {
     let membership = Membership::new(Keys::default());
     let now = crate::node::membership::boot_time();
     membership.take_over(Some(clean(3)), Keys::default(), now);
-    // 6: heartbeat, the group is clean without disk 0.
+    // Step 6: a heartbeat shows that the group is clean without disk 0.
     let licensed = membership.map();
     let licensed = cleanup_permit(&licensed, GROUP, DiskId(0)).unwrap();
     assert!(still_holds(&membership, GROUP, CHUNK, licensed));
-    // 7 and 8: disk 0 is a member again, and knows it.
+    // Steps 7 and 8: disk 0 learns that it is a member again.
     let again = map(
         4,
         &[(0, MemberState::Filling), (1, COMPLETE), (2, COMPLETE)],
     );
     membership.take_over(Some(again), Keys::default(), now);
-    // 12: it would delete what it has just reported.
+    // Step 12: with the old permit it would delete a chunk that it has just reported.
     assert!(!still_holds(&membership, GROUP, CHUNK, licensed));
-    // Nor by the row that comes after, if it is not the very same.
+    // A later clean row does not revive the old permit: the row must be identical.
     membership.take_over(Some(clean(5)), Keys::default(), now);
     assert!(!still_holds(&membership, GROUP, CHUNK, licensed));
     assert!(still_holds(&membership, GROUP, CHUNK, row(&clean(5))));
@@ -197,7 +197,7 @@ async fn a_copy_is_superfluous_if_every_member_has_the_same_one() {
         (good, member(10, 10, SetAside), false),
         (good, None, false),
         (good, member(11, 11, Sealed), false),
-        // Its beginning is what the member has; else it is another one.
+        // A shorter replica counts only if it is a prefix of the local one.
         (good, member(7, 7, Sealed), true),
         (good, member(7, 8, Sealed), false),
         (own(10, ChunkState::Open), member(10, 10, Sealed), false),

@@ -19,21 +19,21 @@ pub struct Source {
 /// The current step of a placement group's backfill.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
-    /// Nothing is on its way.
+    /// No listing or report is in progress.
     Idle,
-    /// It is in a listing.
+    /// The group is part of the listing with this id.
     Listing(u64),
     /// The metaservers' list is being read.
     Asking {
         from: Option<ChunkId>,
         on_its_way: bool,
     },
-    /// Everything is here, and was reported.
+    /// The backfill is complete, and has been reported.
     Reported { again_at: Duration },
 }
 
 impl Step {
-    /// Whether the metaservers have a question about it.
+    /// Whether a request to the metaservers is in flight.
     pub fn is_asked(&self) -> bool {
         matches!(
             self,
@@ -50,7 +50,7 @@ impl Step {
 pub struct MissingChunk {
     pub len: u32,
     pub crc: Crc,
-    /// The metaservers refer to it.
+    /// Whether the metaservers have listed it as referenced.
     pub committed: bool,
     pub again_at: Duration,
     pub on_its_way: bool,
@@ -64,14 +64,15 @@ pub struct Backfill {
     pub pg_count: u32,
     pub epoch: Epoch,
     pub since: Epoch,
-    /// Members that have everything.
+    /// The number of complete members.
     pub live: usize,
     pub own: Vec<EpochRange>,
-    /// The best first.
+    /// The sources, in order of preference.
     pub sources: Vec<Source>,
-    /// Sources whose whole list was read, with what they covered when that began: what they have got since is not among it.
+    /// The fully listed sources, each with the epochs that it covered when its listing began. Epochs that it has gained
+    /// since do not count, because the listing may lack their chunks.
     pub listed: BTreeMap<DiskId, Vec<EpochRange>>,
-    /// What the source covered whose list is being read.
+    /// The epochs that the source of the current listing covered when that listing began.
     pub being_listed: Vec<EpochRange>,
     pub step: Step,
     pub lacking: BTreeMap<ChunkId, MissingChunk>,
@@ -80,7 +81,7 @@ pub struct Backfill {
     pub ask_at: Duration,
 }
 
-/// What to do next about a group that is idle.
+/// The next step for an idle group.
 pub enum Choice {
     Report,
     List(DiskId),
@@ -139,17 +140,17 @@ impl Backfill {
             .retain(|chunk, _| pg_of(*chunk, pg_count) == pg);
     }
 
-    /// A source has a chunk; our own disk has `own` of it.
+    /// Queues a copy of a listed chunk if it is longer than the local replica `own` and than any queued copy.
     pub fn take_listed(&mut self, listed: &ListedChunk, own: Option<ReplicaInfo>) {
         if !self.contains(listed.chunk) {
             return;
         }
         let ReplicaInfo { len, crc, state } = listed.info;
         if state == ReplicaState::SetAside {
-            // If it is referenced, the metaservers say so in the end.
+            // Safe to skip: if the chunk is referenced, the final check against the metaservers' list finds it.
             return;
         }
-        // An open chunk has been acknowledged as far as it is durable.
+        // Open chunks are copied too, because their durable bytes may have been acknowledged.
         let own = own.filter(|own| own.state != ReplicaState::SetAside);
         let known = self.lacking.get(&listed.chunk).map(|known| known.len);
         if len > own.map_or(0, |own| own.len).max(known.unwrap_or(0)) {
@@ -158,7 +159,7 @@ impl Backfill {
         }
     }
 
-    /// Whether our own disk together with others covers every epoch before it joined.
+    /// Whether the local disk's epochs and `others` together cover every epoch before the disk joined.
     fn is_all_with<'a>(&'a self, others: impl Iterator<Item = &'a EpochRange>) -> bool {
         let all = backfill::merged(self.own.iter().chain(others).copied().collect());
         backfill::all_before(&all, self.since)
@@ -181,7 +182,8 @@ impl Backfill {
             .sources
             .iter()
             .find(|source| useful(source) && !is_quiet(source));
-        // Disks that are out and silent hardly come back: what they alone cover, the metaservers know.
+        // A disk that is out and unresponsive is unlikely to return, so do not wait for it. The metaservers' list names
+        // the referenced chunks of the epochs that only such disks cover.
         let there = |source: &&Source| !(source.out && is_quiet(source));
         let others = self.sources.iter().filter(there);
         let others = others.flat_map(|source| &source.covers);
@@ -210,7 +212,7 @@ pub fn sources(map: &ClusterMap, row: &Row, own: DiskId, pg: PgId) -> Vec<Source
             out: is_out(map, disk),
         })
         .collect();
-    // Each group begins with another one, so that no disk is everybody's source.
+    // Vary the order by group, to spread the load over the sources.
     let share = |disk: DiskId| (pg.0 ^ disk.0).wrapping_mul(0x9E37_79B9);
     sources.sort_by_key(|source| (source.out, !source.has_all(), share(source.disk)));
     sources

@@ -1,7 +1,7 @@
 //! The rules for deleting the fragments of a position that a disk no longer has.
 //!
 //! [`cleanup`](crate::repair::cleanup) deletes such a fragment only if the group is clean, and the member at that
-//! position has the fragment with the same index, length and CRC. What the other members hold proves nothing.
+//! position has the fragment with the same index, length and CRC. Fragments on other members do not count.
 
 use super::index_of;
 use super::survey::{Held, held_by};
@@ -27,7 +27,7 @@ pub fn permit(
     let is_clean = complete.count() == settings.redundancy.members() && row.holders.is_empty();
     let is_leftover = match index_of(row, disk) {
         Some(own) => own != index,
-        // A disk that is to come back keeps what it has.
+        // A disk in the group's target will become a member again, so it keeps its fragments.
         None => !placement::target(&map.topology, pool, settings, pg).contains(&Some(disk)),
     };
     let is_out = map.topology.disks.get(&disk)?.state == DiskState::Out;

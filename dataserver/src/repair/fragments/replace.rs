@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// `silent` collects the servers that did not answer. They are not searched again for fragments outside their groups.
 ///
 /// # Errors
-/// Whatever may pass: those of the metaservers, of the disk and of the sources.
+/// Transient errors of the metaservers, the disk and the sources.
 pub async fn repair(
     node: &Arc<Node>,
     disk: &Disk,

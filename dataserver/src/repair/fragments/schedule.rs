@@ -35,14 +35,14 @@ struct Waiting {
     backoff: Backoff,
 }
 
-/// The positions that a disk has yet to fill.
+/// The positions that a disk has yet to backfill.
 #[derive(Default)]
 pub struct Schedule {
     jobs: BTreeMap<Job, Waiting>,
 }
 
 impl Schedule {
-    /// The number of groups that are still to be filled.
+    /// The number of groups that are still to be backfilled.
     pub fn groups_left(&self) -> usize {
         self.jobs.len()
     }

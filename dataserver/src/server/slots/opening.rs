@@ -82,7 +82,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Checks that the empty directory is no mount point without its file system, and returns its report.
+    /// Checks that the empty directory is not the mount point of an unmounted disk, and returns its report.
     async fn screen(&self) -> Result<DiskReport> {
         let (config, map) = (self.config.borrow().clone(), self.all.node.membership.map());
         let (path, server, former) = (self.path.clone(), self.all.server, self.mount_point.clone());
@@ -127,7 +127,8 @@ impl Slot {
     async fn register(&self, mut report: DiskReport) -> Result<DiskId> {
         let (node, path) = (&self.all.node, self.path.clone());
         let volume = blocking(move || Ok(Volume::of(&path))).await?;
-        // The leader takes a registration for a heartbeat. So this disk must not look ready, and no other may be missing.
+        // The leader treats a registration as a heartbeat. So this disk must not look ready, and no other may be
+        // missing.
         report.failed = Some("the dataserver is opening it".to_owned());
         loop {
             let map = node.membership.map();

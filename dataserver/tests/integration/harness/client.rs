@@ -23,7 +23,7 @@ pub struct Client {
     pub hash: CertificateHash,
     pub peers: Peers,
     map: Arc<Mutex<ClusterMap>>,
-    /// What is announced of each chunk.
+    /// The maximum length announced for each chunk.
     pub capacity: u32,
 }
 
@@ -47,7 +47,7 @@ impl Client {
         self.peers.get(&name, address).await.unwrap()
     }
 
-    /// What a write to the head of the chunk's group says.
+    /// The target for a write to the head of the chunk's group.
     pub fn target(&self, chunk: ChunkId) -> WriteTarget {
         let map = self.map.lock().unwrap();
         let (_, row) = map.locate(POOL, chunk).unwrap();
@@ -99,7 +99,7 @@ impl Client {
         };
         match sent.await {
             Ok(()) => writing.receipt_or_failure().await,
-            // Who refuses a chunk says why and stops reading, so that sending breaks.
+            // A member that refuses a chunk sends its reason and stops reading, which makes the send fail.
             Err(broken) => match writing.reader.read_message("a reply").await {
                 Ok(Some(WriteReply::Failed { disk, error })) => Err((disk, error)),
                 _ => Err((None, broken)),
@@ -271,7 +271,7 @@ impl Writing {
     }
 }
 
-/// The epoch before one.
+/// The previous epoch.
 pub fn before(epoch: Epoch) -> Epoch {
     Epoch(epoch.0 - 1)
 }

@@ -38,22 +38,22 @@ pub struct State {
     pub keep_filling: AtomicBool,
     /// Registrations are refused.
     pub refuse: AtomicBool,
-    /// So many introductions are not let in.
+    /// The number of introductions that are still to fail with `NotReached`.
     pub unreached: AtomicUsize,
-    /// Registrations of these are refused.
+    /// Disks whose registration is refused as rolled back.
     pub rolled_back: Mutex<BTreeSet<DiskId>>,
     /// The last reports of each server.
     pub reports: Mutex<BTreeMap<ServerId, Vec<DiskReport>>>,
     pub registrations: Mutex<Vec<Registration>>,
-    /// Every disk is to delete these, until it says that they are gone.
+    /// Chunks that are ready to delete. Each disk receives them until it reports them as deleted.
     pub due: Mutex<BTreeSet<ChunkId>>,
     pub gone: Mutex<BTreeSet<(DiskId, ChunkId)>>,
-    /// What disks told that they have; of that they are to delete these.
+    /// The chunks that disks have reported. The reply orders the deletion of those in `unwanted`.
     pub told: Mutex<BTreeSet<(DiskId, ChunkId)>>,
     pub unwanted: Mutex<BTreeSet<ChunkId>>,
-    /// Who said goodbye.
+    /// The servers that have sent a shutdown notice.
     pub goodbyes: Mutex<Vec<ServerId>>,
-    /// What the members are to become; they are the target themselves if it is empty.
+    /// The target of every group. If it is empty, the members are the target.
     pub target: Mutex<Vec<u32>>,
     /// Chunks that are referenced.
     pub referenced: Mutex<BTreeMap<ChunkId, (u32, Crc)>>,
@@ -139,7 +139,7 @@ impl Meta {
 }
 
 impl Meta {
-    /// Exchanges members of every group as a metaserver does: who is new fills, who leaves is a holder.
+    /// Changes the members of every group like a real metaserver: new members backfill, and former ones become holders.
     pub fn exchange(&self, disks: &[u32]) -> Epoch {
         let before = self.map.lock().unwrap().rows[&POOL][0].clone();
         let state = |disk: &u32| {
@@ -187,7 +187,7 @@ impl Meta {
     }
 }
 
-/// Believes a report as a metaserver does.
+/// Applies a completion report like a real metaserver.
 fn complete(map: &mut ClusterMap, report: &Complete) {
     let changed_at = map.epoch.next();
     let row = &mut map.rows.get_mut(&report.pool).unwrap()[report.pg.0 as usize];
@@ -327,7 +327,7 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
             chunks.retain(|found| pg_of(found.chunk, 8) == pg);
             chunks.sort_by_key(|found| order(found.chunk));
             chunks.retain(|found| from.is_none_or(|from| order(found.chunk) >= order(from)));
-            // Two a page.
+            // Two chunks per page.
             let next = chunks.get(2).map(|found| found.chunk);
             chunks.truncate(2);
             Ok(MetaReply::GroupChunks { chunks, next })

@@ -49,7 +49,7 @@ impl Cluster {
         Cluster::bare().await.with(count).await
     }
 
-    /// With so many servers, which are the members of every group.
+    /// Starts `count` servers, and makes their disks the members of every group.
     pub async fn with(self, count: u32) -> Cluster {
         let mut cluster = self;
         for server in 1..=count {
@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    /// A metaserver alone, and memory for disks where there is some: a disk has hundreds of folders.
+    /// Starts only a metaserver. The disks will be on tmpfs if it has space, because each has hundreds of directories.
     pub async fn bare() -> Cluster {
         let memory = PathBuf::from("/dev/shm");
         let roomy = |path: &PathBuf| Space::of(path).is_ok_and(|space| space.free > 4 << 30);
@@ -68,7 +68,7 @@ impl Cluster {
         Cluster::bare_in(folder.unwrap_or_else(build_folder)).await
     }
 
-    /// A metaserver alone; the disks will be in `folder`.
+    /// Starts only a metaserver. The disks will be in `folder`.
     pub async fn bare_in(folder: PathBuf) -> Cluster {
         let authority = Authority::create(CLUSTER, SystemTime::now()).unwrap();
         let name = PeerName::metaserver(CLUSTER, ServerId(1));
@@ -168,7 +168,7 @@ impl Cluster {
         node.disks.get(DiskId(server)).unwrap()
     }
 
-    /// Somebody with the certificate of a server.
+    /// A client with the certificate of a server.
     pub fn with_identity(&self, name: &PeerName) -> Client {
         let issued = self.authority.issue(name, SERVER_VALID, SystemTime::now());
         Client::new(Arc::new(issued.unwrap()), Arc::clone(&self.meta.map))
@@ -227,7 +227,7 @@ pub async fn until_within(limit: Duration, mut done: impl FnMut() -> bool) {
     assert!(waited.await.is_ok(), "it did not happen within {limit:?}");
 }
 
-/// Bytes that differ from chunk to chunk and place to place.
+/// Pseudorandom bytes that vary with the seed and the offset.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut bytes = Vec::with_capacity(len + 8);

@@ -6,7 +6,7 @@ use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::wire::data::{DataReply, DataRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_source_is_passed_over_and_gets_a_good_copy_itself() {
+async fn a_damaged_source_is_skipped_and_repaired() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=3 {
         cluster.start_server(server).await;
@@ -27,7 +27,7 @@ async fn a_damaged_source_is_passed_over_and_gets_a_good_copy_itself() {
     cluster.exchange(&[1, 2, 3]).await;
     clean(&cluster).await;
     check(&cluster, 3, &written);
-    // Each was either asked and found bad, or never asked: reading finds the others.
+    // Backfill has found only the damaged replicas that it tried to copy. Reads find the others.
     let bad = |server: u32| {
         let disk = cluster.disk(server);
         let is_bad = |chunk: &&u64| !has_whole(disk, **chunk, &written[*chunk]);
@@ -59,7 +59,7 @@ async fn verify(client: &Client, disk: DiskId, chunk: ChunkId) -> quarry_common:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
+async fn a_missing_or_unreadable_copy_is_repaired_after_a_read() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client("anna");
     let mut written = Written::new();
@@ -68,7 +68,7 @@ async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
     let large = 105;
     let small = 101;
     assert_eq!(written[&large].len(), 2_500_001);
-    // Gone.
+    // Deleted replicas.
     for chunk in [large, small] {
         assert!(
             cluster
@@ -80,7 +80,7 @@ async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
         assert_code(client.read(wanted).await, Code::ChunkMissing);
         until(|| has(cluster.disk(1), chunk, &written[&chunk])).await;
     }
-    // Set aside, as a scrub would; a small one too. What is good of it is read.
+    // A large and a small replica, quarantined as by a scrub. Their intact blocks remain readable.
     for chunk in [large, small] {
         cluster
             .disk(2)
@@ -91,7 +91,7 @@ async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
         assert_eq!(left[..], written[&chunk][..10]);
         until(|| has_whole(cluster.disk(2), chunk, &written[&chunk])).await;
     }
-    // Cut short.
+    // A truncated replica.
     let path = chunk_file(&cluster, 3, large);
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.set_len(100_000).unwrap();
@@ -104,7 +104,7 @@ async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_which_a_start_found_less_is_whole_again_after_a_read() {
+async fn a_copy_truncated_by_recovery_is_repaired_after_a_read() {
     let mut cluster = Cluster::start(2).await;
     let client = cluster.client("anna");
     let large = write_flushed(&cluster, &client, 7, 2_500_001).await;
@@ -112,7 +112,7 @@ async fn a_copy_of_which_a_start_found_less_is_whole_again_after_a_read() {
     cluster.stop_server(1).await;
     std::fs::remove_dir_all(cluster.disk_path(1).join("index")).unwrap();
     for chunk in [7, 8] {
-        // The footer, but for its last bytes.
+        // Corrupt the footer, but leave its last bytes intact.
         let path = chunk_file(&cluster, 1, chunk);
         let mut bytes = std::fs::read(&path).unwrap();
         let at = bytes.len() - 4096 + 20;
@@ -132,7 +132,7 @@ async fn a_copy_of_which_a_start_found_less_is_whole_again_after_a_read() {
     let wanted = client.wanted(DiskId(1), ChunkId(8), 399_000, 1_000);
     assert_code(client.read_small(wanted).await, Code::ChunkMissing);
     until(|| has_whole(disk, 7, &large) && has_whole(disk, 8, &small)).await;
-    // A read beyond what was committed changes nothing.
+    // A read beyond the committed length changes nothing.
     let wanted = client.wanted(DiskId(1), ChunkId(8), 400_000, 1_000);
     assert_code(client.read_small(wanted).await, Code::ChunkMissing);
     let wanted = client.wanted(DiskId(1), ChunkId(8), 0, 400_000);
@@ -140,7 +140,7 @@ async fn a_copy_of_which_a_start_found_less_is_whole_again_after_a_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_start_finds_missing_is_fetched_again_if_it_is_referenced() {
+async fn a_chunk_missing_at_startup_is_fetched_again_if_it_is_referenced() {
     let mut cluster = Cluster::start(2).await;
     let client = cluster.client("anna");
     let mut written = Written::new();
@@ -166,7 +166,7 @@ async fn what_a_start_finds_missing_is_fetched_again_if_it_is_referenced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_nobody_can_give_keeps_no_group_from_being_clean() {
+async fn a_group_becomes_clean_despite_chunks_that_no_disk_can_supply() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=3 {
         cluster.start_server(server).await;
@@ -185,7 +185,7 @@ async fn what_nobody_can_give_keeps_no_group_from_being_clean() {
                 .unwrap();
         }
     }
-    // One to which nobody refers either, and that only looks as if somebody could give it.
+    // Another unreferenced chunk, which disk 2 lists as good although it is corrupt.
     let rotten = 117;
     damage(&cluster, 2, rotten);
     damage(&cluster, 1, rotten);
@@ -219,7 +219,7 @@ async fn what_nobody_can_give_keeps_no_group_from_being_clean() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_a_member_long_ago_gives_what_no_member_has() {
+async fn a_former_member_supplies_chunks_that_no_member_has() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=3 {
         cluster.start_server(server).await;
@@ -229,7 +229,7 @@ async fn who_was_a_member_long_ago_gives_what_no_member_has() {
     let mut written = Written::new();
     fill(&client, 100, &mut written).await;
     refer(&cluster, &written);
-    // Nobody remembers them any more.
+    // The map no longer lists the former members, not even as holders.
     cluster.place(&[3]).await;
     for (chunk, data) in &written {
         let wanted = client.wanted(DiskId(3), ChunkId(*chunk), 0, data.len() as u32);
@@ -240,7 +240,7 @@ async fn who_was_a_member_long_ago_gives_what_no_member_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bad_copy_that_nobody_can_replace_is_good_again_when_its_disk_reads_it() {
+async fn an_irreplaceable_copy_leaves_quarantine_once_it_reads_correctly() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=2 {
         cluster.start_server(server).await;
@@ -259,7 +259,7 @@ async fn a_bad_copy_that_nobody_can_replace_is_good_again_when_its_disk_reads_it
     // Nothing triggers a repair here: each disk finds its bad copy in a periodic check, every 10 s.
     let limit = std::time::Duration::from_secs(60);
     until_within(limit, || [1, 2].map(lost) == [1, 1]).await;
-    // The other one gets it from there.
+    // Undo the damage on disk 1. Disk 2 then copies the chunk from there.
     damage(&cluster, 1, 7);
     let is_whole = |server| has_whole(cluster.disk(server), 7, &data);
     until_within(limit, || is_whole(1) && is_whole(2)).await;

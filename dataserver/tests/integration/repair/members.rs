@@ -13,7 +13,7 @@ async fn a_new_member_gets_everything_and_the_one_that_left_deletes_it() {
     let client = cluster.client("anna");
     let mut written = Written::new();
     fill(&client, 100, &mut written).await;
-    // One that is still open, as far as it was flushed.
+    // An open chunk is copied up to its last flush.
     let open = Bytes::from(pattern(7, 400_000));
     let mut writing = client.open(client.target(ChunkId(7))).await;
     writing.data(&open).await.unwrap();
@@ -21,7 +21,7 @@ async fn a_new_member_gets_everything_and_the_one_that_left_deletes_it() {
     writing.receipt().await.unwrap();
     written.insert(7, open);
     refer(&cluster, &written);
-    // One that nobody else has: whoever leaves keeps it, since nobody has said that it is not needed.
+    // The leaving disk must keep a chunk that no other disk has, since it is not pending delete.
     let own = Bytes::from(pattern(8, 1_000));
     let crc = Crc::of(&own);
     let mut copy = cluster
@@ -32,7 +32,7 @@ async fn a_new_member_gets_everything_and_the_one_that_left_deletes_it() {
     copy.seal(1_000, crc).await.unwrap();
 
     let epoch = cluster.exchange(&[1, 2, 4]).await;
-    // While it fills, new writes go to all three.
+    // During the backfill, new writes go to all three members.
     fill(&client, 200, &mut written).await;
     writing
         .data(&Bytes::from_static(b"more"))
@@ -45,7 +45,7 @@ async fn a_new_member_gets_everything_and_the_one_that_left_deletes_it() {
     for server in [1, 2, 4] {
         check(&cluster, server, &written);
     }
-    // Only what every member has goes, and all of it does.
+    // The former member deletes exactly the chunks that every member has.
     let left = cluster.disk(3);
     until(|| left.counts().files + left.counts().small <= 1).await;
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
@@ -62,7 +62,7 @@ async fn an_emptied_member_and_one_that_was_away_catch_up() {
     let client = cluster.client("anna");
     let mut written = Written::new();
     fill(&client, 100, &mut written).await;
-    // Away: the others go on without it.
+    // Disk 3 is down while the others take writes.
     cluster.stop_server(3).await;
     cluster.exchange(&[1, 2]).await;
     fill(&client, 200, &mut written).await;
@@ -75,7 +75,7 @@ async fn an_emptied_member_and_one_that_was_away_catch_up() {
     cluster.exchange(&[1, 2, 3]).await;
     clean(&cluster).await;
     check(&cluster, 3, &written);
-    // Emptied.
+    // Disk 2 is wiped.
     cluster.stop_server(2).await;
     std::fs::remove_dir_all(cluster.disk_path(2)).unwrap();
     cluster.exchange(&[1, 3]).await;
@@ -97,14 +97,14 @@ async fn an_emptied_member_and_one_that_was_away_catch_up() {
     for server in 1..=3 {
         check(&cluster, server, &written);
     }
-    // It is durable: a start finds all of it.
+    // The backfilled chunks survive a restart.
     cluster.stop_server(2).await;
     cluster.start_server(2).await;
     check(&cluster, 2, &written);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_keeps_what_the_members_have_lost_the_end_of() {
+async fn a_former_member_keeps_a_chunk_that_is_truncated_on_the_members() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=4 {
         cluster.start_server(server).await;
@@ -115,7 +115,7 @@ async fn who_leaves_keeps_what_the_members_have_lost_the_end_of() {
     fill(&client, 100, &mut written).await;
     refer(&cluster, &written);
     let data = write_flushed(&cluster, &client, 7, 2_500_001).await;
-    // It comes back when the others have lost it.
+    // Disk 3 returns after the others have lost the end of the chunk.
     cluster.stop_server(3).await;
     cluster.exchange(&[1, 2, 4]).await;
     clean(&cluster).await;

@@ -16,7 +16,7 @@ use quarry_dataserver::disk::{ChunkState, Disk};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// What was written, by chunk.
+/// The written data, by chunk id.
 type Written = BTreeMap<u64, Bytes>;
 
 /// Writes chunks of many lengths, as files and in segments.
@@ -34,7 +34,8 @@ async fn fill(client: &Client, first: u64, written: &mut Written) {
             client.write(ChunkId(chunk), &data).await.map(drop)
         };
         match done {
-            // A filling member got it from its source sooner than from the pipeline: a writer takes another id.
+            // A backfilling member copied the chunk before the pipeline delivered it. A real client would use another
+            // id.
             Err(error) if error.code == Code::ChunkUsed => continue,
             done => done.unwrap(),
         }
@@ -42,7 +43,7 @@ async fn fill(client: &Client, first: u64, written: &mut Written) {
     }
 }
 
-/// Refers to everything that was written.
+/// Marks all written chunks as referenced.
 fn refer(cluster: &Cluster, written: &Written) {
     let mut referenced = cluster.meta.state.referenced.lock().unwrap();
     for (chunk, data) in written {
@@ -62,7 +63,7 @@ fn try_read(disk: &Disk, chunk: u64, len: usize) -> quarry_common::Result<Vec<u8
         let part = disk.read(POOL, ChunkId(chunk), at, part_len)?;
         bytes.extend_from_slice(&part.data);
     }
-    // Whole blocks come.
+    // Reads return whole blocks.
     bytes.truncate(len);
     Ok(bytes)
 }
@@ -102,14 +103,14 @@ async fn clean(cluster: &Cluster) {
     waited.await.expect("it never became clean");
 }
 
-/// Reads all of it, instead of believing the index.
+/// Whether a disk has the sealed chunk, checked by reading the data instead of trusting the index.
 fn has_whole(disk: &Disk, chunk: u64, data: &Bytes) -> bool {
     let info = disk.stat(POOL, ChunkId(chunk)).unwrap();
     let is_good = info.is_some_and(|info| info.state == ChunkState::Sealed);
     is_good && try_read(disk, chunk, data.len()).is_ok_and(|found| found == *data)
 }
 
-/// Writes a chunk that was flushed at 200,001 bytes on its way to its end, and refers to all of it.
+/// Writes a chunk with a flush at 200,001 bytes, and marks its whole length as referenced.
 async fn write_flushed(cluster: &Cluster, client: &Client, chunk: u64, len: usize) -> Bytes {
     let data = Bytes::from(pattern(chunk, len));
     let mut writing = client.open(client.target(ChunkId(chunk))).await;

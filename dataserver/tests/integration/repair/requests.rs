@@ -14,7 +14,7 @@ use quarry_common::wire::data::{
 };
 use quarry_dataserver::node::overload::Requester;
 
-/// The metaserver's word for word: a present member confirms what former ones wrote.
+/// Acts as the metaserver, and asks a current member to confirm a chunk that former members wrote.
 async fn confirm(cluster: &Cluster, disk: u32, wanted: Durable) -> quarry_common::Result<Receipt> {
     let name = PeerName::metaserver(CLUSTER, ServerId(1));
     let meta = cluster.with_identity(&name);
@@ -45,7 +45,7 @@ async fn confirm_as(client: &Client, disk: u32, wanted: Durable) -> quarry_commo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_present_member_confirms_what_it_has_or_can_fetch_and_nothing_else() {
+async fn a_current_member_confirms_only_chunks_that_it_has_or_can_fetch() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=4 {
         cluster.start_server(server).await;
@@ -54,13 +54,13 @@ async fn a_present_member_confirms_what_it_has_or_can_fetch_and_nothing_else() {
     let client = cluster.client("anna");
     let mut written = Written::new();
     fill(&client, 100, &mut written).await;
-    // A chunk that goes on after its flush, on one disk: nobody acknowledged the tail.
+    // A chunk that is acknowledged only up to its flush.
     let data = Bytes::from(pattern(7, 500_000));
     let mut writing = client.open(client.target(ChunkId(7))).await;
     writing.data(&data.slice(..200_001)).await.unwrap();
     writing.point(false).await.unwrap();
     let flushed = writing.receipt().await.unwrap();
-    // It is a substitute that is not to stay: it does not fill.
+    // Disk 3 is a temporary substitute, so it does not backfill.
     *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
     let epoch = cluster.exchange(&[1, 2, 3]).await;
     drop(writing);
@@ -82,7 +82,7 @@ async fn a_present_member_confirms_what_it_has_or_can_fetch_and_nothing_else() {
         cluster.check(&durable(*chunk, data).receipt(macs));
         assert!(has_whole(cluster.disk(3), *chunk, data));
     }
-    // As far as it was flushed, and by what is longer than it as well.
+    // The flushed length can be confirmed, and so can a prefix of it.
     let prefix = &data[..200_001];
     assert_eq!((flushed.len, flushed.crc), (200_001, Crc::of(prefix)));
     for disk in [1, 2, 3] {
@@ -92,7 +92,7 @@ async fn a_present_member_confirms_what_it_has_or_can_fetch_and_nothing_else() {
     }
     assert!(read(cluster.disk(3), 7, 200_001) == prefix);
     assert!(!cluster.meta.is_clean());
-    // Not what nobody has, not with another sum, not of another epoch, not by a disk that is no member.
+    // Refused: bytes that no disk has, a wrong CRC, a wrong epoch, and a disk that is not a member.
     for disk in [1, 3] {
         let more = confirm(&cluster, disk, durable(7, &data)).await;
         assert_code(more, Code::ChunkMissing);
@@ -119,9 +119,9 @@ async fn a_present_member_confirms_what_it_has_or_can_fetch_and_nothing_else() {
     assert_eq!(word.macs[0].key, receipt_key(ServerId(3)).number);
 }
 
-/// Whoever needs a disk that hangs waits for a turn, and no longer than a turn may take.
+/// Requests for a hung disk wait for an IO slot, up to the operation timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listings_copies_and_confirmations_of_a_disk_wait_for_their_turns() {
+async fn listings_copies_and_confirmations_wait_for_an_io_slot() {
     let mut cluster = Cluster::bare().await;
     for server in 1..=4 {
         cluster.start_server(server).await;
@@ -130,7 +130,7 @@ async fn listings_copies_and_confirmations_of_a_disk_wait_for_their_turns() {
     let client = cluster.client("anna");
     let data = Bytes::from(pattern(7, 300_000));
     client.write(ChunkId(7), &data).await.unwrap();
-    // Disk 3 does not fill: it is not to stay.
+    // Disk 3 is not in the target, so it does not backfill.
     *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
     let epoch = cluster.exchange(&[1, 2, 3]).await;
     let (release, hanging) = std::sync::mpsc::channel::<()>();
@@ -142,7 +142,7 @@ async fn listings_copies_and_confirmations_of_a_disk_wait_for_their_turns() {
         hung.spawn(async move {
             let disk = node.disks.get(DiskId(3)).unwrap();
             let hang = move |_: &Disk| Ok(hanging.lock().unwrap().recv().is_ok());
-            // One requester cannot take every turn.
+            // One requester cannot take every IO slot.
             let requester = Requester {
                 client: ClientId::unique(),
                 is_brief: false,
@@ -166,7 +166,7 @@ async fn listings_copies_and_confirmations_of_a_disk_wait_for_their_turns() {
     let soon = std::time::Duration::from_millis(300);
     assert!(tokio::time::timeout(soon, &mut confirming).await.is_err());
     assert!(tokio::time::timeout(soon, &mut listing).await.is_err());
-    // The other disks go on.
+    // The other disks keep serving.
     confirm(&cluster, 1, durable).await.unwrap();
     drop(release);
     confirming.await.unwrap();
@@ -196,7 +196,7 @@ async fn list(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_takes_over_the_listers_epoch_before_it_looks() {
+async fn a_source_adopts_the_callers_epoch_before_listing() {
     let mut cluster = Cluster::start(3).await;
     cluster.start_server(4).await;
     let client = cluster.client("anna");
@@ -210,14 +210,14 @@ async fn a_listing_takes_over_the_listers_epoch_before_it_looks() {
     let old = cluster.epoch_of(chunk);
     let open = (chunk, 300_000, ReplicaState::Open);
     assert_eq!(list(&lister, 1, vec![(group, old)]).await.unwrap(), [open]);
-    // The metaservers have changed the members, and disk 1 does not know it yet: the listing tells it.
+    // The members have changed, and disk 1 still has the old map. The listing makes it fetch the new one.
     let epoch = cluster.meta.exchange(&[1, 2, 4]);
     assert_eq!(
         list(&lister, 1, vec![(group, epoch)]).await.unwrap(),
         [open]
     );
     assert!(cluster.servers[&1].node().membership.map().epoch >= epoch);
-    // What is sealed after the listing is acknowledged by nobody.
+    // A seal of the old epoch is not acknowledged after the listing.
     writing.point(true).await.unwrap_or_default();
     assert_code(writing.receipt().await, Code::OldMap);
     assert_code(list(&lister, 1, vec![(group, old)]).await, Code::OldMap);
@@ -233,7 +233,7 @@ async fn a_listing_takes_over_the_listers_epoch_before_it_looks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dataserver_reads_for_repair_only_in_groups_that_it_has_a_place_in() {
+async fn a_dataserver_reads_for_repair_only_in_its_own_groups() {
     let mut cluster = Cluster::start(2).await;
     cluster.start_server(3).await;
     let client = cluster.client("anna");
@@ -251,16 +251,16 @@ async fn a_dataserver_reads_for_repair_only_in_groups_that_it_has_a_place_in() {
     assert_code(stranger.read(wanted.clone()).await, Code::NotMember);
     let member = cluster.with_identity(&PeerName::dataserver(CLUSTER, ServerId(2)));
     assert!(member.read(wanted.clone()).await.unwrap() == data);
-    // Or where the metaserver lets it, to make another chunk out of this one.
+    // Outside its groups it can read with a capability, as for extent merging.
     let allowed = stranger.wanted(DiskId(1), ChunkId(1), 0, 100_000);
     assert!(stranger.read(allowed).await.unwrap() == data);
     // A client needs its capability.
     assert_code(client.read(wanted).await, Code::BadCapability);
 }
 
-/// The leader has many small pieces made into one chunk on the head of its group; the others copy it from there.
+/// At the leader's request, the head of a group merges many small pieces into one chunk, which the other members copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_chunk_is_made_out_of_parts_of_others() {
+async fn merging_builds_a_chunk_from_parts_of_others() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client("anna");
     let mut written = Written::new();
@@ -300,7 +300,7 @@ async fn a_chunk_is_made_out_of_parts_of_others() {
         })
     };
     for (chunk, count) in [(900, 5), (901, 0), (902, 1)] {
-        // Long ones are files, short ones stand in segments.
+        // Long chunks are stored as files, and short ones in segments.
         let (parts, expected) = match count {
             5 => (&parts[..], expected.clone()),
             1 => (&parts[1..3], expected.slice(1_300_000..1_303_017)),
@@ -330,7 +330,7 @@ async fn a_chunk_is_made_out_of_parts_of_others() {
         }
         cluster.check(&durable.receipt(words));
     }
-    // A part that nobody has, and others than the metaserver.
+    // Refused: a part that no disk has, and a caller that is not a metaserver.
     let lost = meta
         .ask(DiskId(1), &merge(903, &[part(9_999, 0, 10)]))
         .await;

@@ -28,7 +28,7 @@ async fn rebuild_rate() {
             write.await.unwrap();
         }
     }
-    // Clients have gone.
+    // Wait until repair is no longer throttled for clients.
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     let began = std::time::Instant::now();
     cluster.exchange(&[1, 2, 3]).await;

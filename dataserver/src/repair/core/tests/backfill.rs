@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn a_member_reports_when_it_has_everything_and_reports_again_until_it_is_heard() {
+fn a_member_repeats_its_completion_report_until_it_takes_effect() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());
     for chunk in 0..7 {
         for disk in [0, 1, 2] {
@@ -16,7 +16,7 @@ fn a_member_reports_when_it_has_everything_and_reports_again_until_it_is_heard()
     world.run(&mut core, 3, 1);
     assert_eq!(world.reports, [Epoch(2)]);
     assert_eq!(world.listed.len(), 4, "one source, four pages");
-    assert_eq!(world.copied.len(), 6, "not what was here");
+    assert_eq!(world.copied.len(), 6, "skips local chunks");
     let used: BTreeSet<u32> = world.copied.iter().map(|(_, source)| *source).collect();
     assert_eq!(used, [1, 2].into(), "complete members take turns");
     world.run(&mut core, 3, 4);
@@ -42,9 +42,9 @@ fn a_substitute_of_a_disk_that_is_only_down_waits() {
     assert_eq!((core.backfilling(), core.next(Duration::ZERO)), (0, vec![]));
 }
 
-/// It may have been doomed and deleted since, or every copy is bad.
+/// The chunk may have been garbage collected since the listing, or every replica may be bad.
 #[test]
-fn what_was_listed_and_is_given_by_nobody_is_asked_about() {
+fn a_listed_chunk_without_a_source_is_checked_with_the_metaservers() {
     let mut world = World::default();
     for disk in [1, 2] {
         world.put(disk, 0, 1, SEALED);
@@ -64,7 +64,7 @@ fn what_was_listed_and_is_given_by_nobody_is_asked_about() {
 }
 
 #[test]
-fn a_bad_copy_that_was_longer_than_what_is_referenced_is_had_as_far_as_it_is() {
+fn only_the_committed_length_is_needed_when_a_bad_copy_was_longer() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());
     world.put(1, 0, 2, SET_ASIDE);
     world.put(2, 0, 1, SEALED);
@@ -79,7 +79,7 @@ fn a_bad_copy_that_was_longer_than_what_is_referenced_is_had_as_far_as_it_is() {
     assert_eq!(core.take_lost().len(), 0);
 }
 
-/// A disk that lost what it had acknowledged counts as complete all the same.
+/// A member that has lost acknowledged data is still marked complete.
 #[test]
 fn a_short_or_missing_copy_of_a_complete_member_does_not_spread() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());
@@ -97,7 +97,7 @@ fn a_short_or_missing_copy_of_a_complete_member_does_not_spread() {
 
 /// A disk that comes back needs the epochs in which it was away, and no others.
 #[test]
-fn what_our_own_disk_covers_need_not_be_covered_by_others() {
+fn epochs_that_the_local_disk_covers_need_no_source() {
     let members = [(0, false, 3), (2, false, 3), (3, false, 3)];
     let (mut core, mut world) = (Core::new(DiskId(0)), World::default());
     world.put(1, 0, 2, SEALED);
@@ -107,8 +107,8 @@ fn what_our_own_disk_covers_need_not_be_covered_by_others() {
     assert_eq!(world.reports.len(), 1);
 }
 
-/// The members of a group came back one after the other, and none has everything. What one of them has got since it was listed, nobody
-/// has listed.
+/// The members of a group returned one by one, and none is complete. A source's earlier listing lacks the chunks that
+/// it has backfilled since.
 #[test]
 fn a_source_that_has_more_than_when_it_was_listed_is_listed_again() {
     let holders = [(1, 0, 5), (2, 0, 5)];
@@ -120,8 +120,8 @@ fn a_source_that_has_more_than_when_it_was_listed_is_listed_again() {
     core.handle_map(&map(8, &members(false), &holders));
     world.run(&mut core, 2, 1);
     assert!(world.listed.contains(&1));
-    assert_eq!(world.reports, [], "epoch 6 is the silent one's");
-    // The same epoch: its members are still those.
+    assert_eq!(world.reports, [], "epoch 6 has no live source");
+    // The members are unchanged, so the epoch is too.
     world.put(1, 5, 1, SEALED);
     core.handle_map(&map(8, &members(true), &holders));
     world.run(&mut core, 2, 1);
@@ -130,7 +130,7 @@ fn a_source_that_has_more_than_when_it_was_listed_is_listed_again() {
 }
 
 #[test]
-fn chunks_that_wait_and_work_at_a_time_are_bounded() {
+fn queued_and_concurrent_copies_are_bounded() {
     let mut core = Core::new(DiskId(3));
     core.handle_map(&after_a_crash());
     let actions = core.next(Duration::ZERO);
@@ -167,7 +167,7 @@ fn chunks_that_wait_and_work_at_a_time_are_bounded() {
             page_at = Some(done);
         }
     }
-    // The next page comes when there is room for it.
+    // The next page is requested once the queue is below its limit.
     assert_eq!(page_at, Some(9_000 - WAITING_MAX as u64));
 }
 
@@ -201,7 +201,7 @@ fn groups_with_the_fewest_live_replicas_go_first_and_one_listing_serves_many() {
             other => panic!("{other:?}"),
         })
         .collect();
-    // One of each source at a time: disk 2 for what only it has, and disk 1.
+    // One listing per source at a time: disk 2 for the groups that only it has, and disk 1.
     assert_eq!(lists.len(), 2);
     let weak: Vec<PgId> = (0..512).step_by(8).map(PgId).collect();
     let listed: Vec<PgId> = lists[0].groups.iter().map(|(pg, _)| *pg).collect();
@@ -211,7 +211,7 @@ fn groups_with_the_fewest_live_replicas_go_first_and_one_listing_serves_many() {
 }
 
 #[test]
-fn a_copy_of_less_than_was_listed_since_is_not_all_of_it() {
+fn a_copy_does_not_count_if_a_longer_replica_was_listed_meanwhile() {
     let mut core = Core::new(DiskId(3));
     core.handle_map(&after_a_crash());
     let actions = core.next(Duration::ZERO);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The list holds open chunks as far as they are durable.
+/// A listing includes open chunks up to their durable length.
 #[test]
 fn trace_r_sealed() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());
@@ -12,7 +12,7 @@ fn trace_r_sealed() {
     core.handle_map(&after_a_crash());
     world.run(&mut core, 3, 1);
     assert_eq!(world.reports, [Epoch(2)]);
-    assert!(world.has(3, 0, 1), "complete without what was flushed");
+    assert!(world.has(3, 0, 1), "complete without the flushed data");
 }
 
 /// The list names bad copies, and another source has a good one.
@@ -25,7 +25,7 @@ fn trace_r_setaside() {
     world.referenced.insert(0, 1);
     world.silent.insert(0);
     core.handle_map(&after_a_crash());
-    // Whichever is listed first.
+    // The result must not depend on which source is listed first.
     for second in [2, 1] {
         let mut world = world.clone();
         let mut core = Core::new(DiskId(3));
@@ -38,13 +38,13 @@ fn trace_r_setaside() {
         world.run(&mut core, 3, 9);
         assert!(!world.reports.is_empty() && world.has(3, 0, 1));
     }
-    // Of no known length either.
+    // The same with a bad replica of unknown length.
     world.disks.get_mut(&1).unwrap().get_mut(&0).unwrap().len = 0;
     world.run(&mut core, 3, 9);
     assert!(!world.reports.is_empty() && world.has(3, 0, 1));
 }
 
-/// A chunk whose only copy is bad and to which nobody refers keeps no group from being clean.
+/// An unreferenced chunk with only bad replicas does not keep its group from becoming clean.
 #[test]
 fn trace_walk_rot() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());
@@ -53,7 +53,7 @@ fn trace_walk_rot() {
     core.handle_map(&after_a_crash());
     world.run(&mut core, 3, 1);
     assert_eq!((world.reports.len(), core.take_lost().len()), (1, 0));
-    // One that is referenced is lost, and is said to be.
+    // A referenced one is reported as lost.
     world.referenced.insert(0, 1);
     let mut core = Core::new(DiskId(3));
     core.handle_map(&after_a_crash());
@@ -63,8 +63,8 @@ fn trace_walk_rot() {
     assert_eq!(core.take_lost(), [(POOL, ChunkId(0))].into());
 }
 
-/// Only complete members as sources: after two losses nobody could fill. Here whoever covers an epoch is one, and
-/// what nobody covers is asked of the metaservers.
+/// If only complete members were sources, no backfill could finish after two losses. So any disk that covers an epoch
+/// is a source, and the metaservers' list stands in for epochs that no disk covers.
 #[test]
 fn trace_r_strict_and_r_lastsrv() {
     let members = [(0, false, 4), (3, false, 3), (4, false, 4)];
@@ -95,7 +95,7 @@ fn trace_r_strict_and_r_lastsrv() {
     assert!(!world.reports.is_empty());
     assert!(world.has(4, 0, 2) && world.has(4, 1, 2));
     assert_eq!(core.take_lost(), [(POOL, ChunkId(2))].into());
-    // A returned disk's own cover counts for itself.
+    // The epochs that a returning disk covers count towards its own backfill.
     let mut core = Core::new(DiskId(0));
     world.silent.clear();
     world.out.clear();
@@ -112,7 +112,7 @@ fn trace_r_strict_and_r_lastsrv() {
     );
 }
 
-/// Members that agree among themselves cover nothing.
+/// Agreement among backfilling members does not cover earlier epochs.
 #[test]
 fn trace_r_vacuous() {
     let members = [(2, false, 3), (3, false, 3), (4, false, 3)];
@@ -130,7 +130,7 @@ fn trace_r_vacuous() {
     assert!(!world.reports.is_empty() && world.has(3, 0, 2));
 }
 
-/// What was listed under former members does not count.
+/// A listing from before a change of members does not count.
 #[test]
 fn trace_r_late_and_two_late() {
     let (mut core, mut world) = (Core::new(DiskId(3)), World::default());

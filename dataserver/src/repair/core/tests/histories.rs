@@ -4,13 +4,14 @@ use super::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Random histories of one group: whoever reports has every referenced chunk that anybody reachable has.
+/// In random histories of one group, a member that reports completion has every referenced chunk that any reachable
+/// disk has.
 #[test]
-fn whoever_reports_has_everything_that_is_referenced_and_not_lost() {
+fn a_member_that_reports_completion_has_every_referenced_chunk_that_is_not_lost() {
     for seed in 0..3_000 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut world = World::default();
-        // Members of epochs 1, 2 and 3; a chunk of each epoch is on its members, more or less of it.
+        // The members of epochs 1, 2 and 3. Each epoch's members have its chunk, in varying lengths.
         let mut rows: Vec<Vec<u32>> = vec![vec![0, 1, 2]];
         for _ in 0..2 {
             let mut next = rows[rows.len() - 1].clone();
@@ -33,7 +34,7 @@ fn whoever_reports_has_everything_that_is_referenced_and_not_lost() {
                 }
             }
         }
-        // Who is a member now covers what it was a member of, the first ones all.
+        // A disk covers the epochs in which it was a member. Original members that never left cover all.
         let covers = |disk: u32| -> Vec<u64> {
             let of = |epoch: &u64| rows[*epoch as usize - 1].contains(&disk);
             (1..4).filter(of).collect()
@@ -55,7 +56,7 @@ fn whoever_reports_has_everything_that_is_referenced_and_not_lost() {
             .filter(|disk| !complete(*disk))
             .map(|disk| {
                 let of = |epoch: u64| EpochRange {
-                    // What the first members covered begins with the beginning.
+                    // The coverage of the original members starts at epoch 0.
                     first: Epoch(if epoch == 1 { 0 } else { epoch }),
                     last: Epoch(epoch),
                 };

@@ -16,7 +16,7 @@ use quarry_common::wire::data::ReplicaState;
 const POOL: PoolId = PoolId(1);
 const PG: PgId = PgId(0);
 
-/// Five disks, one a server, and a pool of one group, whose row is given by its members (disk, complete, since) and
+/// Five disks, one per server, and a pool of one group, whose row is given by its members (disk, complete, since) and
 /// holders (disk, first, last).
 fn map(epoch: u64, members: &[(u32, bool, u64)], holders: &[(u32, u64, u64)]) -> ClusterMap {
     let mut map = ClusterMap {
@@ -103,15 +103,15 @@ fn wanted(chunk: u64, len: u32) -> ExpectedChunk {
     }
 }
 
-/// What every disk has, and what the metaservers refer to (a length).
+/// The replicas on each disk, and the committed length of each referenced chunk.
 #[derive(Clone, Debug, Default)]
 struct World {
     disks: BTreeMap<u32, BTreeMap<u64, ReplicaInfo>>,
     referenced: BTreeMap<u64, u32>,
     silent: BTreeSet<u32>,
-    /// Of the silent ones, those that are out as well.
+    /// The unresponsive disks that are also out.
     out: BTreeSet<u32>,
-    /// Chunks that are listed, and when they are asked for are not there or bad.
+    /// Chunks that are listed, but are missing or bad when fetched.
     gone: BTreeSet<u64>,
     now: Duration,
     listed: Vec<u32>,
@@ -135,7 +135,7 @@ impl World {
         found.is_some_and(|found| found.state != ReplicaState::SetAside && found.len >= len)
     }
 
-    /// Carries out what the planner of `own` wants for so many rounds of time.
+    /// Executes the actions of the planner of disk `own` for `rounds` time steps.
     fn run(&mut self, core: &mut Core, own: u32, rounds: u32) {
         for _ in 0..rounds {
             let mut actions = core.next(self.now);
