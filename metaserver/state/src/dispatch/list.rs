@@ -82,7 +82,8 @@ impl Member {
     }
 }
 
-/// The operations have one version and time, and see what those before them did.
+/// Applies a list. Each operation sees the effects of the earlier ones. They share one version and time, unless a
+/// truncation or the removal of a name created in the list advances the version.
 pub fn list(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -140,7 +141,8 @@ pub fn list(
     Ok(OpReply::List(replies))
 }
 
-/// `Changed` if it does not hold. Whether contents have changed is told to those who may read them or have them open: else `AccessDenied`.
+/// Fails with `Changed` if the expectation does not hold. An expectation on contents fails with `AccessDenied` unless
+/// the caller may read the file or has it open.
 fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpResult<()> {
     let changed = |refusal: Refusal| Err(refusal.into());
     match expectation {
@@ -194,7 +196,7 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
     }
 }
 
-/// An inode whose contents the caller may read, or has open to write, if it is there.
+/// Reads an inode, if it exists, and checks that the caller may read its contents or has it open for writing.
 fn readable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<Option<InodeRecord>> {
     let record = txn.find_inode(inode)?;
     if let Some(record) = &record
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_list_does_not_change_records_without_end() {
+    fn a_list_changes_a_bounded_number_of_records() {
         on_both(|world| {
             let file = world.put(ROOT, "f", b"x");
             let extent = |at: u64| NewExtent {
@@ -262,7 +264,7 @@ mod tests {
         });
     }
 
-    /// A file of so many extents.
+    /// A file of `extents` extents.
     fn of_many(world: &mut World, name: &str, extents: u64) -> InodeId {
         let inode = world.put(ROOT, name, b"").inode;
         write_many(world, inode, extents);
@@ -302,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_list_does_not_look_at_contents_without_end() {
+    fn a_list_scans_a_bounded_number_of_extents() {
         let mut world = World::in_memory();
         let inode = of_many(&mut world, "f", 10_000);
         let expectation = Expectation::Range {
@@ -321,7 +323,7 @@ mod tests {
         let (visited, reply) = world.visits(list(1_000));
         assert_eq!(reply.unwrap_err().code, Code::TooBig);
         assert!(visited < 70_000, "{visited} were visited");
-        // So much each, of the commands of an entry.
+        // Each command of an entry has its own budget.
         let both = [b"b", b"c"].map(|name| Op::List {
             expectations: vec![expectation.clone(); 6],
             ops: vec![mkdir(ROOT, name)],
@@ -331,7 +333,7 @@ mod tests {
             answer.unwrap();
         }
 
-        // What was cut off is not seen, and is looked at all the same until it is removed.
+        // Truncated extents are invisible, but count towards the budget until they are removed.
         let cut = |size| Op::SetAttr {
             inode,
             set: SetAttr {
@@ -361,7 +363,7 @@ mod tests {
         assert_eq!(reply.unwrap_err().code, Code::TooBig);
         assert!(visited < 70_000, "{visited} were visited");
 
-        // A truncation begins a new version, and no new command.
+        // A truncation advances the version, but does not reset the budget.
         let cut = Op::SetAttr {
             inode: of_many(&mut world, "other", 10),
             set: SetAttr {
@@ -377,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_list_does_not_look_at_what_was_before_without_end() {
+    fn a_list_scans_a_bounded_amount_of_history() {
         let mut world = World::in_memory();
         let (rewritten, filled) = (
             of_many(&mut world, "rewritten", 10_000),
@@ -415,17 +417,17 @@ mod tests {
         let (visited, reply) = world.visits(clones(rewritten, 1_000));
         reply.unwrap();
         assert!(visited < 20_000, "{visited} were visited");
-        // Where there was a hole it takes a look at all before it.
+        // Where the snapshot has a hole, the search scans all records before it.
         let (_, reply) = world.visits(clones(filled, 3));
         reply.unwrap();
         let (visited, reply) = world.visits(clones(filled, 1_000));
         assert_eq!(reply.unwrap_err().code, Code::TooBig);
-        // Every fourth one twice, as few as are read at once in tests.
+        // Every fourth record is visited twice, because scan batches are small in tests.
         assert!(visited < 100_000, "{visited} were visited");
     }
 
     #[test]
-    fn a_short_list_does_not_look_at_names_without_end() {
+    fn a_list_examines_a_bounded_number_of_links() {
         const LINKS: u64 = 2_000;
         let mut world = World::in_memory();
         let inode = of_many(&mut world, "f", 1_000);
@@ -474,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn whether_contents_changed_is_told_to_those_who_may_read_them() {
+    fn an_expectation_on_contents_requires_read_access() {
         on_both(|world| {
             let file = world.put(ROOT, "f", b"contents");
             let hide = Op::SetAttr {
@@ -509,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_done_as_a_whole_with_one_version_or_not_at_all() {
+    fn a_list_is_applied_atomically_at_one_version() {
         on_both(|world| {
             let ops = vec![mkdir(ROOT, b"a"), mkdir(ROOT, b"b"), mkdir(ROOT, b"a")];
             let before = world.record(ROOT);

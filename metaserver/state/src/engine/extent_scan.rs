@@ -10,8 +10,8 @@ use quarry_common::{Error, Result};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use std::ops::{Bound, ControlFlow};
 
-/// Visits the stored extents of an inode that touch `span`, in ascending order, also those that
-/// wait to be removed.
+/// Visits the stored extents of an inode that overlap `span`, in ascending order, including truncated ones that await
+/// removal.
 pub(crate) fn stored(
     state: &dyn KvRead,
     inode: InodeId,
@@ -54,18 +54,18 @@ pub(crate) fn stored(
 pub struct ScanBudget(usize);
 
 impl ScanBudget {
-    /// For a command: so many that applying it takes some tens of milliseconds at most.
+    /// The budget of one command, which keeps its apply time within tens of milliseconds.
     pub const OF_A_COMMAND: ScanBudget = ScanBudget(65_536);
 
-    /// For a reader, who holds up nobody.
+    /// An unlimited budget, for reads, which do not block other requests.
     pub const ANY: ScanBudget = ScanBudget(usize::MAX);
 
-    /// How many are left.
+    /// The remaining number of extents.
     pub fn left(self) -> usize {
         self.0
     }
 
-    /// So many more; false if there are not so many left.
+    /// Consumes `count` extents. Returns false, and empties the budget, if fewer remain.
     pub fn take(&mut self, count: usize) -> bool {
         let left = self.0.checked_sub(count);
         self.0 = left.unwrap_or(0);
@@ -155,8 +155,8 @@ pub fn sole(
         .filter(|extent| extent.len == file.size && !is_dead(&file.trims, 0, extent.modified_at)))
 }
 
-/// Whether what readers see of `span` is certainly what it was at `version`: no extent is newer, and
-/// nothing in the file has become a hole since.
+/// Whether the contents of `span` are certainly unchanged since `version`: no extent in it is newer, and no range of
+/// the file has become a hole since.
 pub fn unchanged_since(
     state: &dyn KvRead,
     inode: InodeId,
@@ -186,7 +186,7 @@ pub(crate) fn is_dead(trims: &[Trim], offset: u64, modified_at: Version) -> bool
     dead_since(trims, offset, modified_at).is_some()
 }
 
-/// When an extent was cut off by a truncation, if it was.
+/// The version of the earliest truncation that cut off an extent, if any.
 pub(crate) fn dead_since(trims: &[Trim], offset: u64, modified_at: Version) -> Option<Version> {
     let cut = trims
         .iter()

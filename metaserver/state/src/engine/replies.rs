@@ -68,7 +68,7 @@ impl ReplyCache {
     }
 }
 
-/// Writes the answers that have changed, for whoever reads them otherwise than through a request.
+/// Writes the changed reply caches to the transaction, for code that reads their records directly.
 pub fn settle(txn: &mut Txn<'_>) {
     for (session, kept) in std::mem::take(&mut txn.answers) {
         if kept.changed {

@@ -28,12 +28,12 @@ pub struct UsageChange {
     pub files: i64,
     /// Directories.
     pub directories: i64,
-    /// Bytes of files that were removed and can be had back.
+    /// Bytes of deleted files that can still be restored.
     pub removed: i128,
 }
 
 impl UsageChange {
-    /// One file of so many bytes.
+    /// One file of `bytes` bytes.
     pub fn file(bytes: u64) -> UsageChange {
         UsageChange {
             bytes: i128::from(bytes),
@@ -50,7 +50,7 @@ impl UsageChange {
         }
     }
 
-    /// Bytes of files that were removed and can be had back.
+    /// Bytes of deleted files that can still be restored.
     pub fn removed(bytes: i128) -> UsageChange {
         UsageChange {
             removed: bytes,
@@ -85,13 +85,13 @@ impl UsageChange {
         }
     }
 
-    /// Bytes of files, also of those that were removed and can be had back.
+    /// Bytes of files, including deleted ones that can still be restored.
     fn kept(self) -> i128 {
         self.bytes.wrapping_add(self.removed)
     }
 
     pub(crate) fn add(&mut self, other: UsageChange) {
-        // Wrapping: sums of what exists fit, and a sum on the way need not.
+        // Wrapping arithmetic: the final totals fit, but intermediate sums may not.
         self.bytes = self.bytes.wrapping_add(other.bytes);
         self.files = self.files.wrapping_add(other.files);
         self.directories = self.directories.wrapping_add(other.directories);
@@ -130,7 +130,7 @@ pub struct UsageChanges {
 }
 
 impl UsageChanges {
-    /// Something in `directory` changed.
+    /// Records a usage change directly in `directory`.
     pub fn note(&mut self, directory: InodeId, change: UsageChange) {
         self.push(directory, change, true);
     }
@@ -169,12 +169,12 @@ impl UsageChanges {
         pending
     }
 
-    /// The present point.
+    /// Returns a savepoint to roll back to.
     pub fn mark(&self) -> usize {
         self.noted.len()
     }
 
-    /// Forgets what was noted since `mark`.
+    /// Discards the changes since `mark`.
     pub fn roll_back(&mut self, mark: usize) {
         for (directory, change, _) in self.noted.drain(mark..) {
             self.sums
@@ -233,7 +233,7 @@ struct Way {
     removed_name: Option<Vec<u8>>,
     /// See [`removed_from`].
     shadow_removed_from: Option<InodeId>,
-    /// It is no more.
+    /// Whether the directory no longer exists.
     is_gone: bool,
 }
 
@@ -264,14 +264,14 @@ pub fn parent_of(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<InodeId>>
     Ok(Way::of(txn, directory)?.parent)
 }
 
-/// The usage of a directory without the changes that are not settled yet.
+/// The stored usage of a directory, without pending changes.
 pub(crate) fn stored(txn: &Txn<'_>, directory: InodeId) -> OpResult<UsageRecord> {
     Ok(txn
         .get(Family::Usage, &keys::inode(directory))?
         .unwrap_or_default())
 }
 
-/// A directory with all that is below it moves; the caller moves the name.
+/// Moves the usage of a subtree to its new parent. The caller moves the directory entry.
 pub fn move_directory(
     txn: &mut Txn<'_>,
     directory: InodeId,
@@ -290,7 +290,8 @@ pub fn move_directory(
     Ok(())
 }
 
-/// An empty directory loses its name: what was removed from it before does not count above it any more.
+/// Subtracts a removed empty directory from its ancestors' usage, including the restorable files that were deleted from
+/// it.
 pub fn remove_directory(txn: &mut Txn<'_>, directory: InodeId, parent: InodeId) -> OpResult<()> {
     txn.depths.clear();
     txn.periods.clear();
@@ -300,7 +301,8 @@ pub fn remove_directory(txn: &mut Txn<'_>, directory: InodeId, parent: InodeId) 
     Ok(())
 }
 
-/// A directory that was removed has a name again: what was removed from it before counts above it again.
+/// Adds the usage within a restored directory to its ancestors again, including the restorable files that were deleted
+/// from it.
 pub fn return_directory(txn: &mut Txn<'_>, directory: InodeId, parent: InodeId) -> OpResult<()> {
     txn.depths.clear();
     txn.periods.clear();
@@ -309,7 +311,7 @@ pub fn return_directory(txn: &mut Txn<'_>, directory: InodeId, parent: InodeId) 
     Ok(())
 }
 
-/// Bytes that are kept for a directory which is removed now. What is only noted follows when the entry is done.
+/// The bytes retained for a directory that is being removed. Pending changes are added at the end of the log entry.
 pub fn kept_for(txn: &Txn<'_>, directory: InodeId) -> OpResult<u128> {
     let inside = stored(txn, directory)?;
     Ok(inside.bytes.wrapping_add(inside.removed))

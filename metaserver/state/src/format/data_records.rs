@@ -28,20 +28,20 @@ impl Record for SessionRecord {
 /// `sessions`: a session's reply cache. Each reply is kept until the session acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswersRecord {
-    /// The session has the answers to all numbers below.
+    /// The client has acknowledged the replies to all lower request numbers.
     pub below: RequestNumber,
-    /// The answers from there on.
+    /// The unacknowledged replies.
     pub answers: BTreeMap<RequestNumber, KeptAnswer>,
 }
 
 impl AnswersRecord {
-    /// The greatest number of a request that was applied, as far as is known: all below `below` may have been.
+    /// The highest request number that may have been applied. All numbers below `below` count as applied.
     pub fn last(&self) -> RequestNumber {
         let below = RequestNumber(self.below.0.saturating_sub(1));
         self.answers.keys().next_back().copied().unwrap_or(below)
     }
 
-    /// Bytes in the answers.
+    /// The total length of the replies in bytes.
     pub fn answers_len(&self) -> usize {
         self.answers.values().map(|kept| kept.answer.len()).sum()
     }
@@ -56,7 +56,7 @@ impl Record for AnswersRecord {
 pub struct KeptAnswer {
     /// XXH3-64 of the encoded operation: the same number with another body is refused.
     pub body_hash: u64,
-    /// The encoded answer.
+    /// The encoded reply.
     #[serde(serialize_with = "byte_string")]
     pub answer: Vec<u8>,
 }
@@ -69,9 +69,9 @@ fn byte_string<S: serde::Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Er
 /// `sessions`: a range of chunk ids that a session may write and commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeRecord {
-    /// Ids from the first, which is in the key.
+    /// The number of ids. The first id is in the key.
     pub count: u32,
-    /// So many of them, from the first on, will not be committed any more, but those named open.
+    /// The mark, as an offset into the range. The session can commit no id below it, except those listed as open.
     pub marked: u32,
 }
 
@@ -101,9 +101,9 @@ impl Record for LostSessionRecord {
 /// `system`: the replies that an expired session had not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostAnswersRecord {
-    /// The hash of the certificate that had opened it: nobody else gets them.
+    /// The hash of the certificate that opened the session. Only its holder gets the replies.
     pub certificate: [u8; 32],
-    /// The answers.
+    /// The replies.
     pub answers: AnswersRecord,
 }
 
@@ -154,9 +154,9 @@ impl Record for SecretRecord {
 /// `doomed`: a chunk that is pending deletion, because it is unreferenced and no session can commit it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoomedRecord {
-    /// Since when; dataservers delete it some time later.
+    /// The version of the decision. Dataservers delete the chunk after a grace period.
     pub at: Version,
-    /// Disks that have said that they do not have it, or not any more.
+    /// The disks that have reported the chunk as deleted or absent.
     pub gone_from: Vec<DiskId>,
 }
 
@@ -169,7 +169,7 @@ impl Record for DoomedRecord {
 pub struct LockRecord {
     /// The byte after its last one.
     pub end: u64,
-    /// Whom it excludes.
+    /// Shared or exclusive.
     pub mode: LockMode,
     /// The process that asked for it.
     pub pid: u32,

@@ -10,16 +10,16 @@ pub type Holder = (SessionId, LockOwner);
 /// A held lock and its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldBy {
-    /// Of which kind.
+    /// The kind of lock.
     pub kind: LockKind,
-    /// Whose it is.
+    /// The holder.
     pub holder: Holder,
     /// The range.
     pub held: Held,
 }
 
 impl HeldBy {
-    /// As it is told to clients.
+    /// The lock as it is reported to clients.
     pub fn told(&self) -> HeldLock {
         let (session, owner) = self.holder;
         let Held {

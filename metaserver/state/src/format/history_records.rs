@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 pub struct HistoryRecord {
     /// The snapshots that hold its inode, or did when it was replaced.
     pub cover: CoverId,
-    /// Those of them that are as new as this, or newer, show it.
+    /// The record is visible in the cover's snapshots from this version on.
     pub since: Version,
     /// The version of the record.
     pub modified_at: Version,
-    /// The record; `None`: there was no such name. (Such ones are made no more, and may be there still.)
+    /// The record. `None` means that the name did not exist; such values are no longer written, but may still be
+    /// stored.
     pub value: Option<Vec<u8>>,
 }
 
@@ -39,11 +40,11 @@ impl Record for CoverRecord {
 pub struct SnapshotRecord {
     /// Its name.
     pub name: Vec<u8>,
-    /// What was below the directory.
+    /// The directory's usage when the snapshot was taken.
     pub usage: UsageRecord,
-    /// Who needs it.
+    /// The names of the holds that prevent its deletion.
     pub holds: Vec<String>,
-    /// It is not deleted before; 1970 is no such time.
+    /// It cannot be deleted before this time. Zero means no lock.
     pub locked_until: Nanos,
     /// The schedule that took it.
     pub schedule: Option<Version>,
@@ -54,7 +55,7 @@ impl Record for SnapshotRecord {
 }
 
 impl SnapshotRecord {
-    /// As clients see it.
+    /// The snapshot as it is reported to clients.
     pub fn told(self, dir: InodeId, at: Version) -> Snapshot {
         let UsageRecord {
             bytes,
@@ -81,7 +82,7 @@ impl SnapshotRecord {
 pub struct CoverId {
     /// The newest of its snapshots when it was made.
     pub newest: Version,
-    /// XXH3-64 of the list, or a number after it if another list has that.
+    /// XXH3-64 of the list, incremented until it collides with no other list.
     pub hash: u64,
 }
 

@@ -7,17 +7,17 @@ use quarry_common::Error;
 /// reply, while a broken state is local and stops the state machine.
 #[derive(Debug)]
 pub enum OpError {
-    /// The operation is refused: the error is its answer.
+    /// The operation is refused, and the error is its reply.
     Refused(Error),
-    /// The state can not be read, or makes no sense.
+    /// The state is unreadable or inconsistent.
     Broken(Error),
 }
 
-/// What an operation returns.
+/// The result of an operation.
 pub type OpResult<T> = Result<T, OpError>;
 
 impl From<Error> for OpError {
-    /// An error of a check. What reads the state makes its own errors [`OpError::Broken`].
+    /// Treats the error as a refusal. Code that reads the state must wrap its errors in [`OpError::Broken`] explicitly.
     fn from(error: Error) -> OpError {
         OpError::Refused(error)
     }
@@ -30,7 +30,7 @@ impl From<Refusal> for OpError {
 }
 
 impl From<OpError> for Error {
-    /// For readers, which tell their caller either way.
+    /// For reads, which return both kinds of error to their caller.
     fn from(error: OpError) -> Error {
         match error {
             OpError::Refused(error) | OpError::Broken(error) => error,

@@ -2,7 +2,7 @@
 
 use quarry_common::ids::InodeId;
 
-/// Where a name is, or is to be.
+/// The location of an existing or new directory entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
     /// The directory.

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 /// `removed`: a name that can be undeleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedRecord {
-    /// What it led to.
+    /// The inode that the name referred to.
     pub inode: InodeId,
-    /// Since when it had the name.
+    /// The version at which the inode got the name.
     pub named_at: Version,
-    /// It goes after that.
+    /// The end of the undelete period.
     pub until: Nanos,
-    /// Bytes of files that are kept and counted for it.
+    /// The retained file bytes that are charged to this name.
     pub bytes: u128,
 }
 

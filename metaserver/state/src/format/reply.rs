@@ -23,22 +23,22 @@ pub enum Reply {
     Session(SessionId),
     /// To `Register`: the id of each disk, in the order of the registration.
     Registered(Vec<DiskId>),
-    /// To `Purge`: orphans that are quite gone.
+    /// To `Purge`: its progress.
     Collected {
-        /// Orphans of the command that are gone.
+        /// The orphans of the command that are now purged completely.
         purged: Vec<InodeId>,
-        /// Whether there may be more to do: all the records that were allowed were removed, or removed trees wait.
+        /// Whether work may remain: the record limit was reached, or removed trees await purging.
         more: bool,
-        /// Bytes of files that were kept for removed names which are gone now.
+        /// The file bytes that were retained for the removed names that this command dropped.
         freed: u64,
     },
     /// To `NumberMetaserver`.
     Metaserver(ServerId),
-    /// To `Doom`: how many of them are doomed now that were not.
+    /// To `Doom`: the number of chunks newly marked for deletion.
     Doomed(u32),
-    /// To `Gone`: how many of them are forgotten.
+    /// To `Gone`: the number of pending deletes that were completed.
     Forgotten(u32),
-    /// To `NoteRead`: whose access time has changed.
+    /// To `NoteRead`: the inodes whose access time changed.
     Read(Vec<InodeId>),
     /// To `Mutate`: it was not run, because it depends on the delegations with these roots.
     Recall(Vec<InodeId>),
@@ -92,7 +92,7 @@ impl From<Status> for Response {
 /// Why a shard votes no.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Veto {
-    /// Another transaction is in the way.
+    /// Another transaction holds a conflicting lock.
     Locked,
     /// Another transaction for the same request is under way, and may commit.
     Pending,

@@ -2,7 +2,8 @@
 
 use quarry_common::limits::CHUNK_LEN_MAX;
 
-/// No extent crosses a multiple of this offset, so that the extent at an offset starts at most so far before it.
+/// No extent crosses a multiple of this length, which bounds the backward search for the extent that contains an
+/// offset.
 pub const WINDOW_LEN: u64 = CHUNK_LEN_MAX as u64;
 
 /// Bytes `start` to `end` (exclusive) of a file.
@@ -23,17 +24,17 @@ impl Span {
         })
     }
 
-    /// Bytes in it.
+    /// The length in bytes.
     pub fn len(self) -> u64 {
         self.end.saturating_sub(self.start)
     }
 
-    /// Whether there are none.
+    /// Whether the range is empty.
     pub fn is_empty(self) -> bool {
         self.end <= self.start
     }
 
-    /// Bytes in both.
+    /// The intersection, unless it is empty.
     pub fn common(self, other: Span) -> Option<Span> {
         let common = Span {
             start: self.start.max(other.start),
@@ -42,7 +43,7 @@ impl Span {
         (!common.is_empty()).then_some(common)
     }
 
-    /// What is left of this range without `cut`, before and after it.
+    /// The parts of this range before and after `cut`.
     pub fn without(self, cut: Span) -> [Option<Span>; 2] {
         if self.common(cut).is_none() {
             return [Some(self), None];
@@ -63,7 +64,7 @@ impl Span {
         !self.is_empty() && self.start / WINDOW_LEN != (self.end - 1) / WINDOW_LEN
     }
 
-    /// It in pieces, none of which crosses a multiple of [`WINDOW_LEN`].
+    /// Splits the range at multiples of [`WINDOW_LEN`].
     pub fn windows(self) -> impl Iterator<Item = Span> {
         let mut at = self.start;
         std::iter::from_fn(move || {
@@ -81,7 +82,7 @@ impl Span {
     }
 }
 
-/// The multiple of [`WINDOW_LEN`] at or before `offset`: no extent with `offset` in it starts before.
+/// Rounds `offset` down to a multiple of [`WINDOW_LEN`]. No extent that contains `offset` starts earlier.
 pub fn window_start(offset: u64) -> u64 {
     offset - offset % WINDOW_LEN
 }
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_and_what_is_common_are_the_whole() {
+    fn difference_and_intersection_partition_a_span() {
         for (start, end) in [(10, 20), (10, 11)] {
             for cut_start in 5..25 {
                 for cut_end in cut_start..25 {

@@ -60,7 +60,7 @@ pub enum Step {
         at: Entry,
         /// The inode that it refers to.
         target: Target,
-        /// Since when it does.
+        /// The version at which the inode got the name.
         named_at: Version,
         /// For a directory from which entries can still be undeleted in any shard: how long it is kept at least.
         kept_until: Option<Nanos>,
@@ -73,7 +73,7 @@ pub enum Step {
         at: Entry,
         /// The top of the tree.
         inode: InodeId,
-        /// Since when it has the name.
+        /// The version at which the directory got the name.
         named_at: Version,
         /// Whether the snapshots of directories in the tree are deleted too.
         snapshots: bool,
@@ -261,12 +261,12 @@ impl Target {
     }
 }
 
-/// What a run of a schedule is to do.
+/// The plan for one run of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The time for which it runs.
     pub ran_for: Nanos,
-    /// The name of the snapshot; one that is taken gets a number behind it.
+    /// The name of the snapshot. If it is already in use, a number is appended.
     pub name: Vec<u8>,
     /// Snapshots that are not kept any more.
     pub drop: Vec<Version>,

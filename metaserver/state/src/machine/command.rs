@@ -27,13 +27,13 @@ use serde::{Deserialize, Serialize};
 /// One command of a log entry. The entry has the time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Command {
-    /// The greatest version that the asker has seen; the command's own version is beyond it.
+    /// The highest version that the client has seen. The command gets a higher one.
     pub seen: Version,
-    /// What to do.
+    /// The action to apply.
     pub action: Action,
 }
 
-/// What a command does.
+/// The action of a command. An arrow names its reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Action {
     /// A client's change, applied exactly once. → `Op`
@@ -42,9 +42,9 @@ pub enum Action {
         session: SessionId,
         /// Its number within the session.
         number: RequestNumber,
-        /// Answers below this number may be forgotten.
+        /// The client acknowledges the replies below this number.
         answered_below: RequestNumber,
-        /// As whom permissions are checked.
+        /// The identity for permission checks.
         caller: Caller,
         /// The change.
         op: Op,
@@ -60,14 +60,15 @@ pub enum Action {
     EndSession {
         /// The session.
         session: SessionId,
-        /// Its lease ran out (it is remembered as lost, so that its requests are *unknown*).
+        /// Whether its lease expired. It is then remembered, so that a retry gets its cached reply or learns whether it
+        /// may have been applied.
         lost: bool,
     },
-    /// A session will commit nothing below these marks but the chunks named. → `Nothing`
+    /// A session promises to commit no chunk below these marks, except `open_chunks`. → `Nothing`
     Mark {
         /// The session.
         session: SessionId,
-        /// One a range.
+        /// One mark per range.
         marks: Vec<(PoolId, ChunkId)>,
         /// Chunks below a mark that are still to be committed.
         open_chunks: Vec<(PoolId, ChunkId)>,
@@ -81,20 +82,19 @@ pub enum Action {
     Register {
         /// The server, from its certificate.
         server: ServerId,
-        /// What it said.
+        /// Its registration request.
         registration: Registration,
         /// A random secret for its receipts, used if it has none yet.
         secret: [u8; 32],
     },
-    /// The controller's decision about members: positions of some groups, valid only if the map
-    /// is still at `epoch`. Members of a pool in use join as *filling*; holders of a group that is clean are forgotten.
-    /// → `Nothing`
+    /// The controller assigns the members of some placement groups. Valid only if the map is still at `epoch`. New
+    /// members of a pool in use start as backfilling, and a clean group drops its holders. → `Nothing`
     Place {
         /// The map that it was computed from.
         epoch: Epoch,
         /// The pool.
         pool: PoolId,
-        /// New members, one position a replica.
+        /// The new members, with one position per replica.
         rows: Vec<(PgId, Vec<Option<DiskId>>)>,
     },
     /// Adds a user and makes `/home/NAME`. → `Nothing`
@@ -106,23 +106,23 @@ pub enum Action {
         /// Keys below this number are forgotten.
         forget_below: quarry_common::ids::KeyNumber,
     },
-    /// Empties orphans and removed trees, at most so many records. → `Collected`
+    /// Purges orphans and removed trees, up to a limit on records. → `Collected`
     Purge {
-        /// Orphans that may go: no session holds them, their lease has passed.
+        /// The orphans to purge: no session holds them, and their lease has expired.
         orphans: Vec<InodeId>,
-        /// Records (extents, entries) to be removed at most.
+        /// The limit on the records (extents, entries) to remove.
         records_max: u32,
-        /// Bytes of files that are to go since disks are full: so much of what was removed and could be had back, the oldest first.
+        /// The bytes to free because disks are full, by purging restorable files early, oldest first.
         room: u64,
     },
-    /// Rules of a newer program from here on. → `Nothing`
+    /// Raises the feature level for all later commands. → `Nothing`
     RaiseFeatureLevel(u32),
     /// A number for a new metaserver, never given out before. → `Metaserver`
     NumberMetaserver,
-    /// Candidates for deletion: those that nothing refers to and nobody may commit are doomed. → `Doomed`
+    /// Marks each candidate for deletion if it is unreferenced and no session can commit it. → `Doomed`
     Doom(Vec<(PoolId, ChunkId)>),
-    /// A disk does not have these doomed chunks (any more): what no present member has is forgotten. Without a
-    /// disk they are looked at again, since members changed. → `Forgotten`
+    /// A disk reports these chunks, which are pending deletion, as deleted or absent. A pending delete is dropped once
+    /// no current member has the chunk. Without a disk, they are rechecked after a change of members. → `Forgotten`
     Gone {
         /// The disk.
         disk: Option<DiskId>,
@@ -139,32 +139,32 @@ pub enum Action {
         session: SessionId,
         /// Its number within the session.
         number: RequestNumber,
-        /// Answers below this number may be forgotten.
+        /// The client acknowledges the replies below this number.
         answered_below: RequestNumber,
-        /// As whom permissions are checked.
+        /// The identity for permission checks.
         caller: Caller,
-        /// The change, as the client sent it: what the number is bound to.
+        /// The change as the client sent it, because the request number is bound to its hash.
         op: Op,
-        /// What the present members said of those chunks, in words of their own; or why they can not, which is then the
-        /// answer.
+        /// Receipts for those chunks that the current members signed, or the error that prevented this, which becomes
+        /// the reply.
         confirmed: Result<Vec<Receipt>, Error>,
     },
-    /// So many milliseconds disks have been down by now, while somebody led; or that they are not any more. → `Nothing`
+    /// Records each disk's downtime in milliseconds, counted while there was a leader. `None` clears it. → `Nothing`
     NoteDown(Vec<(DiskId, Option<u64>)>),
-    /// A chunk was made out of many small extents of a file, and takes their place. → `Nothing`
+    /// Replaces many small extents of a file with the chunk that they were merged into. → `Nothing`
     Merge {
-        /// The leader's own session, of whose range the chunk is.
+        /// The leader's own session, which owns the chunk's id.
         session: SessionId,
-        /// What became one.
+        /// The result of the merge.
         merged: Merged,
     },
-    /// Nothing of these files is to be merged, as their contents were at that version. → `Nothing`
+    /// Records that these files had no extents to merge at these versions of their contents. → `Nothing`
     Whole(Vec<(InodeId, Version)>),
-    /// A client has read these inodes at these times. → `Nothing`
+    /// A client has read these inodes at these times. → `Read`
     NoteRead {
-        /// Who has.
+        /// The reader.
         caller: Caller,
-        /// What, and when.
+        /// The inodes and their access times.
         read: Vec<(InodeId, Nanos)>,
     },
     /// A schedule takes its snapshot, and drops those that it does not keep. → `Nothing`
@@ -173,7 +173,7 @@ pub enum Action {
         dir: InodeId,
         /// The number of the schedule.
         number: Version,
-        /// What it does.
+        /// The snapshot to take and those to drop.
         run: step::Run,
     },
     /// A snapshot of a schedule was backed up, or could not be. → `Nothing`
@@ -230,7 +230,7 @@ pub enum Action {
     CreatePool(pools::Create),
     /// Switches a chunk from replicas to fragments, or back. → `Nothing`
     Convert {
-        /// The leader's own session, from whose range the new chunk is.
+        /// The leader's own session, which owns the new chunk's id.
         session: SessionId,
         /// The old chunk and the new one.
         conversion: conversion::Conversion,

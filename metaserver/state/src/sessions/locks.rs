@@ -16,7 +16,7 @@ use quarry_common::limits::{LOCKS_PER_FILE_MAX, LOCKS_PER_SESSION_MAX};
 use quarry_common::locks::{Held, LockKind, Ranges};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 
-/// All locks of a kind in a file, by where they begin.
+/// All locks of one kind on a file, ordered by start offset.
 pub fn held(state: &dyn KvRead, inode: InodeId, kind: LockKind) -> Result<Vec<HeldBy>> {
     let prefix = keys::locks(inode, kind);
     read_all(state, Family::Locks, &prefix, |key, value| {
@@ -38,19 +38,19 @@ pub fn has_any(state: &dyn KvRead, session: SessionId) -> Result<bool> {
     Ok(state.get(Family::Sessions, &key)?.is_some())
 }
 
-/// The first of these locks that keeps somebody from a range.
+/// The first lock of another holder that conflicts with `wanted`.
 pub fn blocker<'a>(all: &'a [HeldBy], holder: Holder, wanted: &Held) -> Option<&'a HeldBy> {
     all.iter()
         .find(|lock| lock.holder != holder && lock.held.excludes(wanted))
 }
 
-/// What a holder has among these locks.
+/// The ranges that `holder` has locked.
 fn of(all: &[HeldBy], holder: Holder) -> Ranges {
     let own = all.iter().filter(|lock| lock.holder == holder);
     own.map(|lock| lock.held).collect()
 }
 
-/// Changes what a holder has locked in a file, of which `all` are the locks.
+/// Changes a holder's locks on a file. `all` are the file's current locks of that kind.
 ///
 /// # Errors
 /// `TooManyLocks`.
@@ -96,7 +96,7 @@ pub fn change(
     Ok(())
 }
 
-/// A session has so many locks more or fewer.
+/// Adjusts a session's lock count, and enforces its limit.
 fn count(txn: &mut Txn<'_>, session: SessionId, less: usize, more: usize) -> OpResult<()> {
     let key = keys::session(session, SessionKey::LockCount);
     let before: NumberRecord = txn.get(Family::Sessions, &key)?.unwrap_or_default();
@@ -113,7 +113,7 @@ fn count(txn: &mut Txn<'_>, session: SessionId, less: usize, more: usize) -> OpR
     Ok(())
 }
 
-/// A session has ended: its locks in a file go. What is listed with it the caller removes.
+/// Releases an ended session's locks on a file. The caller removes the keys in `sessions`.
 pub fn forget(
     txn: &mut Txn<'_>,
     session: SessionId,

@@ -110,7 +110,8 @@ impl<'r, 't> Run<'r, 't> {
         dispatch::run(self.txn, self.actor, &op)
     }
 
-    /// Refuses to go on once the transaction has examined too many records. Every command delays all others.
+    /// Fails once the transaction has examined too many records. Commands are applied serially, so a long one delays
+    /// all others.
     fn check_effort(&self) -> OpResult<()> {
         if self.txn.names_seen() <= EXAMINED_MAX {
             return Ok(());

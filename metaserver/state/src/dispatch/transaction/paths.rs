@@ -96,7 +96,7 @@ impl Run<'_, '_> {
         self.metered(|state, caller| read::resolve(state, caller, path, end))
     }
 
-    /// Runs a walk that reads share, counts its effort, and tells refusals from failures of the store.
+    /// Runs a path walk of the read code, counts the records that it reads, and separates refusals from store failures.
     pub(super) fn metered<T>(
         &mut self,
         walk: impl FnOnce(&dyn KvRead, &Caller) -> Result<T>,
@@ -111,7 +111,7 @@ impl Run<'_, '_> {
         self.txn.see_names(reads);
         resolved.map_err(|error| match error.code {
             _ if has_failed => OpError::Broken(error),
-            // A dry run has the inodes of all shards, so to it this one does not exist.
+            // A dry run sees the inodes of all shards, so an inode that it cannot find no longer exists.
             Code::CrossDevice if self.txn.is_planning() => {
                 Error::new(Code::Stale, format!("{error}, and no longer exists")).into()
             }

@@ -1,8 +1,8 @@
 //! Describes each change of the namespace as a line of JSON, while it is applied.
 //!
-//! Operations report to [`Txn::audit`](super::txn::Txn), so a step of a transaction or of a write-back batch is recorded
-//! like any other change, and a rollback takes its records back. The lines depend only on the state and the entry: every
-//! metaserver produces the same ones, and so does a replay after a crash. Nothing here changes the state.
+//! Operations report to [`Txn::audit`](super::txn::Txn), so a step of a transaction or of a write-back batch is
+//! recorded like any other change, and a rollback discards its records. The lines depend only on the state and the
+//! entry: every metaserver produces the same ones, and so does a replay after a crash. Nothing here changes the state.
 
 mod journal;
 mod json;

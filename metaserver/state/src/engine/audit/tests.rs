@@ -147,7 +147,7 @@ fn paths_follow_renames_of_directories_above() {
 }
 
 #[test]
-fn what_changes_nothing_is_not_recorded() {
+fn requests_that_change_nothing_are_not_recorded() {
     let (mut world, log) = audited();
     let dir = mkdir(&mut world, ROOT, "d");
     let put = world.mutation(&root(), publish(dir, b"f", b""));

@@ -8,7 +8,7 @@ use quarry_common::wire::meta::{
 };
 use quarry_metaserver_store::Family;
 
-/// Records that are visited for each thing that people do with snapshots, in a directory of so many files of which three change.
+/// The number of records that each snapshot operation visits, in a directory of `files` files of which three change.
 fn visited(files: usize) -> [usize; 4] {
     let mut world = World::in_memory();
     let dir = world
@@ -49,7 +49,7 @@ fn visited(files: usize) -> [usize; 4] {
     [taking, changing, comparing, counting]
 }
 
-/// Entries for names that were made where a snapshot shows none.
+/// The number of index entries for names that were created after a snapshot.
 fn new_names(world: &World) -> usize {
     let dead = world
         .dump()
@@ -62,9 +62,9 @@ fn new_names(world: &World) -> usize {
     dead.filter(is_one).count()
 }
 
-/// As editors and builds do it, hour by hour, under a snapshot that stays for years.
+/// Editors and builds replace files constantly, and a snapshot may be kept for years.
 #[test]
-fn what_is_replaced_again_and_again_leaves_nothing_with_an_old_snapshot() {
+fn repeated_replacement_accumulates_no_history_under_an_old_snapshot() {
     let mut world = World::in_memory();
     let dir = InodeId::ROOT;
     for name in ["renamed over", "removed and made"] {

@@ -13,12 +13,13 @@ use quarry_metaserver_store::Family;
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
-/// The cover of the first `count` snapshots of a list, at least one, which are all there. It is made if nothing was kept for them yet.
+/// Finds or creates the cover of the first `count` snapshots of `list`. They must all exist, and `count` must be at
+/// least 1.
 pub fn of(txn: &mut Txn<'_>, list: &Arc<[Version]>, count: usize) -> OpResult<CoverId> {
     let snapshots = &list[..count];
     if let Some((last, last_count, id)) = &txn.cover
         && *last_count == count
-        // There may be thousands.
+        // Compare pointers first, because a list may have thousands of snapshots.
         && (Arc::ptr_eq(last, list) || last[..count] == *snapshots)
     {
         return Ok(*id);
@@ -54,12 +55,12 @@ pub fn of(txn: &mut Txn<'_>, list: &Arc<[Version]>, count: usize) -> OpResult<Co
     Ok(id)
 }
 
-/// A cover, if it is there.
+/// Reads a cover, if it exists.
 pub fn find(txn: &Txn<'_>, id: CoverId) -> OpResult<Option<CoverRecord>> {
     txn.get(Family::Covers, &keys::cover(CoverKey::Record(id)))
 }
 
-/// So many bytes more (fewer, if negative) of a cover are shown by `oldest` and no older snapshot.
+/// Adds `change` to the count of a cover's bytes that are visible in `oldest` and in no older snapshot.
 pub fn count_bytes(txn: &mut Txn<'_>, id: CoverId, oldest: Version, change: i64) -> OpResult<()> {
     let key = keys::cover(CoverKey::Bytes(oldest, id));
     let kept: Option<NumberRecord> = txn.get(Family::Covers, &key)?;

@@ -34,7 +34,7 @@ impl Default for Holders {
 }
 
 impl Holders {
-    /// Those of an inode whose record is at hand.
+    /// The snapshots that hold an inode, given its record.
     pub fn of(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> OpResult<Holders> {
         let table = txn.snapshots()?;
         if table.newest().is_none() {
@@ -42,7 +42,8 @@ impl Holders {
         }
         if record.links > 1 {
             txn.see_names(record.links.into());
-            // Each list once, from the earliest name on: most directories share theirs, and there may be many names.
+            // Merge each distinct list once, from its earliest link: there may be many links, and most directories
+            // share a list.
             let mut through: BTreeMap<*const Version, Holders> = BTreeMap::new();
             for (parent, linked_at) in names(txn, inode)? {
                 let some = Holders::of_directory(txn, parent)?.after(linked_at);
@@ -62,7 +63,7 @@ impl Holders {
         Ok(below(&table, inode, record, above))
     }
 
-    /// Those of a directory.
+    /// The snapshots that hold a directory.
     pub fn of_directory(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Holders> {
         let table = txn.snapshots()?;
         let (mut way, mut at) = (Vec::new(), directory);
@@ -85,18 +86,18 @@ impl Holders {
         Ok(holders)
     }
 
-    /// Those that were taken after a version.
+    /// Keeps only the snapshots that were taken after `version`.
     pub fn after(mut self, version: Version) -> Holders {
         self.since = self.since.max(Version(version.0.saturating_add(1)));
         self
     }
 
-    /// The list, of which those from [`Holders::since`] on count.
+    /// The shared list. Only its snapshots from [`Holders::since`] on hold the inode.
     pub fn list(&self) -> &Arc<[Version]> {
         &self.list
     }
 
-    /// From which version on those of the list count.
+    /// The lowest version at which a snapshot in the list holds the inode.
     pub fn since(&self) -> Version {
         self.since
     }
@@ -132,7 +133,7 @@ fn own_and_past(table: &Table, inode: InodeId, record: &InodeRecord) -> BTreeSet
     .collect()
 }
 
-/// Those of what has one name at most, in a directory that `above` hold.
+/// The holders of an inode with at most one link, whose parent directory is held by `above`.
 fn below(table: &Table, inode: InodeId, record: &InodeRecord, above: Holders) -> Holders {
     let above = above.after(record.linked_at);
     let has_past = record.past.iter().any(|at| table.has(*at));
@@ -150,7 +151,7 @@ fn below(table: &Table, inode: InodeId, record: &InodeRecord, above: Holders) ->
     }
 }
 
-/// The directories of the names of an inode with several, and when it came there.
+/// The parent directory and link version of each name of a hard-linked inode.
 fn names(txn: &Txn<'_>, inode: InodeId) -> OpResult<Vec<(InodeId, Version)>> {
     let prefix = keys::inode(inode);
     let mut names = Vec::new();
@@ -166,7 +167,8 @@ fn names(txn: &Txn<'_>, inode: InodeId) -> OpResult<Vec<(InodeId, Version)>> {
     Ok(names)
 }
 
-/// An inode loses a name in `directory`, where it came at `linked_at`: snapshots that hold it through that name go on to.
+/// Called when an inode loses a name that was linked into `directory` at `linked_at`. Adds the snapshots that hold the
+/// inode through that name to `record.past`, so that they keep holding it.
 pub fn leave(
     txn: &mut Txn<'_>,
     directory: InodeId,

@@ -14,9 +14,9 @@ use quarry_metaserver_store::Family;
 /// The record that a key held until a given version.
 #[derive(Clone, Debug)]
 pub struct Old<'a> {
-    /// Where.
+    /// The column family.
     pub family: Family,
-    /// Where.
+    /// The key.
     pub key: &'a [u8],
     /// The version of the record.
     pub modified_at: Version,
@@ -24,11 +24,11 @@ pub struct Old<'a> {
     pub until: Version,
     /// The record.
     pub value: Bytes,
-    /// Bytes of a file that it has, or that its chunk has for it.
+    /// The file bytes that the record holds inline or references in a chunk.
     pub bytes: u64,
 }
 
-/// Keeps a record, if one of the snapshots that hold its inode shows it. Says whether.
+/// Copies a record to `history` if it is visible in a snapshot that holds its inode. Returns whether it was copied.
 pub fn keep(txn: &mut Txn<'_>, holders: &Holders, old: Old<'_>) -> OpResult<bool> {
     let since = holders.since().max(old.modified_at);
     let list = holders.list();
@@ -48,14 +48,14 @@ pub fn keep(txn: &mut Txn<'_>, holders: &Holders, old: Old<'_>) -> OpResult<bool
     txn.put(Family::Dead, keys::dead(cover, since, &key), &Present);
     txn.put(Family::History, key, &record);
     if old.bytes > 0 {
-        // Fits: an extent is no longer than a chunk.
+        // The cast cannot overflow: an extent is no longer than a chunk.
         covers::count_bytes(txn, cover, oldest, old.bytes as i64)?;
     }
     Ok(true)
 }
 
-/// A name is made in a directory. For a snapshot of it without the name that is a change as well, which a comparison of snapshots is to
-/// find. Returns where it is filed, for [`DentryRecord::filed`].
+/// Indexes a new name in `dead`, so that a diff against a snapshot that lacks the name finds it. Returns the key prefix
+/// of the index entry, for [`DentryRecord::filed`].
 pub fn name_made(txn: &mut Txn<'_>, directory: InodeId, name: &[u8]) -> OpResult<Vec<u8>> {
     if txn.snapshots()?.newest().is_none() {
         return Ok(Vec::new());
@@ -71,7 +71,7 @@ pub fn name_made(txn: &mut Txn<'_>, directory: InodeId, name: &[u8]) -> OpResult
     Ok(filed)
 }
 
-/// A name is removed from a directory.
+/// Preserves a removed directory entry if a snapshot needs it, and otherwise drops the index entry of its creation.
 pub fn name_removed(
     txn: &mut Txn<'_>,
     directory: InodeId,
@@ -97,7 +97,7 @@ pub fn name_removed(
     Ok(())
 }
 
-/// Neither the present nor a snapshot shows a name any more: none needs to know either that it was made.
+/// Drops the index entry of a name's creation, once the name is visible neither in the live tree nor in a snapshot.
 pub fn forget_made(txn: &mut Txn<'_>, key: &[u8], dentry: &DentryRecord) {
     if !dentry.filed.is_empty() {
         let dead = keys::new_name(&dentry.filed, key, dentry.modified_at);

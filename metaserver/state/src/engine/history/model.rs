@@ -25,12 +25,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A state and copies of the trees of which its snapshots were taken.
 struct Compared {
     world: World,
-    /// The same, one command an entry, to see the state between two.
+    /// The same history with one command per entry, which exposes the state between commands.
     single: World,
     copies: BTreeMap<(InodeId, Version), Tree>,
 }
 
-/// Where `dead` has that names were made, and where those have it that are there or that a snapshot shows.
+/// The creation entries in `dead`, and those that the names in the live tree and in snapshots refer to.
 #[derive(Default)]
 struct Made {
     filed: BTreeSet<Vec<u8>>,
@@ -87,7 +87,7 @@ impl Compared {
             let answer = self.single.apply_entry(&entry.encode()).remove(0);
             let answer: Answer = codec::decode("an answer", &answer).unwrap();
             if let (Some(copy), Ok(Reply::Op(OpReply::Snapshot(taken)))) = (copy, answer) {
-                // One that was asked for twice was taken once.
+                // A repeated request takes only one snapshot.
                 self.copies.entry((taken.dir, taken.at)).or_insert(copy);
             }
         }
@@ -123,7 +123,7 @@ impl Compared {
         self.check_touched();
     }
 
-    /// Nothing is kept that no snapshot shows, and bytes are counted exactly.
+    /// Checks that every kept record is visible in a snapshot, and that the byte counts are exact.
     fn check_kept(&self) {
         let held: BTreeMap<(InodeId, Version), BTreeSet<InodeId>> = self
             .copies
@@ -155,7 +155,7 @@ impl Compared {
             let waits = history_release::waits(&*self.world.kv).unwrap();
             assert!(
                 !showing.is_empty() || waits,
-                "{of:?} {old_key:?} until {until} is kept for nobody: {record:?}"
+                "{of:?} {old_key:?} until {until} is in no snapshot: {record:?}"
             );
             if of != Family::Extents {
                 continue;
@@ -192,7 +192,7 @@ impl Compared {
         }
     }
 
-    /// Every difference between two snapshots of a directory, or one and the present, is named; and where everything is.
+    /// Checks that a diff lists every change between two snapshots, or a snapshot and the live tree. Also checks paths.
     fn check_touched(&self) {
         for ((dir, older), before) in &self.copies {
             self.check_paths((*dir, *older), before);
@@ -209,7 +209,7 @@ impl Compared {
         }
     }
 
-    /// A path leads to the inode that it is told for; what has one name has a path.
+    /// Checks that a reported path resolves to its inode, and that every inode with one name has a path.
     fn check_paths(&self, (dir, at): (InodeId, Version), copy: &Tree) {
         let view = View::Snapshot { dir, at };
         let inodes: Vec<InodeId> = copy.values().map(|seen| seen.attr.inode).collect();
@@ -263,7 +263,7 @@ impl Compared {
 }
 
 #[test]
-fn every_snapshot_reads_as_the_tree_that_it_was_taken_of_and_in_the_end_nothing_is_left() {
+fn snapshots_match_copies_of_the_tree_and_leak_no_history() {
     let seeds = seeds(40);
     let mut taken = 0;
     for seed in 0..seeds {

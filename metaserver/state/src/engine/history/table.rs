@@ -15,14 +15,14 @@ use std::sync::Arc;
 /// All snapshots, cached in memory because every mutation consults them.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
-    /// The version at which one last came or went.
+    /// The version at which a snapshot was last created or deleted.
     changed_at: Version,
     of: BTreeMap<InodeId, Arc<[Version]>>,
     all: BTreeSet<Version>,
 }
 
 impl Table {
-    /// Reads them. `changed_at` is the version at which one last came or went.
+    /// Reads all snapshots. `changed_at` is the version at which one was last created or deleted.
     pub fn load(state: &dyn KvRead, changed_at: Version) -> Result<Table> {
         let mut of: BTreeMap<InodeId, Vec<Version>> = BTreeMap::new();
         let mut all = BTreeSet::new();
@@ -52,12 +52,12 @@ impl Table {
         failed.map_or(Ok(table), Err)
     }
 
-    /// One came or went with a version; it may be known already.
+    /// Records that a snapshot was created (`is_there`) or deleted at `version`. Idempotent.
     pub fn change(&mut self, version: Version, (dir, at): (InodeId, Version), is_there: bool) {
         self.changed_at = version;
         let own = self.of.get(&dir).map_or(&[][..], |own| &own[..]);
         let others = own.iter().copied().filter(|one| *one != at);
-        // A new one is the newest.
+        // A new snapshot has the highest version, so the list stays sorted.
         let own: Vec<Version> = others.chain(is_there.then_some(at)).collect();
         if own.is_empty() {
             self.of.remove(&dir);
@@ -71,17 +71,17 @@ impl Table {
         }
     }
 
-    /// The version at which one last came or went.
+    /// The version at which a snapshot was last created or deleted.
     pub fn changed_at(&self) -> Version {
         self.changed_at
     }
 
-    /// Those of a directory, ascending.
+    /// The snapshots of a directory, ascending.
     pub fn of(&self, dir: InodeId) -> Option<&Arc<[Version]>> {
         self.of.get(&dir)
     }
 
-    /// Directories that have some.
+    /// The directories that have snapshots.
     pub fn directories(&self) -> impl Iterator<Item = InodeId> {
         self.of.keys().copied()
     }
@@ -91,19 +91,19 @@ impl Table {
         self.all.contains(&at)
     }
 
-    /// The newest one.
+    /// The newest snapshot.
     pub fn newest(&self) -> Option<Version> {
         self.all.last().copied()
     }
 
-    /// Whether one was taken after the first version, and not after the second.
+    /// Whether a snapshot was taken after `after` and no later than `until`.
     pub fn any_between(&self, after: Version, until: Version) -> bool {
         use std::ops::Bound::{Excluded, Included};
         after < until && (self.all.range((Excluded(after), Included(until))).next()).is_some()
     }
 }
 
-/// The snapshots of a directory that are newer than `after`, at most so many.
+/// Up to `max` snapshots of a directory that are newer than `after`.
 pub fn list(
     state: &dyn KvRead,
     dir: InodeId,
@@ -133,7 +133,7 @@ pub fn list(
     failed.map_or(Ok(found), Err)
 }
 
-/// A snapshot. `Stale` if it is gone.
+/// Reads a snapshot. Fails with `Stale` if it was deleted.
 pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRecord> {
     let found = load(state, Family::Snapshots, &keys::snapshot(dir, at))?;
     found.ok_or_else(|| {
@@ -142,7 +142,7 @@ pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRec
     })
 }
 
-/// That a directory has snapshots, which keep it from being removed.
+/// The error for removing a directory that has snapshots.
 pub fn has_snapshots(name: &[u8], count: usize) -> Error {
     let name = Name::of(name);
     Refusal::HasSnapshots { name, count }.into()

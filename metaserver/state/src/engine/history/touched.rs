@@ -14,7 +14,8 @@ use std::ops::ControlFlow;
 /// The limit on the history records and covers scanned for one page, which takes a few milliseconds.
 const LOOKED_MAX: usize = if cfg!(test) { 5 } else { 4_096 };
 
-/// One page. All that was replaced in between has a cover that was made in between, and has the older snapshot.
+/// Returns one page of the diff. Every record that was replaced between the two snapshots is indexed under a cover that
+/// was created between them and contains the older one, so only those covers are scanned.
 pub fn touched(
     state: &dyn KvRead,
     dir: InodeId,
@@ -91,7 +92,8 @@ fn first(state: &dyn KvRead, from: &[u8], to: &[u8]) -> Result<Option<(CoverId, 
     }
 }
 
-/// What a key of `dead` is about, if it was changed before `newer`. Contents and attributes are never changed without their inode.
+/// The inode or name that a key of `dead` refers to, if it changed before `newer`. Extents and extended attributes are
+/// skipped, because their inode always changes with them.
 fn what(dead: &[u8], newer: Version) -> Result<Option<Touched>> {
     let (_, _, what) = keys::parse_dead(dead)?;
     let (family, key, changed_at) = match keys::parse_new_name(what)? {

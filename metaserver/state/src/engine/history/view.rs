@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Records of each kind that are read at once.
+/// The batch size of a scan, for live records and for history records each.
 const READ_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_024 };
 
 /// Up to this many keys are found by seeking backwards from the last one. The rest are read in one scan.
@@ -32,7 +32,7 @@ type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct AtSnapshot<'a> {
     state: &'a dyn KvRead,
     at: Version,
-    /// Records that it has looked at, and may.
+    /// The number of records scanned so far. `looks_max` is the limit.
     looked: AtomicUsize,
     looks_max: usize,
 }
@@ -43,8 +43,9 @@ impl<'a> AtSnapshot<'a> {
         AtSnapshot::within(state, at, usize::MAX)
     }
 
-    /// The same for a command, which holds up all others while it is applied: `TooBig` for whoever looks for something among more records
-    /// than that. [`AtSnapshot::looked`] is more then, which tells it from errors of the state.
+    /// A view with a scan limit, for commands, which block all others while they are applied. A scan beyond `looks_max`
+    /// records fails with `TooBig`. [`AtSnapshot::looked`] then exceeds the limit, which distinguishes this from a
+    /// store error.
     pub fn within(state: &'a dyn KvRead, at: Version, looks_max: usize) -> AtSnapshot<'a> {
         AtSnapshot {
             state,
@@ -54,7 +55,8 @@ impl<'a> AtSnapshot<'a> {
         }
     }
 
-    /// Records that it has looked at to find something, whether the snapshot shows them or not. All metaservers count alike.
+    /// The number of records scanned, whether or not they are visible in the snapshot. It is the same on every
+    /// metaserver.
     pub fn looked(&self) -> usize {
         self.looked.load(Ordering::Relaxed)
     }
@@ -67,7 +69,7 @@ impl<'a> AtSnapshot<'a> {
         }
     }
 
-    /// Whether a record of that version was there.
+    /// Whether a live record was written at or before the snapshot's version.
     fn shows(&self, family: Family, value: &[u8]) -> Result<bool> {
         let modified_at = match family {
             Family::Inodes => InodeRecord::from_bytes(value)?.modified_at,
@@ -79,7 +81,7 @@ impl<'a> AtSnapshot<'a> {
         Ok(modified_at <= self.at)
     }
 
-    /// What was at a key and is not any more.
+    /// The history record with the value that a key had in the snapshot, if that value was replaced or removed since.
     fn older(&self, family: Family, key: &[u8]) -> Result<Option<HistoryRecord>> {
         let from = keys::history(family, key, Version(self.at.0.saturating_add(1)));
         let to = keys::history(family, key, Version(u64::MAX));
@@ -93,7 +95,7 @@ impl<'a> AtSnapshot<'a> {
         Ok(found.filter(|record| record.modified_at <= self.at))
     }
 
-    /// The records from `from` on, as many as are read at once, and where the next ones begin.
+    /// One batch of records starting at `from`, and the key at which the next batch starts.
     fn some(
         &self,
         family: Family,
@@ -168,7 +170,7 @@ impl<'a> AtSnapshot<'a> {
         Ok((found, next))
     }
 
-    /// The last key within bounds at which something was before.
+    /// The greatest key within the bounds that has a history record.
     fn last_kept(
         &self,
         family: Family,
@@ -266,8 +268,8 @@ impl KvRead for AtSnapshot<'_> {
     }
 }
 
-/// Whether a snapshot of a directory holds an inode: what others were then nobody can tell. Counts the names and directories that it
-/// looks at to find out.
+/// Whether a snapshot of a directory holds an inode. History is kept only for held inodes, so no other inode can be
+/// read at that version. Adds the links and directories that it examines to `seen_count`.
 pub fn is_held(
     state: &dyn KvRead,
     (dir, at): (InodeId, Version),
@@ -312,7 +314,7 @@ pub fn is_held(
     Ok(false)
 }
 
-/// The directories of the names of an inode with several that came there before a version.
+/// Collects the parent directories of a hard-linked inode's names that were linked before `before`.
 fn names(
     state: &dyn KvRead,
     inode: InodeId,

@@ -43,7 +43,7 @@ pub fn check_unshadowed(txn: &Txn<'_>, record: &InodeRecord) -> OpResult<()> {
     }
 }
 
-/// As [`check_unshadowed`], for a directory whose record is not at hand.
+/// As [`check_unshadowed`], for a directory whose record has not been read.
 pub fn check_directory_unshadowed(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
     check_unshadowed(txn, &txn.referred_inode(dir)?)
 }

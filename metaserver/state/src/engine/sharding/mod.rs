@@ -1,5 +1,5 @@
-//! The checks that every command needs in a cluster with several shards: whether it involves another shard, and
-//! whether a transaction across shards is in its way.
+//! The checks that every command needs in a cluster with several shards: whether it involves another shard, and whether
+//! a transaction across shards blocks it.
 
 pub mod cancellation;
 pub mod commit_records;

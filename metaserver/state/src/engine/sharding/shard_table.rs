@@ -152,7 +152,7 @@ fn entry(table: &mut ShardTable, shard: ShardId) -> Result<&mut ShardInfo> {
     info.ok_or_else(|| unknown(shard))
 }
 
-/// Sorts a list of members, which must be neither empty nor too long, and name nobody twice.
+/// Sorts a list of members, which must be neither empty nor too long, and have no duplicates.
 fn member_set(members: &[ServerId]) -> Result<Vec<ServerId>> {
     let mut sorted = members.to_vec();
     sorted.sort_unstable();

@@ -43,11 +43,12 @@ use std::sync::Arc;
 /// The caller and session on whose behalf an operation runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Actor<'a> {
-    /// As whom permissions are checked.
+    /// The identity for permission checks.
     pub caller: &'a Caller,
     /// The session of the request.
     pub session: SessionId,
-    /// What the present members confirmed of chunks whose receipts are of former ones.
+    /// Receipts from the current members of placement groups, for chunks whose original receipts came from former
+    /// members.
     pub confirmed: &'a [Receipt],
 }
 
@@ -56,18 +57,18 @@ pub struct Actor<'a> {
 pub enum Touched {
     /// An inode: its attributes, extended attributes or contents.
     Inode(InodeId),
-    /// What a name leads to: its key in `dentries`.
+    /// A directory entry, by its key in `dentries`.
     Name(Bytes),
 }
 
-/// The state under the operations of one entry. Every operation has its version and time.
+/// The state as the operations of one log entry read and write it. Each operation has a version and a time.
 pub struct Txn<'a> {
     state: Tracked<Overlay<'a>>,
     /// The delegations after the changes so far. A rollback does not restore them.
     pub(crate) delegations: Arc<delegations::Table>,
     /// The time of the current step of a batch, and the id of its new inode until that is taken.
     pub(crate) preset: Option<(Nanos, Option<InodeId>)>,
-    /// What the present command changed that others can see: whatever is written with [`Txn::put_inode`], and names.
+    /// The current command's changes that clients may have cached: names, and inodes written with [`Txn::put_inode`].
     touched: Vec<Touched>,
     /// Present in the dry run of a transaction across shards.
     pub(crate) planning: Option<Box<recorder::Recorder>>,
@@ -81,35 +82,37 @@ pub struct Txn<'a> {
     pub(crate) entry_time: Nanos,
     level: FeatureLevel,
     pub(crate) shard_state: ShardState,
-    /// Whether the present command has met an inode or shadow that needs another shard.
+    /// Whether the current command has used an inode or shadow that needs another shard.
     crosses_border: Cell<bool>,
-    /// The shares of quotas for lack of which the present command was stopped.
+    /// The quota demands that stopped the current command because they exceed this shard's shares.
     pub(crate) shortages: Vec<Demand>,
     usage: UsageChanges,
-    /// What the present command may still look at.
+    /// The remaining extent scan budget of the current command.
     looks: ScanBudget,
-    /// Names of inodes with several, and directories above them, that the present command has looked at to find snapshots.
+    /// The number of hard links and ancestor directories that the current command has examined.
     names_seen: u64,
-    /// Depths of directories that were needed, as they are after the changes so far: see [`crate::namespace::depth`].
+    /// Cached directory depths, including the changes so far: see [`crate::namespace::depth`].
     pub(crate) depths: BTreeMap<InodeId, usize>,
     /// The first id of the range in which the last committed chunk was. It is only a hint for finding the next one's.
     pub(crate) last_range: Cell<Option<ChunkId>>,
-    /// How long what is removed from a directory is kept, where that was needed: see [`crate::namespace::undelete`].
+    /// Cached undelete periods of directories: see [`crate::namespace::undelete`].
     pub(crate) periods: BTreeMap<InodeId, u32>,
-    /// The answers of the sessions whose requests this entry has: see [`crate::sessions::session`].
+    /// The reply caches of the sessions that have requests in this entry: see [`crate::sessions::session`].
     pub(crate) answers: BTreeMap<SessionId, ReplyCache>,
-    /// The topology as it is after the changes so far, once it was needed: see [`crate::cluster::map_state`].
+    /// The topology including the changes so far, loaded on first use: see [`crate::cluster::map_state`].
     pub(crate) topology: Option<Arc<Topology>>,
     /// Saves decoding the topology again for each entry.
     pub(crate) topology_cache: Arc<TopologyCache>,
-    /// The snapshots after the changes so far, once they were needed, and as they were known last.
+    /// The snapshot table including the changes so far, set on first use. `known_snapshots` is the last one loaded, and
+    /// may be outdated.
     snapshots: Option<Arc<Table>>,
     known_snapshots: Arc<Table>,
-    /// Which of them hold directories that were asked for: see [`super::history`].
+    /// A cache of the snapshots that hold each directory: see [`super::history`].
     pub(crate) holders: BTreeMap<InodeId, Holders>,
-    /// Directories that have snapshots, and all above them, once that was asked for.
+    /// The directories that have snapshots and all their ancestors, computed on first use.
     above_snapshots: Option<BTreeSet<InodeId>>,
-    /// The cover that was asked for last, and its snapshots, the first ones of a list: most of what an entry replaces has the same.
+    /// The last cover used, with its snapshots as a list and a prefix length. Most records that an entry replaces share
+    /// one cover.
     pub(crate) cover: Option<(Arc<[Version]>, usize, CoverId)>,
 }
 
@@ -130,7 +133,7 @@ pub fn load<R: Record>(state: &dyn KvRead, family: Family, key: &[u8]) -> Result
         .transpose()
 }
 
-/// What `stat` shows of an inode whose record is at hand.
+/// The `stat` attributes of an inode, given its record.
 pub fn attr(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<Attr> {
     let mut atime = None;
     if record.flags.has(Flags::HAS_ATIME) {
@@ -140,7 +143,7 @@ pub fn attr(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<
     Ok(record.attr(inode, atime))
 }
 
-/// That an inode is gone, as an answer.
+/// The error for an inode that no longer exists.
 pub fn stale(inode: InodeId) -> Error {
     Refusal::InodeGone { inode }.into()
 }
@@ -185,7 +188,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// The same with snapshots that are known already: they are read again only if they have changed since.
+    /// Supplies a cached snapshot table, which is reloaded only if the snapshots have changed since.
     pub fn with_snapshots(mut self, known: Arc<Table>) -> Txn<'a> {
         self.known_snapshots = known;
         self
@@ -196,7 +199,7 @@ impl<'a> Txn<'a> {
         self.known_snapshots.clone()
     }
 
-    /// The snapshots that there are.
+    /// The current snapshot table.
     pub fn snapshots(&mut self) -> OpResult<Arc<Table>> {
         if let Some(table) = &self.snapshots {
             return Ok(table.clone());
@@ -210,10 +213,10 @@ impl<'a> Txn<'a> {
         Ok(self.known_snapshots.clone())
     }
 
-    /// A snapshot of a directory came or went.
+    /// Records that a snapshot of a directory was created (`is_there`) or deleted.
     pub fn handle_snapshot(&mut self, dir: InodeId, at: Version, is_there: bool) -> OpResult<()> {
         self.snapshots()?;
-        // Nobody else has it then: it is changed where it is, however many there are.
+        // Drop the second reference, so that `make_mut` updates the table in place instead of copying it.
         self.snapshots = None;
         let version = self.version;
         Arc::make_mut(&mut self.known_snapshots).change(version, (dir, at), is_there);
@@ -223,7 +226,7 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// A directory has another one above it, or none any more.
+    /// Invalidates the caches that depend on a directory's parent, after it was moved or removed.
     pub fn handle_moved(&mut self, directory: InodeId) {
         self.state.handle_moved(directory);
         if let Some(journal) = &mut self.journal {
@@ -231,13 +234,13 @@ impl<'a> Txn<'a> {
         }
         self.holders.clear();
         let above = self.above_snapshots.as_ref();
-        // Else nothing in it has snapshots.
+        // Moving a subtree without snapshots does not affect this cache.
         if above.is_some_and(|above| above.contains(&directory)) {
             self.above_snapshots = None;
         }
     }
 
-    /// Whether a directory has snapshots, or one in it has.
+    /// Whether a directory or any of its descendants has snapshots.
     pub fn leads_to_snapshots(&mut self, directory: InodeId) -> OpResult<bool> {
         if let Some(above) = &self.above_snapshots {
             return Ok(above.contains(&directory));
@@ -277,14 +280,14 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Records something that is no change of the namespace.
+    /// Adds an audit record for an event that does not change the namespace.
     pub(crate) fn audit_event(&mut self, event: &super::audit::Event) {
         if let Some(journal) = &mut self.journal {
             journal.record_event(&*self.state.inner, event);
         }
     }
 
-    /// The rest of a command has a version of its own.
+    /// Continues the current command at another version, and at the time that follows from it.
     pub fn go_on(&mut self, version: Version) {
         self.version = version;
         self.time = Version(version.0.saturating_sub(self.version_lead)).time();
@@ -311,7 +314,7 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// Remembers the present point.
+    /// Returns a savepoint to roll back to.
     pub fn mark(&self) -> TxnMark {
         TxnMark {
             state: self.state.inner.mark(),
@@ -326,7 +329,7 @@ impl<'a> Txn<'a> {
         self.state.inner.writes_since(mark.state)
     }
 
-    /// Takes back every change since `mark`.
+    /// Undoes every change since `mark`.
     pub fn roll_back(&mut self, mark: TxnMark) {
         self.state.inner.roll_back(mark.state);
         self.touched.truncate(mark.touched);
@@ -337,7 +340,8 @@ impl<'a> Txn<'a> {
         self.topology = None;
         self.snapshots = None;
         if self.known_snapshots.changed_at() == self.version {
-            // Of what was changed with this version some may stay.
+            // The rollback may undo only some snapshot changes of this version, so the version cannot validate the
+            // cached table.
             self.known_snapshots = Arc::default();
         }
         self.cover = None;
@@ -352,7 +356,7 @@ impl<'a> Txn<'a> {
         self.above_snapshots = None;
     }
 
-    /// What the present command changed that others can see, each thing once.
+    /// Takes the current command's changes that clients may have cached, without duplicates.
     pub fn take_touched(&mut self) -> Vec<Touched> {
         let mut touched = std::mem::take(&mut self.touched);
         touched.sort_unstable();
@@ -360,12 +364,13 @@ impl<'a> Txn<'a> {
         touched
     }
 
-    /// The inodes and names that the present command has written so far, in order.
+    /// The inodes and names that the current command has written so far, in order.
     pub(crate) fn touched(&self) -> &[Touched] {
         &self.touched
     }
 
-    /// Who may do what with an inode is changed.
+    /// Notes a change of an inode's permissions. For a directory, it invalidates the search permission that clients
+    /// cache.
     pub fn touch_rights(&mut self, inode: InodeId, record: &InodeRecord) {
         if record.is_directory() {
             self.touch(Family::Dentries, &keys::dentry(inode, SEARCH_RIGHT).into());
@@ -375,7 +380,7 @@ impl<'a> Txn<'a> {
     fn touch(&mut self, family: Family, key: &Bytes) {
         match family {
             Family::Dentries => self.touched.push(Touched::Name(key.clone())),
-            // Who has looked at the snapshots of a directory is told as if it had changed.
+            // Invalidate the directory, for clients that have cached its list of snapshots.
             Family::Snapshots => {
                 let dir = keys::parse_snapshot(key).map(|(dir, _)| Touched::Inode(dir));
                 self.touched.extend(dir);
@@ -389,25 +394,25 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Everything that was written, with the sums of usage and the answers settled.
+    /// Returns all writes, including the pending usage totals and reply caches.
     pub fn into_batch(mut self) -> OpResult<Batch> {
         replies::settle(&mut self);
         self.settle_usage()?;
         Ok(self.state.inner.into_batch())
     }
 
-    /// Writes the sums of usage. What was noted can not be taken back afterwards.
+    /// Writes the pending usage totals. The changes behind them cannot be rolled back afterwards.
     pub fn settle_usage(&mut self) -> OpResult<()> {
         std::mem::take(&mut self.usage).settle(self)
     }
 
-    /// The state with the changes so far, for functions that readers use as well. An error of
-    /// theirs is to be made [`OpError::Broken`].
+    /// The state including the changes so far, for code shared with reads. The caller must map its errors to
+    /// [`OpError::Broken`].
     pub fn state(&self) -> &dyn KvRead {
         &self.state
     }
 
-    /// As [`visible`], of what the command may still look at. `TooBig` if that is not enough.
+    /// Like [`visible`], within the command's scan budget. Fails with `TooBig` if that is exceeded.
     pub fn visible(
         &mut self,
         view: View,
@@ -420,13 +425,13 @@ impl<'a> Txn<'a> {
         let looked = match view {
             View::Live => visible(&self.state, inode, file, span, limit, looks),
             View::Snapshot { at, .. } => {
-                // The first look of a command, at no more than a window, comes to its end however much was there before: nobody could ask for
-                // less.
+                // A command's first scan is unlimited if it stays within one window, however much history there is,
+                // because a smaller request would not help.
                 let last = span.end.saturating_sub(1);
                 let is_least = *looks == ScanBudget::OF_A_COMMAND
                     && window_start(span.start) == window_start(last);
                 let most = if is_least { usize::MAX } else { looks.left() };
-                // It counts by itself: most of what it looks at it does not show.
+                // The view does the counting, because most of the records that it scans are not visible in it.
                 let then = AtSnapshot::within(&self.state, at, most);
                 let looked = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
                 let found = looked.iter().flatten().flat_map(|(found, _)| found);
@@ -440,7 +445,7 @@ impl<'a> Txn<'a> {
         Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
-    /// As [`unchanged_since`], of what the command may still look at. `TooBig` if that is not enough.
+    /// Like [`unchanged_since`], within the command's scan budget. Fails with `TooBig` if that is exceeded.
     pub fn unchanged_since(
         &mut self,
         inode: InodeId,
@@ -452,13 +457,13 @@ impl<'a> Txn<'a> {
         Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
-    /// So many names of an inode with several, or directories above one, are looked at: to find the snapshots that hold it, how deep it is, or
-    /// whether it may be moved.
+    /// Counts hard links or ancestor directories that were examined to find an inode's snapshots or depth, or to check
+    /// a move.
     pub fn see_names(&mut self, count: u64) {
         self.names_seen += count;
     }
 
-    /// How many the present command has looked at so.
+    /// The number of hard links and ancestor directories that the current command has examined.
     pub fn names_seen(&self) -> u64 {
         self.names_seen
     }
@@ -468,7 +473,7 @@ impl<'a> Txn<'a> {
         &mut self.state
     }
 
-    /// Changes of usage that are not settled yet.
+    /// The usage changes that have not been written yet.
     pub fn usage(&mut self) -> &mut UsageChanges {
         &mut self.usage
     }
@@ -492,7 +497,7 @@ impl<'a> Txn<'a> {
             .put(family, key, record.to_bytes_at(self.level));
     }
 
-    /// Writes bytes that are a record already.
+    /// Writes an encoded record.
     pub fn put_bytes(&mut self, family: Family, key: Vec<u8>, value: Bytes) {
         self.state.inner.put(family, key, value);
     }
@@ -536,7 +541,7 @@ impl<'a> Txn<'a> {
         Ok(Some((key, R::from_bytes(&value).map_err(OpError::Broken)?)))
     }
 
-    /// An inode that somebody names. `Stale` if it is gone, or is none that anybody may use.
+    /// Reads an inode that a request names. Fails with `Stale` if it is missing, partly purged or a hidden directory.
     pub fn inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
         if hidden::is_hidden(inode) {
             return Err(stale(inode).into());
@@ -555,7 +560,7 @@ impl<'a> Txn<'a> {
         self.get(Family::Inodes, &keys::inode(inode))
     }
 
-    /// An inode that another record refers to: that it is missing is damage.
+    /// Reads an inode that another record refers to. If it is missing, the state is corrupt.
     pub fn referred_inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
         self.find_inode(inode)?.ok_or_else(|| missing(inode))
     }
@@ -571,7 +576,7 @@ impl<'a> Txn<'a> {
         self.find_ancestor(dir)?.ok_or_else(|| missing(dir))
     }
 
-    /// An inode that must be a directory. `Stale` if it is gone, `NotDirectory`.
+    /// Reads an inode that must be a directory. Fails with `Stale` or `NotDirectory`.
     pub fn directory(&self, inode: InodeId) -> OpResult<InodeRecord> {
         let record = self.inode(inode)?;
         if !record.is_directory() {
@@ -581,7 +586,8 @@ impl<'a> Txn<'a> {
         Ok(record)
     }
 
-    /// Writes an inode; its record becomes this operation's, and the one before is kept if a snapshot shows it.
+    /// Writes an inode at this operation's version. The previous record is copied to `history` if it is visible in a
+    /// snapshot.
     pub fn put_inode(&mut self, inode: InodeId, record: &mut InodeRecord) -> OpResult<()> {
         let key = keys::inode(inode);
         let newest = self.snapshots()?.newest();
@@ -608,30 +614,30 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// What a name leads to.
+    /// Reads a directory entry.
     pub fn dentry(&self, parent: InodeId, name: &[u8]) -> OpResult<Option<DentryRecord>> {
         crossing::check_local(self, parent)?;
         self.get(Family::Dentries, &keys::dentry(parent, name))
     }
 
-    /// What `stat` shows of an inode whose record is at hand.
+    /// The `stat` attributes of an inode, given its record.
     pub fn attr(&self, inode: InodeId, record: &InodeRecord) -> OpResult<Attr> {
         attr(&self.state, inode, record).map_err(OpError::Broken)
     }
 
-    /// A number of the system; 0 if it was never set.
+    /// Reads a number in `system`, or 0 if it was never set.
     pub fn number(&self, key: SystemKey) -> OpResult<u64> {
         let record = self.get::<NumberRecord>(Family::System, &keys::system(key))?;
         Ok(record.unwrap_or_default().0)
     }
 
-    /// Sets a number of the system.
+    /// Sets a number in `system`.
     pub fn set_number(&mut self, key: SystemKey, value: u64) {
         self.put(Family::System, keys::system(key), &NumberRecord(value));
     }
 
-    /// An inode has lost its last name, or its session: it goes once nobody has it open. The
-    /// caller writes the record.
+    /// Marks an inode that lost its last name or its session as an orphan, which is purged once no client has it open.
+    /// The caller writes the inode record.
     pub fn make_orphan(&mut self, inode: InodeId, record: &mut InodeRecord) {
         record.orphaned_at = Some(self.version);
         let key = keys::system(SystemKey::Orphan(self.version, inode));
@@ -642,8 +648,8 @@ impl<'a> Txn<'a> {
 /// A command that has been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppliedCommand {
-    /// Whose request it was.
+    /// The client request, if the command had one.
     pub request: Option<(SessionId, RequestNumber)>,
-    /// What it changed that clients may have cached.
+    /// Its changes that clients may have cached.
     pub touched: Vec<Touched>,
 }

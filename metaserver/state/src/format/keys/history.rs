@@ -17,16 +17,17 @@ const KEPT: [(Family, u8); 4] = [
 /// The prefix in `dead` of a newly created name. Other entries hold a key of `history` there.
 const NEW_NAME: u8 = 4;
 
-/// The prefix in `history` of all that was at keys of a family that begin with `key`; `None` if snapshots show nothing of it.
+/// The prefix in `history` of the old values of all keys that start with `key`. `None` if snapshots do not preserve the
+/// family.
 pub fn history_of(family: Family, key: &[u8]) -> Option<Vec<u8>> {
     let (_, tag) = KEPT.iter().find(|(kept, _)| *kept == family)?;
     Some(join(&[&[*tag], key]))
 }
 
-/// `history`: what was at a key until a version. Names have no NUL, so that one ends them.
+/// `history`: the value of a key until a version. A NUL terminates a name, which cannot contain one.
 ///
 /// # Panics
-/// If snapshots show nothing of the family.
+/// If snapshots do not preserve the family.
 pub fn history(family: Family, key: &[u8], until: Version) -> Vec<u8> {
     let mut whole = history_of(family, key).expect("snapshots show the family");
     if ends_in_a_name(family) {
@@ -40,14 +41,14 @@ fn ends_in_a_name(family: Family) -> bool {
     matches!(family, Family::Dentries | Family::Xattrs)
 }
 
-/// `dead`: a name, by its key in `dentries`, that was made at a version, after what [`dead_since`] returned. `history` need not have
-/// anything of it.
+/// `dead`: the creation of a name at `made_at`. `filed` comes from [`dead_since`], and `dentry` is the name's key in
+/// `dentries`. There need not be a matching record in `history`.
 pub fn new_name(filed: &[u8], dentry: &[u8], made_at: Version) -> Vec<u8> {
     let made_at = made_at.0.to_be_bytes();
     join(&[filed, &[NEW_NAME], dentry, &[0], &made_at])
 }
 
-/// Reads what [`new_name`] has after the place; `None`: a key of `history`.
+/// Parses the part of a [`new_name`] key after `filed`. Returns `None` for a key of `history`.
 pub fn parse_new_name(key: &[u8]) -> Result<Option<(&[u8], Version)>> {
     let Some(rest) = key.strip_prefix(&[NEW_NAME]) else {
         return Ok(None);
@@ -77,9 +78,9 @@ pub fn parse_history(key: &[u8]) -> Result<(Family, &[u8], Version)> {
 pub enum CoverKey {
     /// The cover itself.
     Record(CoverId),
-    /// The newest snapshot of a cover that is there still: who deletes it looks at the cover.
+    /// Indexes a cover by its newest remaining snapshot, so that deleting that snapshot finds the cover.
     Newest(Version, CoverId),
-    /// Bytes of a cover that this snapshot is the oldest to show.
+    /// The count of a cover's bytes that are visible in this snapshot and in no older one.
     Bytes(Version, CoverId),
 }
 
@@ -98,7 +99,7 @@ fn parse_cover_id(parser: &mut Parser<'_>) -> Result<CoverId> {
     })
 }
 
-/// `covers`: a list of snapshots, and what is kept for them.
+/// `covers`: a list of snapshots, its index entry or one of its byte counts.
 pub fn cover(part: CoverKey) -> Vec<u8> {
     match part {
         CoverKey::Record(id) => join(&[&[COVER_RECORD], &cover_id(id)]),
@@ -112,7 +113,7 @@ pub fn covers_of_newest(at: Version) -> Vec<u8> {
     join(&[&[COVER_NEWEST], &at.0.to_be_bytes()])
 }
 
-/// The prefix of all counts of bytes that this snapshot is the oldest to show.
+/// The prefix of the counts of bytes that are visible in this snapshot and in no older one.
 pub fn bytes_of_oldest(at: Version) -> Vec<u8> {
     join(&[&[COVER_BYTES], &at.0.to_be_bytes()])
 }
@@ -122,7 +123,7 @@ pub fn bytes_of_covers() -> Vec<u8> {
     vec![COVER_BYTES]
 }
 
-/// The first key of a cover whose newest snapshot was that one, or a later one, when it was made.
+/// The first key of the covers whose newest snapshot at creation was `at` or later.
 pub fn covers_since(at: Version) -> Vec<u8> {
     join(&[&[COVER_RECORD], &at.0.to_be_bytes()])
 }
@@ -145,18 +146,18 @@ pub fn parse_cover(key: &[u8]) -> Result<CoverKey> {
     parser.end(part)
 }
 
-/// `dead`: an older value of a cover ([`history`]), by the version from which on snapshots of the cover show it. Names that were made
-/// stand there too ([`new_name`]).
+/// `dead`: indexes a [`history`] record by its cover and by the version from which it is visible in the cover's
+/// snapshots. The family also indexes created names ([`new_name`]).
 pub fn dead(cover: CoverId, since: Version, what: &[u8]) -> Vec<u8> {
     join(&[&dead_since(cover, since), what])
 }
 
-/// The first key of what snapshots of a cover show from that version on, or a later one.
+/// The first key of a cover's index entries that are visible from `since` or a later version.
 pub fn dead_since(cover: CoverId, since: Version) -> Vec<u8> {
     join(&[&cover_id(cover), &since.0.to_be_bytes()])
 }
 
-/// The prefix of all older values of a cover.
+/// The prefix of all index entries of a cover.
 pub fn dead_of(cover: CoverId) -> Vec<u8> {
     cover_id(cover).to_vec()
 }
@@ -188,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_back_as_what_it_was_built_from() {
+    fn keys_round_trip() {
         let (i, version) = (InodeId(0x0102), Version(0x00ff_0000));
         for family in [
             Family::Inodes,

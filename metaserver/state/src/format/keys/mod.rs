@@ -43,7 +43,7 @@ impl<'a> Parser<'a> {
         Parser { what, rest: key }
     }
 
-    /// Of a key that begins with `prefix`.
+    /// A parser for the part of `key` after `prefix`.
     fn after(prefix: &[u8], what: &'static str, key: &'a [u8]) -> Result<Parser<'a>> {
         let parser = Parser::new(what, key);
         let rest = key.strip_prefix(prefix).ok_or_else(|| parser.wrong())?;
@@ -120,7 +120,7 @@ pub fn parse_dentry(key: &[u8]) -> Result<(InodeId, &[u8])> {
     Ok((InodeId(parser.u64()?), parser.rest))
 }
 
-/// `names`: one name of an inode with several.
+/// `names`: one name of a hard-linked inode.
 pub fn name(inode: InodeId, parent: InodeId, name: &[u8]) -> Vec<u8> {
     join(&[&inode.0.to_be_bytes(), &parent.0.to_be_bytes(), name])
 }
@@ -154,8 +154,8 @@ pub fn parse_xattr(key: &[u8]) -> Result<(InodeId, &[u8])> {
     Ok((InodeId(parser.u64()?), parser.rest))
 }
 
-/// `chunks`: pool, the bits of the chunk's hash in reverse, the chunk. A placement group is
-/// what the low bits of the hash say, so it is one range of keys however many groups there are.
+/// `chunks`: the pool, the chunk's bit-reversed hash, and its id. The low bits of the hash select the placement group,
+/// so each group is one key range for any number of groups.
 pub fn chunk(pool: PoolId, chunk: ChunkId) -> Vec<u8> {
     let hash = hash_of(chunk).reverse_bits();
     join(&[
@@ -190,7 +190,7 @@ pub fn chunks_of_pg(pool: PoolId, pg: PgId, pg_count: u32) -> (Vec<u8>, Option<V
     (start(pool.0, from), to)
 }
 
-/// `removed`: a name that can be restored. Names have no NUL, so that one ends them.
+/// `removed`: a name that can be restored. A NUL terminates the name, which cannot contain one.
 pub fn removed(parent: InodeId, name: &[u8], version: Version) -> Vec<u8> {
     join(&[
         &parent.0.to_be_bytes(),
@@ -217,7 +217,7 @@ pub enum SessionKey {
     Record,
     /// A range of chunk ids, by pool and first id.
     Range(PoolId, ChunkId),
-    /// The answers to its requests.
+    /// Its reply cache.
     Answers,
     /// An inode without a name that it holds.
     Unnamed(InodeId),
@@ -235,13 +235,13 @@ const SESSION_RECORD: u8 = 0;
 const SESSION_RANGE: u8 = 1;
 const SESSION_UNNAMED: u8 = 3;
 const SESSION_OPEN_CHUNK: u8 = 4;
-// 2 was the answer to one request.
+// Tag 2 is retired. It held the reply to a single request.
 const SESSION_ANSWERS: u8 = 5;
 const SESSION_LOCKED: u8 = 6;
 const SESSION_LOCK_COUNT: u8 = 7;
 const SESSION_UNNAMED_BOUND: u8 = 8;
 
-/// `sessions`: something of a session. The record comes first, then everything else by kind.
+/// `sessions`: one part of a session. The session record sorts first, followed by the other parts by kind.
 pub fn session(session: SessionId, part: SessionKey) -> Vec<u8> {
     let id = session.0.to_be_bytes();
     match part {
@@ -276,7 +276,7 @@ pub fn session_prefix(session: SessionId) -> Vec<u8> {
     session.0.to_be_bytes().to_vec()
 }
 
-/// The prefix of all ranges, unnamed inodes, ... of a session: of the kind of `example`.
+/// The prefix of a session's keys of the same kind as `example`, such as all its ranges.
 pub fn session_part_prefix(session: SessionId, example: SessionKey) -> Vec<u8> {
     let tag = match example {
         SessionKey::Record => SESSION_RECORD,
@@ -319,7 +319,7 @@ fn kind_byte(kind: LockKind) -> u8 {
     }
 }
 
-/// `locks`: a lock, by where it begins and whose it is.
+/// `locks`: a lock, by its start offset and holder.
 pub fn lock(
     inode: InodeId,
     kind: LockKind,
@@ -372,10 +372,10 @@ pub fn parse_server(key: &[u8]) -> Result<ServerId> {
     parser.end(server)
 }
 
-/// What a secret key is for.
+/// The purpose and number of a secret key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretKey {
-    /// Capabilities are made under it.
+    /// It signs capabilities.
     Capability(KeyNumber),
     /// A dataserver signs receipts with it.
     Receipt(KeyNumber),
@@ -431,8 +431,8 @@ pub fn parse_map(key: &[u8]) -> Result<MapKey> {
     }
 }
 
-/// `doomed`: a chunk that waits for its deletion on dataservers. Ordered as `chunks` is, so that what a
-/// disk is to delete are the ranges of its groups.
+/// `doomed`: a chunk that is pending deletion on dataservers. It sorts like `chunks`, so a disk's pending deletes are
+/// the key ranges of its placement groups.
 pub fn doomed(pool: PoolId, chunk: ChunkId) -> Vec<u8> {
     self::chunk(pool, chunk)
 }
@@ -448,7 +448,7 @@ mod tests {
     use quarry_common::map::pg_of;
 
     #[test]
-    fn a_key_reads_back_as_what_it_was_built_from() {
+    fn keys_round_trip() {
         let (i, j) = (InodeId(0x0102), InodeId(7));
         assert_eq!(parse_inode(&inode(i)).unwrap(), i);
         assert_eq!(parse_dentry(&dentry(i, b"a")).unwrap(), (i, &b"a"[..]));

@@ -24,31 +24,31 @@ pub enum SystemKey {
     Epoch,
     /// The rules by which commands are applied.
     FeatureLevel,
-    /// An inode without a name that nobody but open files need, by when it lost its last name.
+    /// An orphan, which is kept only for clients that have it open, by the version at which it lost its last name.
     Orphan(Version, InodeId),
     /// A file with extents beyond a truncation that wait to be removed.
     Trimmed(InodeId),
-    /// A session that was lost.
+    /// An expired session.
     LostSession(SessionId),
-    /// The answers that it had not taken up.
+    /// The replies that an expired session had not acknowledged.
     LostAnswers(SessionId),
-    /// How many chunks nothing refers to.
+    /// The number of unreferenced chunks.
     UnreferencedChunks,
     /// The next new metaserver.
     NextMetaserver,
-    /// A chunk that lost its last reference and is not doomed yet.
+    /// A chunk that lost its last reference and is not yet marked for deletion.
     Unreferenced(PoolId, ChunkId),
-    /// How many chunks are doomed.
+    /// The number of chunks that are pending deletion.
     DoomedChunks,
     /// How long a disk has been down.
     DownFor(DiskId),
     /// A file that may have ranges of many small extents.
     Fragmented(InodeId),
-    /// The version at which snapshots last came or went.
+    /// The version at which a snapshot was last created or deleted.
     SnapshotsChanged,
-    /// A snapshot that was deleted, of which something is kept still.
+    /// A deleted snapshot whose history has not been freed completely.
     Released(Version),
-    /// A directory that says how long what is removed from it is kept.
+    /// A directory that sets its own undelete period.
     Period(InodeId),
     /// The scrub interval and the requested scrubs.
     Scrub,
@@ -109,7 +109,7 @@ const PREPARED_SUMMARY: &[u8] = b"prepared_summary";
 const INODE_LOCK: &[u8] = b"inode_lock/";
 const SESSION_LOCK: &[u8] = b"session_lock/";
 
-/// `system`: what the state knows of itself.
+/// `system`: a counter, a setting or an item of a work list.
 pub fn system(part: SystemKey) -> Vec<u8> {
     match part {
         SystemKey::LastVersion => LAST_VERSION.to_vec(),
@@ -165,7 +165,7 @@ pub fn parse_prepared(key: &[u8]) -> Result<(ShardId, u64)> {
     parser.end(parts)
 }
 
-/// The prefix of all chunks that lost their last reference and are not doomed yet.
+/// The prefix of all chunks that lost their last reference and are not yet marked for deletion.
 pub fn unreferenced() -> Vec<u8> {
     UNREFERENCED.to_vec()
 }
@@ -182,7 +182,7 @@ pub fn orphans() -> Vec<u8> {
     ORPHAN.to_vec()
 }
 
-/// Reads an orphan's key: since when, and which.
+/// Reads an orphan's key: the version at which it was orphaned, and the inode.
 pub fn parse_orphan(key: &[u8]) -> Result<(Version, InodeId)> {
     let mut parser = Parser::after(ORPHAN, "an orphan", key)?;
     let parts = (Version(parser.u64()?), InodeId(parser.u64()?));
@@ -225,13 +225,13 @@ pub fn parse_released(key: &[u8]) -> Result<Version> {
     parser.end(at)
 }
 
-/// When a removed name goes for good: a key of `system`.
+/// `system`: indexes a removed name by the end of its undelete period.
 pub fn expiry(until: Nanos, removed: &[u8]) -> Vec<u8> {
     // Times before 1970 do not occur.
     join(&[EXPIRY, &until.0.to_be_bytes(), removed])
 }
 
-/// The prefix of all removed names by when they go.
+/// The prefix of all removed names, ordered by expiry time.
 pub fn expiries() -> Vec<u8> {
     EXPIRY.to_vec()
 }
@@ -243,7 +243,7 @@ pub fn parse_expiry(key: &[u8]) -> Result<(Nanos, &[u8])> {
     Ok((until, parser.rest))
 }
 
-/// A removed name of a file for which nothing is counted, since the file has or had another one: a key of `system`.
+/// `system`: a removed name to which no bytes are charged, because the file has or had another name.
 pub fn spare(inode: InodeId, removed: &[u8]) -> Vec<u8> {
     join(&[SPARE, &inode.0.to_be_bytes(), removed])
 }
@@ -260,12 +260,12 @@ pub fn parse_spare(key: &[u8]) -> Result<(InodeId, &[u8])> {
     Ok((inode, parser.rest))
 }
 
-/// The prefix of all directories that say how long what is removed from them is kept.
+/// The prefix of all directories that set their own undelete period.
 pub fn periods() -> Vec<u8> {
     PERIOD.to_vec()
 }
 
-/// Reads the key of a directory that says how long what is removed from it is kept.
+/// Reads the key of a directory that sets its own undelete period.
 pub fn parse_period(key: &[u8]) -> Result<InodeId> {
     let mut parser = Parser::after(PERIOD, "a directory with an undelete period", key)?;
     let dir = InodeId(parser.u64()?);
@@ -284,12 +284,12 @@ pub fn parse_down(key: &[u8]) -> Result<DiskId> {
     parser.end(disk)
 }
 
-/// The prefix of all sessions that were lost, the oldest first.
+/// The prefix of all expired sessions, oldest first.
 pub fn lost_sessions() -> Vec<u8> {
     LOST_SESSION.to_vec()
 }
 
-/// Reads the key of a session that was lost.
+/// Reads the key of an expired session.
 pub fn parse_lost_session(key: &[u8]) -> Result<SessionId> {
     let mut parser = Parser::after(LOST_SESSION, "an expired session", key)?;
     let session = SessionId(parser.u64()?);
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_reads_back_as_what_it_was_built_from() {
+    fn keys_round_trip() {
         let (i, version) = (InodeId(0x0102), Version(0x00ff_0000));
         let goes = expiry(Nanos(7), b"removed");
         assert_eq!(parse_expiry(&goes).unwrap(), (Nanos(7), &b"removed"[..]));

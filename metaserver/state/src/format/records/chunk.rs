@@ -15,7 +15,8 @@ pub struct ChunkRecord {
     pub len: u32,
     /// Their CRC.
     pub crc: Crc,
-    /// Bytes that extents refer to, each as often as they do. A source refers to all bytes of its target.
+    /// The sum of the lengths of the extents that refer to it, even if they overlap. A source refers to all bytes of
+    /// its target.
     pub referenced: u64,
     /// How the bytes are stored. It follows the other fields unless it is [`Storage::Replicas`], so the record of a
     /// chunk that was never converted has the bytes of feature level 1.

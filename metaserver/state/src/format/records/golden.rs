@@ -5,7 +5,7 @@ use super::*;
 use quarry_common::checksum::Crc;
 use std::fmt::Debug;
 
-/// The record has these bytes (hexadecimal, spaces between fields), and they read as it.
+/// Checks that the record encodes to and decodes from `golden` (hexadecimal, with spaces between fields).
 fn pinned<R: Record + PartialEq + Debug>(record: R, golden: &str) {
     let hex: String = record
         .to_bytes()
@@ -57,12 +57,12 @@ fn inode() -> InodeRecord {
 }
 
 #[test]
-fn an_inode_is_stored_as_ever() {
+fn the_inode_format_is_pinned() {
     pinned(inode(), INODE);
 }
 
 #[test]
-fn other_records_are_stored_as_ever() {
+fn other_record_formats_are_pinned() {
     let version = Version(0x1_0000_0001);
     pinned(
         DentryRecord {

@@ -26,7 +26,7 @@ pub use previous::Previous;
 
 /// A value of the state.
 pub trait Record: Serialize + DeserializeOwned {
-    /// What it is, for error texts.
+    /// The record's name in error messages.
     const WHAT: &'static str;
     /// The format version: its first byte.
     const VERSION: u8 = 1;
@@ -38,7 +38,7 @@ pub trait Record: Serialize + DeserializeOwned {
         &[]
     }
 
-    /// Keeps such bytes. A record that has no place for them refuses them, rather than lose them.
+    /// Stores trailing bytes. By default they are rejected, because rewriting the record would lose them.
     fn keep_unknown(&mut self, bytes: &[u8]) -> Result<()> {
         Err(Error::new(
             Code::TooNew,
@@ -76,13 +76,13 @@ pub trait Record: Serialize + DeserializeOwned {
     }
 }
 
-/// Facts about an inode, one bit each.
+/// The flags of an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Flags(pub u32);
 
 impl Flags {
-    /// It can not be changed.
+    /// It cannot be changed.
     pub const IMMUTABLE: Flags = Flags(1);
     /// It can only grow.
     pub const APPEND_ONLY: Flags = Flags(2);
@@ -90,13 +90,13 @@ impl Flags {
     pub const HAS_ACL: Flags = Flags(4);
     /// It has a default ACL.
     pub const HAS_DEFAULT_ACL: Flags = Flags(8);
-    /// There is a record of its last access; without, it was its birth.
+    /// It has a record in `atimes`. Otherwise its access time is its creation time.
     pub const HAS_ATIME: Flags = Flags(16);
-    /// Nobody can reach it any more, and a part of its contents is gone already: it is as good as gone.
+    /// It is unreachable and partly purged, and is treated as deleted.
     pub const PURGED: Flags = Flags(32);
-    /// It has capabilities as a program, which a write takes away.
+    /// It has file capabilities, which a write clears.
     pub const HAS_CAPABILITIES: Flags = Flags(64);
-    /// Those that say which extended attributes there are.
+    /// The flags that mirror the presence of extended attributes.
     pub const OF_XATTRS: Flags = Flags(4 | 8 | 64);
     /// It is listed as a file that may have ranges of many small extents.
     pub const FRAGMENTED: Flags = Flags(256);
@@ -123,7 +123,7 @@ impl Flags {
 /// `inodes`: a file, directory or other object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeRecord {
-    /// What it is.
+    /// The file type.
     pub kind: FileKind,
     /// Permission bits, 0 to 0o7777.
     pub mode: u16,
@@ -135,29 +135,29 @@ pub struct InodeRecord {
     pub size: u64,
     /// Bytes of a file that are not holes.
     pub stored: u64,
-    /// Names of a file; of a directory 1, or 0 when it was removed. See [`InodeRecord::links_shown`].
+    /// The number of hard links. A directory has 1, or 0 once it is removed. See [`InodeRecord::links_shown`].
     pub links: u32,
     /// Last change of the contents.
     pub mtime: Nanos,
     /// Last change of anything.
     pub ctime: Nanos,
-    /// Birth.
+    /// The creation time.
     pub btime: Nanos,
     /// The numbers of a device, as Linux packs them. Of a directory: see [`InodeRecord::shadowed_by`].
     pub device: u64,
     /// The target of a symbolic link. From level 3 on, a regular file without a name has its last directory here.
     pub target: Vec<u8>,
-    /// Facts.
+    /// The flags.
     pub flags: Flags,
     /// The directory of its primary name; the inode itself if it has none.
     pub parent: InodeId,
-    /// Its primary name. Of what has none, or was removed as a tree: see [`InodeRecord::removed_name`].
+    /// Its primary name. For an inode without links or the top of a removed tree, see [`InodeRecord::removed_name`].
     pub name: Vec<u8>,
     /// The version at which it was made.
     pub created: Version,
     /// The version at which this record was last written.
     pub modified_at: Version,
-    /// The version at which what readers of its contents see last changed.
+    /// The version at which its visible contents last changed.
     pub data_version: Version,
     /// Records in `extents`.
     pub extents: u64,
@@ -171,26 +171,26 @@ pub struct InodeRecord {
     pub policy: u32,
     /// The project it is counted for; 0 is none.
     pub project: u32,
-    /// It can not be deleted before; 1970 is no such time.
+    /// It cannot be deleted before this time. Zero means no retention.
     pub retain_until: Nanos,
     /// Truncations whose extents are not removed yet, ascending in offset.
     pub trims: Vec<Trim>,
-    /// The version at which a range last became a hole: what expectations of ranges heed, since
-    /// a hole leaves no extent behind.
+    /// The version at which a range last became a hole. Expectations on ranges check it, because a hole has no extent
+    /// to carry a version.
     pub holes_at: Version,
-    /// The version at which it lost its last name; `None` while it has one or a session holds it. It is an orphan if no name can be
-    /// had back.
+    /// The version at which it lost its last name; `None` while it has one or a session holds it. It is an orphan if no
+    /// name can be restored.
     pub orphaned_at: Option<Version>,
-    /// Bytes of the names of its extended attributes, each with a NUL: what a list of them takes.
+    /// The length of the list of its extended attribute names, each with a terminating NUL.
     pub xattr_names_len: u32,
-    /// The version at which it came into the directory of its primary name: snapshots of that directory hold it only if they
-    /// are newer.
+    /// The version at which it was linked into the directory of its primary name: snapshots of that directory hold it
+    /// only if they are newer.
     pub linked_at: Version,
-    /// Names that it has lost and can get back: see [`crate::namespace::undelete`].
+    /// The number of its removed names that can be restored: see [`crate::namespace::undelete`].
     pub removed_names: u32,
-    /// How long what is removed from this directory and those below is kept, in seconds; `None`: as above it.
+    /// The undelete period of this directory and its descendants, in seconds. `None` inherits the parent's.
     pub undelete: Option<u32>,
-    /// Fields of a newer program.
+    /// Trailing bytes: the quota, if any, and fields of a newer release.
     #[serde(skip)]
     pub unknown: Vec<u8>,
 }
@@ -291,13 +291,13 @@ impl InodeRecord {
         self.device = shards.0;
     }
 
-    /// Of what was removed and can be had back: the key in `removed` of the name that counts for it.
+    /// For a deleted inode that can be restored: the key in `removed` of the name to which its bytes are charged.
     pub fn removed_name(&self) -> Option<&[u8]> {
         let is_removed = self.links == 0 || is_kept(self.parent);
         (is_removed && !self.name.is_empty()).then_some(&self.name)
     }
 
-    /// The link count as `stat` shows it: of a directory, its name, its `.` and its subdirectories.
+    /// The link count for `stat`. A directory counts its name, its `.` and its subdirectories.
     pub fn links_shown(&self) -> u32 {
         match self.kind {
             FileKind::Directory if self.links > 0 => {
@@ -307,7 +307,7 @@ impl InodeRecord {
         }
     }
 
-    /// What `stat` shows. `atime` is the record of its last access, if there is one.
+    /// The `stat` attributes. `atime` is the recorded access time, if there is one.
     pub fn attr(&self, inode: InodeId, atime: Option<Nanos>) -> Attr {
         let size = match self.kind {
             FileKind::Directory => self.entries,
@@ -346,11 +346,12 @@ impl InodeRecord {
 pub struct DentryRecord {
     /// The inode.
     pub inode: InodeId,
-    /// What that is.
+    /// Its file type.
     pub kind: FileKind,
     /// The version at which the name was made, or got this inode.
     pub modified_at: Version,
-    /// Where `dead` has that the name was made: the key as far as [`dead_since`](super::keys::dead_since). Empty if no snapshot held the directory.
+    /// The [`dead_since`](super::keys::dead_since) prefix under which `dead` indexes the creation of this name. Empty
+    /// if no snapshot held the directory.
     #[serde(skip)]
     pub filed: Vec<u8>,
 }
@@ -371,7 +372,7 @@ impl Record for DentryRecord {
 /// `names`: marks that an inode has this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameRecord {
-    /// The version at which this name came into its directory: see [`InodeRecord::linked_at`].
+    /// The version at which this name was linked into its directory: see [`InodeRecord::linked_at`].
     pub linked_at: Version,
 }
 
@@ -383,11 +384,11 @@ impl Record for NameRecord {
 /// `extents`: where a range of a file is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentRecord {
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// Where they are.
+    /// Where the bytes are stored.
     pub source: ExtentSource,
-    /// The version at which these bytes were written; cutting does not change it.
+    /// The version at which these bytes were written; trimming the extent does not change it.
     pub modified_at: Version,
 }
 
@@ -400,10 +401,10 @@ pub enum ExtentSource {
         pool: PoolId,
         /// The chunk.
         chunk: ChunkId,
-        /// The first byte's place in it.
+        /// The offset of the first byte in the chunk.
         offset: ChunkOffset,
     },
-    /// Here: at most 256 bytes.
+    /// In this record: up to 256 bytes, or 16 KiB for a staged extent.
     Inline(Vec<u8>),
 }
 
@@ -424,12 +425,12 @@ impl Record for XattrRecord {
     const WHAT: &'static str = "an extended attribute";
 }
 
-/// `atimes`: the last access that was kept.
+/// `atimes`: the last recorded access.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AtimeRecord {
-    /// When.
+    /// The access time.
     pub atime: Nanos,
-    /// When somebody set it: what was read before does not count any more. 1970 if nobody did.
+    /// When the access time was last set explicitly, or zero if never. Reports of earlier reads are ignored.
     pub set_at: Nanos,
 }
 
@@ -437,16 +438,16 @@ impl Record for AtimeRecord {
     const WHAT: &'static str = "an access time";
 }
 
-/// `usage`: what is below a directory.
+/// `usage`: the recursive usage of a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageRecord {
-    /// Bytes of files: a few sparse ones are more than 64 bits can say.
+    /// Bytes of files. A few sparse files can overflow 64 bits.
     pub bytes: u128,
     /// Everything but directories.
     pub files: u64,
     /// Directories.
     pub directories: u64,
-    /// Bytes of files that were removed and can be had back.
+    /// Bytes of deleted files that can still be restored.
     pub removed: u128,
 }
 
@@ -464,7 +465,7 @@ impl Record for NumberRecord {
     const WHAT: &'static str = "a system counter";
 }
 
-/// `system`: marks an inode as an orphan. The key holds the inode and the time.
+/// `system`: marks an inode as an orphan. The key holds the inode and the version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanRecord;
 

@@ -36,7 +36,7 @@ const SEEN_AHEAD_MAX: u64 = 3_600_000_000;
 
 /// Receives the changes that commands made.
 pub trait Listener: Send + Sync {
-    /// These have run, in this order, and what they changed is in the state.
+    /// Called with the applied commands, in order, after their changes are written to the state.
     fn handle_ran(&self, ran: Vec<AppliedCommand>);
 
     /// An entry changes the delegations. This is called before the entry is written, and again afterwards.
@@ -52,7 +52,7 @@ pub struct Machine {
     snapshots: Mutex<Arc<Table>>,
     topology_cache: Arc<topology_cache::TopologyCache>,
     delegations: Mutex<delegations::Cache>,
-    /// What was last read of the shard, and the version of the state that it describes.
+    /// The cached shard state, and the version of the state that it describes.
     shard: Mutex<Option<(Version, ShardState)>>,
     /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
@@ -67,7 +67,7 @@ impl Machine {
         Machine::default()
     }
 
-    /// A state machine that tells what commands have changed.
+    /// A state machine that reports the changes of commands to `listener`.
     pub fn heard_by(listener: Arc<dyn Listener>) -> Machine {
         Machine {
             listener: Some(listener),
@@ -142,15 +142,16 @@ impl Apply for Machine {
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
         for bytes in &entry.commands {
-            // An entry is proposed by a leader that encoded its commands itself, so one that can
-            // not be decoded is damage or a newer program's: not an answer.
+            // The leader encoded these commands itself, so an undecodable one is corrupt or from a newer release. That
+            // must stop the state machine instead of becoming a reply.
             let command: Command = codec::decode("a command", bytes)?;
             last = next_version(last, entry.time_us, command.seen);
             txn.begin(last);
             let (answer, ran) = run(&mut txn, command.action)?;
             answers.push(answer);
             all_ran.extend(ran);
-            // A truncation within a list goes on with a version more, and the removal of a name that was made in it.
+            // A command can use several versions, for example a list that truncates a file or removes a name that it
+            // created.
             last = txn.version();
         }
         self.end_audit(&mut txn, last)?;
@@ -202,11 +203,11 @@ fn position(txn: &Txn<'_>, version: Version) -> Result<Position> {
     })
 }
 
-/// The version of a command: beyond its predecessor and what its asker has seen, and not
-/// before the entry's time.
+/// The version of a command: above the previous one and the highest that its client has seen, and at least the entry's
+/// time.
 fn next_version(last: Version, time_us: u64, seen: Version) -> Version {
     let beyond_last = last.0.saturating_add(1).max(time_us);
-    // Not an hour beyond the predecessor: each would add another one.
+    // The cap is relative to the entry's time. Relative to the previous version, every command could add another hour.
     let beyond_seen = seen
         .0
         .saturating_add(1)
@@ -214,7 +215,7 @@ fn next_version(last: Version, time_us: u64, seen: Version) -> Version {
     Version(beyond_last.max(beyond_seen))
 }
 
-/// Runs one command; its encoded answer, and what it did unless it was answered before.
+/// Runs one command. Returns its encoded reply, and its changes unless it is a retry or did not run.
 fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
     match action {
         Action::Mutate {
@@ -253,7 +254,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
 
 /// Runs a command that belongs to no request and to no transaction.
 fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
-    // Those that end sessions look at their answers.
+    // Commands that end sessions read the stored reply caches.
     replies::settle(txn);
     if let Action::RunSchedule { .. } = action {
         txn.settle_usage()?;
@@ -273,8 +274,8 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     txn.load_shard()?;
     let mut touched = txn.take_touched();
     if is_purge {
-        // The names that are purged left the tree before. But a file may have others elsewhere, or be open, and shows
-        // how many it has.
+        // Purged names left the tree earlier and need no invalidation. Inodes do: a file may be open or have other
+        // links, and its link count is visible.
         touched.retain(|touched| matches!(touched, Touched::Inode(_)));
     }
     let ran = AppliedCommand {
@@ -284,8 +285,8 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     Ok((encode_answer(&answer), Some(ran)))
 }
 
-/// Runs something that changes all or nothing. Its refusal is a value; the error of this
-/// function is that of the state.
+/// Runs `change` atomically. A refusal is rolled back and returned as the inner error. The outer error means that the
+/// state is broken.
 fn whole<T>(
     txn: &mut Txn<'_>,
     change: impl FnOnce(&mut Txn<'_>) -> OpResult<T>,
@@ -348,7 +349,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
             room,
         } => purge::purge(txn, &orphans, records_max, room),
         Action::RunSchedule { dir, number, run } => {
-            // It notes what is below the directory.
+            // The snapshot stores the directory's usage, which `run_other` has brought up to date.
             schedules::run(txn, (dir, number), &run)?;
             Ok(Reply::Nothing)
         }

@@ -7,7 +7,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Op, OpReply};
 
 #[test]
-fn versions_go_beyond_predecessors_clocks_and_what_was_seen() {
+fn versions_follow_the_previous_version_the_clock_and_the_client() {
     for (last, time, seen, version) in [
         (5, 10, 0, 10),
         (10, 10, 0, 11),
@@ -24,7 +24,7 @@ fn versions_go_beyond_predecessors_clocks_and_what_was_seen() {
 }
 
 #[test]
-fn whoever_says_to_have_seen_the_future_does_not_take_the_cluster_there() {
+fn a_far_future_version_from_a_client_is_capped() {
     let (mut last, now) = (Version(0), 1_000);
     for _ in 0..100 {
         last = next_version(last, now, Version(u64::MAX));
@@ -33,7 +33,7 @@ fn whoever_says_to_have_seen_the_future_does_not_take_the_cluster_there() {
 }
 
 #[test]
-fn a_request_that_comes_again_gets_its_first_answer_and_does_nothing() {
+fn a_retry_gets_the_cached_reply_and_changes_nothing() {
     on_both(|world| {
         let op = Op::Create {
             parent: InodeId::ROOT,
@@ -53,7 +53,7 @@ fn a_request_that_comes_again_gets_its_first_answer_and_does_nothing() {
 }
 
 #[test]
-fn a_refusal_is_an_answer_that_is_kept_and_changes_nothing_else() {
+fn a_refusal_is_cached_and_changes_nothing_else() {
     on_both(|world| {
         let op = Op::Unlink {
             parent: InodeId::ROOT,
@@ -68,7 +68,7 @@ fn a_refusal_is_an_answer_that_is_kept_and_changes_nothing_else() {
 }
 
 #[test]
-fn a_request_that_met_no_room_is_run_when_it_comes_again() {
+fn a_request_refused_as_overloaded_runs_on_retry() {
     on_both(|world| {
         let unnamed = Op::CreateUnnamed {
             parent: InodeId::ROOT,
@@ -112,7 +112,7 @@ fn times_never_go_backwards_though_the_clock_of_a_new_leader_is_behind() {
 }
 
 #[test]
-fn an_entry_that_can_not_be_understood_ends_applying() {
+fn an_undecodable_entry_stops_the_state_machine() {
     let world = World::in_memory();
     assert!(Machine::new().apply(&*world.kv, b"nonsense").is_err());
     let entry = Entry {
@@ -132,7 +132,7 @@ impl Listener for Heard {
 }
 
 #[test]
-fn what_clients_can_have_seen_is_told_when_it_is_written() {
+fn the_listener_gets_visible_changes_after_the_write() {
     use crate::format::keys;
     use quarry_common::wire::meta::RenameMode;
     let mut world = World::in_memory();
@@ -173,7 +173,7 @@ fn what_clients_can_have_seen_is_told_when_it_is_written() {
 }
 
 #[test]
-fn a_state_that_makes_no_sense_ends_applying_and_is_no_answer() {
+fn a_corrupt_state_stops_the_state_machine_without_a_reply() {
     use quarry_metaserver_store::{Batch, Family};
     let mut world = World::in_memory();
     let mut batch = Batch::new();

@@ -38,18 +38,19 @@ pub const LOST_MAX: usize = 4_096;
 /// sessions.
 const LOST_ANSWERS_LEN_MAX: usize = 16 << 10;
 
-/// The certificate of a lost session whose answers are kept.
+/// The certificate hash of an expired session whose replies are kept.
 pub fn lost_certificate(state: &dyn KvRead, session: SessionId) -> Result<Option<[u8; 32]>> {
     let key = keys::system(SystemKey::LostAnswers(session));
     let kept: Option<LostAnswersRecord> = load(state, Family::System, &key)?;
     Ok(kept.map(|kept| kept.certificate))
 }
 
-/// All open sessions, for a new leader that gives each a full lease. Some microseconds each: not for an async thread.
+/// All open sessions, for a new leader that gives each a full lease. It takes microseconds per session, so do not call
+/// it on an async thread.
 pub fn all(state: &dyn KvRead) -> Result<Vec<(SessionId, SessionRecord)>> {
     let mut sessions = Vec::new();
     let mut from = Vec::new();
-    // A session has many keys: one step a session, not one a key.
+    // A session has many keys, so seek once per session instead of visiting them all.
     loop {
         let mut found = None;
         state.scan(Family::Sessions, &from, None, &mut |key, value| {
@@ -70,7 +71,8 @@ pub fn all(state: &dyn KvRead) -> Result<Vec<(SessionId, SessionRecord)>> {
     }
 }
 
-/// Opens a session. Its id has the shard and the incarnation of the map on top, so that none is ever used again.
+/// Opens a session. The high bits of its id hold the shard and the cluster's incarnation, so no id is reused, even
+/// after a restore.
 pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<SessionId> {
     let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
     let sequence = txn.number(SystemKey::NextSession)?.max(1);
@@ -102,8 +104,9 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
     Ok(session)
 }
 
-/// Ends a session, if it is open: its unnamed inodes become orphans, its locks, ranges and delegations go. One that was `lost` is remembered with the
-/// answers that it had not taken up: whoever was cut off asks again, and what was done is not done twice.
+/// Ends a session, if it is open. Its unnamed inodes become orphans, and its locks, ranges and delegations are
+/// released. An expired (`lost`) session is remembered with its unacknowledged replies, so that a disconnected client's
+/// retry gets the original reply and the client does not repeat the mutation in a new session.
 pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
     let Some(record) = find(txn.state(), session).map_err(OpError::Broken)? else {
         return Ok(());
@@ -180,7 +183,7 @@ fn remember_lost(
     Ok(())
 }
 
-/// Why a request of a session that is not open, and whose answers are not known, is refused: `UnknownOutcome` if it may have been
+/// The error for a request that has no cached reply and whose session is not open: `UnknownOutcome` if it may have been
 /// applied, `SessionLost` if it certainly was not.
 fn gone(txn: &Txn<'_>, session: SessionId, number: RequestNumber) -> OpResult<Error> {
     let lost: Option<LostSessionRecord> = txn.get(
@@ -201,7 +204,8 @@ fn gone(txn: &Txn<'_>, session: SessionId, number: RequestNumber) -> OpResult<Er
     })
 }
 
-/// That a request may have been done in a session that has ended, and what it did may have gone with it.
+/// The error for a request that may have been applied in a session that has ended. Its effect may have ended with the
+/// session.
 pub fn unknown(session: SessionId, number: RequestNumber) -> Error {
     let text = format!(
         "session {session} has ended, and request {number} may already have been applied: check \
@@ -217,7 +221,7 @@ fn not_done(session: SessionId, number: RequestNumber) -> Error {
     Error::new(Code::SessionLost, text)
 }
 
-/// Refuses with `SessionLost` what needs an open session.
+/// Fails with `SessionLost` unless the session is open.
 pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> {
     find(txn.state(), session)
         .map_err(OpError::Broken)?

@@ -21,7 +21,7 @@ pub const RANGES_MAX: usize = 256;
 /// Gives the session a range.
 ///
 /// # Errors
-/// `Overloaded` if it has too many that are not marked to their end.
+/// `Overloaded` if it has too many ranges whose marks have not reached their end.
 pub fn add_range(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -57,17 +57,17 @@ fn ranges(state: &dyn KvRead, session: SessionId) -> Result<Vec<(PoolId, ChunkId
     Ok(all.into_iter().flatten().collect())
 }
 
-/// What live sessions may still commit: the second of the two reasons that a deletion needs.
-/// Whether a chunk is in it is a question to one state; a chunk that is not will never be again,
-/// since ids are given out once and marks only rise.
+/// The chunks that open sessions may still commit. Garbage collection deletes a chunk only if it is unreferenced and
+/// outside this set, both in the same state. A chunk that has left the set never returns, because ids are granted only
+/// once and marks only rise.
 pub struct OpenRanges<'a> {
     state: &'a dyn KvRead,
-    /// By first chunk; read when it is first needed, one step a session and one a range.
+    /// The ranges by first chunk id. Loaded on first use, in time linear in the sessions and ranges.
     ranges: OnceCell<BTreeMap<(PoolId, ChunkId), (SessionId, RangeRecord)>>,
 }
 
 impl<'a> OpenRanges<'a> {
-    /// Those of all sessions in a state.
+    /// The ranges of all sessions in `state`.
     pub fn of(state: &'a dyn KvRead) -> OpenRanges<'a> {
         OpenRanges {
             state,
@@ -118,7 +118,7 @@ impl<'a> OpenRanges<'a> {
     }
 }
 
-/// The range that has `chunk` in it, or ends with the id before.
+/// The range that contains `chunk`, or ends just before it.
 fn range_of(
     txn: &Txn<'_>,
     session: SessionId,
@@ -157,7 +157,7 @@ fn is_open(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId) -> O
         .is_some())
 }
 
-/// Whether the session may commit the chunk: why not, if not.
+/// Checks that the session may commit the chunk. The inner error is the refusal.
 fn may_commit(
     txn: &Txn<'_>,
     session: SessionId,
@@ -182,8 +182,8 @@ pub fn check_own(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId
     Ok(may_commit(txn, session, pool, chunk)??)
 }
 
-/// The session will commit nothing below the marks but the chunks named. Marks only rise; a
-/// chunk below an old mark that was not named then can not be named now.
+/// Records that the session will commit no chunk below `marks`, except `open_chunks`. Marks only rise, and a chunk that
+/// an earlier mark closed cannot be reopened, because garbage collection may have deleted it.
 ///
 /// # Errors
 /// `SessionLost`, `Malformed` for too many marks or open chunks.
@@ -213,7 +213,7 @@ pub fn mark(
     }
     for (pool, chunk) in marks {
         if let Some((first, mut range)) = range_of(txn, session, *pool, *chunk)? {
-            // The length fits: it is at most the count of the range.
+            // The cast cannot truncate: the offset is at most the range's count.
             range.marked = range.marked.max((chunk.0 - first.0) as u32);
             txn.put(
                 Family::Sessions,
@@ -237,7 +237,7 @@ pub fn mark(
                 keys::session(session, SessionKey::Range(pool, first)),
             );
         }
-        // Above the mark a chunk needs no name.
+        // Chunks at or above the mark are open anyway, and need no record.
         for (pool, chunk) in still_open.range(ids(range.marked)) {
             txn.put(
                 Family::Sessions,

@@ -26,15 +26,15 @@ pub const KEPT_LEN_MAX: usize = 256 << 10;
 pub enum Admission {
     /// It was not seen before.
     New,
-    /// It was answered: this is the answer.
+    /// It is a retry, and this is the cached reply.
     Answered(Bytes),
-    /// The same, in a session that has ended since.
+    /// It is a retry with a cached reply, but its session has ended since.
     AnsweredBeforeEnd(Bytes),
-    /// It can not be run, and nothing is to be recorded.
+    /// It must not run, and the refusal must not be cached.
     Refused(Error),
 }
 
-/// The answers of an open session.
+/// The reply cache of an open session, loaded on first use.
 fn kept<'a>(txn: &'a mut Txn<'_>, session: SessionId) -> OpResult<Option<&'a mut ReplyCache>> {
     if !txn.answers.contains_key(&session) {
         let key = keys::session(session, SessionKey::Answers);
@@ -47,11 +47,11 @@ fn kept<'a>(txn: &'a mut Txn<'_>, session: SessionId) -> OpResult<Option<&'a mut
     Ok(txn.answers.get_mut(&session))
 }
 
-/// Looks a request up in its session and forgets the answers below `answered_below`.
+/// Looks a request up in its session's reply cache, and drops the replies below `answered_below`.
 ///
-/// Refused are: requests of a session that is not open, unless they were answered before it ended (`SessionLost`, `UnknownOutcome`), a number
-/// used before with another body or whose answer the session said it has (`NumberReused`), and more
-/// open numbers, or more bytes of answers, than allowed (`Overloaded`: take up some answers first).
+/// If the session is not open and has no cached reply, the refusal is `SessionLost` or `UnknownOutcome`. It is
+/// `NumberReused` if the number was used for another operation or its reply was acknowledged. It is `Overloaded` if the
+/// session has too many outstanding requests or unacknowledged bytes: the client must acknowledge replies first.
 pub fn admit(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -100,7 +100,7 @@ pub fn admit(
         }
         None => {}
     }
-    // The oldest is always run, so that the session can go on.
+    // The oldest request always runs, so that the session can make progress.
     if kept.len >= KEPT_LEN_MAX && number > kept.record.below {
         let text = format!(
             "session {session} has {} bytes of unacknowledged replies: wait for them before sending request {number}",
@@ -111,7 +111,8 @@ pub fn admit(
     Ok(Admission::New)
 }
 
-/// The same of a session that has ended: what it had done stays, but for what went with it.
+/// Looks up a request of an ended session, which never runs. Earlier mutations stay applied, except for effects that
+/// end with the session, such as locks.
 fn admit_late(
     txn: &Txn<'_>,
     session: SessionId,

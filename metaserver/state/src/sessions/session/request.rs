@@ -18,7 +18,7 @@ pub struct Request {
     pub session: SessionId,
     /// Its number within the session.
     pub number: RequestNumber,
-    /// Answers below this number may be forgotten.
+    /// The client acknowledges the replies below this number.
     pub answered_below: RequestNumber,
     /// The hash of the encoded operation, to which the number is bound.
     pub body_hash: u64,

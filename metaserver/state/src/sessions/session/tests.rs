@@ -61,7 +61,7 @@ fn mkdir(name: &str) -> Op {
 }
 
 #[test]
-fn a_request_that_comes_again_gets_the_first_answer_and_happens_once() {
+fn a_retried_request_gets_the_first_reply_and_is_applied_once() {
     on_both(|world| {
         // At level 1 a repeated refusal has the released wording.
         world.act(Action::RaiseFeatureLevel(2)).unwrap();
@@ -76,7 +76,7 @@ fn a_request_that_comes_again_gets_the_first_answer_and_happens_once() {
         ]);
         assert_eq!(again[1], first);
         assert_eq!(world.names(InodeId::ROOT).len(), before.len() + 1);
-        // A refusal is an answer as well: it does not turn into a success.
+        // A refusal is cached too: a retry does not turn it into a success.
         let refused = world.act(request(session, 5, 1, mkdir("d")));
         assert_eq!(refused.as_ref().unwrap_err().code, Code::Exists);
         world
@@ -94,9 +94,9 @@ fn a_request_that_comes_again_gets_the_first_answer_and_happens_once() {
     });
 }
 
-/// Else a request that comes again after an update of the program would be refused as another one.
+/// Otherwise a retry after an upgrade would be refused as a different request.
 #[test]
-fn a_request_is_bound_to_the_hash_that_it_always_had() {
+fn the_request_hash_is_stable_across_releases() {
     let world = &mut World::in_memory();
     let session = open(world);
     world.act(request(session, 3, 1, mkdir("d"))).unwrap();
@@ -155,7 +155,7 @@ fn every_operation_on_contents_happens_once() {
 }
 
 #[test]
-fn a_number_is_not_used_for_two_operations_nor_after_its_answer_was_taken() {
+fn a_reused_or_acknowledged_request_number_is_refused() {
     on_both(|world| {
         let session = open(world);
         world.act(request(session, 1, 1, mkdir("a"))).unwrap();
@@ -181,7 +181,7 @@ fn a_number_is_not_used_for_two_operations_nor_after_its_answer_was_taken() {
 }
 
 #[test]
-fn a_session_has_1024_open_numbers_and_no_more_answers_are_kept() {
+fn a_session_is_limited_to_1024_outstanding_requests_and_replies() {
     let world = &mut World::in_memory();
     let session = open(world);
     world.act(request(session, 1_024, 1, mkdir("a"))).unwrap();
@@ -199,7 +199,7 @@ fn a_session_has_1024_open_numbers_and_no_more_answers_are_kept() {
 }
 
 #[test]
-fn answers_that_nobody_takes_up_stop_all_but_the_oldest_request() {
+fn a_full_reply_cache_admits_only_the_oldest_request() {
     let world = &mut World::in_memory();
     let session = open(world);
     let listed = |number, below| {
@@ -210,7 +210,7 @@ fn answers_that_nobody_takes_up_stop_all_but_the_oldest_request() {
         };
         request(session, number, below, list)
     };
-    // A request is open whose answer is late, and the others get theirs.
+    // One request stays outstanding while later ones get their replies.
     let mut number = 2;
     let refused = loop {
         match world.act(listed(number, 1)) {
@@ -223,10 +223,10 @@ fn answers_that_nobody_takes_up_stop_all_but_the_oldest_request() {
     let len: usize = kept.answers.values().map(|kept| kept.answer.len()).sum();
     let last = kept.answers.values().next_back().unwrap().answer.len();
     assert!((KEPT_LEN_MAX..KEPT_LEN_MAX + last).contains(&len), "{len}");
-    // What was answered is still answered, and the oldest is run.
+    // Retries still get their cached replies, and the oldest request runs.
     assert!(world.act(listed(number - 1, 1)).is_ok());
     world.act(request(session, 1, 1, mkdir("a"))).unwrap();
-    // It was not recorded: it happens when there is room.
+    // The refusal was not cached, so the request runs once there is space.
     assert!(world.act(listed(number, number)).is_ok());
 }
 
@@ -332,7 +332,7 @@ fn requests_of_an_entry_that_ends_their_session_are_remembered() {
 }
 
 #[test]
-fn requests_of_a_lost_session_are_answered_or_unknown_or_certainly_not_done() {
+fn an_expired_session_returns_a_cached_reply_unknown_outcome_or_session_lost() {
     on_both(|world| {
         let session = open(world);
         let made = world.act(request(session, 5, 3, mkdir("a"))).unwrap();
@@ -360,21 +360,21 @@ fn requests_of_a_lost_session_are_answered_or_unknown_or_certainly_not_done() {
             (2, mkdir("a"), Code::UnknownOutcome),
             (3, mkdir("b"), Code::SessionLost),
             (5, mkdir("b"), Code::UnknownOutcome),
-            // It went with the session.
+            // The lock was released when the session ended.
             (6, lock, Code::UnknownOutcome),
             (7, mkdir("b"), Code::SessionLost),
         ] {
             let answer = world.act(request(session, number, 1, op));
             assert_eq!(code(answer), expected, "{number}");
         }
-        // Those of another client get nothing.
+        // The replies are bound to the session's certificate.
         assert_eq!(
             lost_certificate(&*world.kv, session).unwrap(),
             Some([1; 32])
         );
         let again = world.act(request(session, 5, 1, mkdir("a"))).unwrap();
         assert_eq!(format!("{again:?}"), format!("{made:?}"));
-        // A session that never was.
+        // A session that never existed.
         let never = SessionId(session.0 + 1);
         assert_eq!(
             code(world.act(request(never, 1, 1, mkdir("b")))),
@@ -397,7 +397,7 @@ fn requests_of_a_lost_session_are_answered_or_unknown_or_certainly_not_done() {
 }
 
 #[test]
-fn as_many_lost_sessions_are_remembered_as_the_limit_says() {
+fn expired_sessions_are_remembered_up_to_the_limit() {
     let world = &mut World::in_memory();
     for _ in 0..LOST_MAX + 3 {
         let session = open(world);
@@ -415,7 +415,7 @@ fn as_many_lost_sessions_are_remembered_as_the_limit_says() {
         .filter(|(family, key, _)| *family == Family::System && key.starts_with(&prefix))
         .count();
     assert_eq!(kept, LOST_MAX);
-    // Of a forgotten one nothing is known.
+    // For an evicted session, every outcome is unknown.
     let forgotten = SessionId(world.session.0 + 1);
     assert_eq!(
         code(world.act(request(forgotten, 1, 1, mkdir("a")))),
@@ -424,7 +424,7 @@ fn as_many_lost_sessions_are_remembered_as_the_limit_says() {
 }
 
 #[test]
-fn an_unnamed_file_goes_with_its_session_unless_it_was_published() {
+fn ending_a_session_orphans_its_unpublished_files() {
     on_both(|world| {
         let first = world.session;
         let unnamed = Op::CreateUnnamed {
@@ -471,7 +471,7 @@ fn an_unnamed_file_goes_with_its_session_unless_it_was_published() {
 }
 
 #[test]
-fn nothing_below_a_mark_is_committed_but_what_was_named_open() {
+fn only_open_chunks_can_be_committed_below_a_mark() {
     on_both(|world| {
         world.add_disks(3);
         let session = world.session;
@@ -504,11 +504,11 @@ fn nothing_below_a_mark_is_committed_but_what_was_named_open() {
         assert_eq!(commit(world, first + 1), Ok(()));
         assert_eq!(commit(world, first + 5), Ok(()));
         assert_eq!(commit(world, second), Ok(()));
-        // Marks only rise, and what was not named open stays closed.
+        // Marks only rise, and a closed chunk cannot be reopened.
         mark(world, &[first + 2], &[first + 1, first + 4]);
         assert_eq!(commit(world, first + 4), Err(Code::BadReceipt));
         assert_eq!(commit(world, first + 1), Ok(()));
-        // At the end of the range nothing of it is left but the open chunk; then nothing.
+        // With the mark at the end of the range, only the open chunk can be committed, until it is closed too.
         mark(world, &[first + 10], &[first + 9]);
         assert_eq!(commit(world, first + 9), Ok(()));
         assert_eq!(commit(world, first + 1), Err(Code::BadReceipt));

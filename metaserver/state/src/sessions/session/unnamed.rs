@@ -19,7 +19,7 @@ pub const UNNAMED_MAX: usize = UNNAMED_FILES_MAX;
 /// # Errors
 /// `TooManyOpenFiles` at the limit. At feature level 1 the code is `Overloaded`, as in release 0.1.0.
 pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<()> {
-    // Counting passes the tombstone of every inode that the session has held. The stored bound only rises, so the keys
+    // Counting scans the tombstone of every inode that the session has held. The stored bound only rises, so the keys
     // are counted only when it reaches the limit.
     let bound_key = keys::session(session, SessionKey::UnnamedBound);
     let held = match txn.get::<NumberRecord>(Family::Sessions, &bound_key)? {

@@ -188,8 +188,8 @@ impl Run<'_, '_> {
         Ok(attr_of(self.op(Op::Publish(file))?)?.inode)
     }
 
-    /// Gives an inode the stamp of its digest and other attributes, unless they are empty. The inode's mode does not
-    /// restrict that.
+    /// Sets the digest stamp and other extended attributes of an inode, skipping empty values. The inode's mode is not
+    /// checked.
     pub(super) fn attach(
         &mut self,
         inode: InodeId,

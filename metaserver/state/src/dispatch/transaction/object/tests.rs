@@ -321,7 +321,7 @@ fn deleting_the_key_of_a_directory_with_settings_only_hides_it() {
 }
 
 #[test]
-fn from_level_3_plain_directories_go_whoever_made_them() {
+fn from_level_3_plain_directories_are_pruned_regardless_of_creator() {
     for level in [2, 3] {
         let (mut world, bucket) = at_level(level);
         // An inherited list is not a directory's own.
