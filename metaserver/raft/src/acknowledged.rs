@@ -1,4 +1,4 @@
-//! Tracks what each member has acknowledged to this leader, and which snapshots are on their way.
+//! Tracks what each member has acknowledged to this leader, and which snapshots are being transferred.
 
 use crate::types::{LogId, NodeId};
 use openraft::Vote;
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_lost_that_was_acknowledged_to_the_same_leader() {
+    fn an_entry_counts_as_lost_only_if_acknowledged_to_the_same_leader() {
         let (leader, next) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
         let acknowledged = Acknowledged::default();
         assert!(!acknowledged.is_lost(2, leader, id(0)));

@@ -36,7 +36,7 @@ impl Barrier {
             while waiting.recv_many(&mut readers, WAITING_MAX).await > 0 {
                 let passed = pass().await;
                 for reader in readers.drain(..) {
-                    // A reader that went away does not need the answer.
+                    // The read may have been cancelled.
                     reader.send(passed.clone()).ok();
                 }
             }
@@ -84,7 +84,7 @@ pub(crate) async fn pass_barrier(
         if error.code != Code::Unreachable || Instant::now() >= until {
             return Err(error);
         }
-        // Those who refuse one that was removed do so at once.
+        // Members reject a removed leader immediately, so pause to avoid a busy loop.
         tokio::time::sleep(BARRIER_AGAIN_AFTER).await;
     }
 }

@@ -43,7 +43,7 @@ pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// The destination of packed entries.
 pub(crate) trait Propose: Send + Sync + 'static {
-    /// Puts an entry behind all earlier ones; the inner future is its answer.
+    /// Appends an entry after all earlier ones. The inner future yields its reply.
     fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Batcher {
 }
 
 impl Batcher {
-    /// Starts the task that packs.
+    /// Starts the batching task.
     pub(crate) fn start(log: Arc<dyn Propose>, clock: Clock) -> Batcher {
         Batcher::holding_for(HOLD_MAX, log, clock)
     }
@@ -78,9 +78,8 @@ impl Batcher {
         }
     }
 
-    /// Proposes a command and returns its answer. Commands of one caller that are proposed one
-    /// after the other, without waiting, are applied in that order. Not cancelled by dropping
-    /// the future once it was polled: the command may still be applied.
+    /// Proposes a command and returns its reply. Commands that one caller proposes without waiting are applied in that
+    /// order. Dropping the future after its first poll does not cancel the command, which may still be applied.
     pub(crate) async fn propose(&self, command: Bytes) -> Result<Bytes> {
         if command.len() > COMMAND_LEN_MAX {
             return Err(Error::new(
@@ -228,7 +227,7 @@ fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
         }
         Ok(answers)
     });
-    // A caller that went away does not need its answer.
+    // A caller may have stopped waiting.
     match answers {
         Ok(answers) => {
             for (caller, answer) in callers.into_iter().zip(answers) {
@@ -251,7 +250,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use tokio::sync::Semaphore;
 
-    /// Records entries, answers each command with itself, and only when it is let.
+    /// Records entries, and echoes each command as its reply when the test allows it.
     struct Recorder {
         entries: Mutex<Vec<Entry>>,
         let_through: Arc<Semaphore>,
@@ -305,7 +304,7 @@ mod tests {
                 async move { batcher.propose(number(i)).await },
             ));
             if i < 2 {
-                // The first two fill the room in flight, alone.
+                // The first two commands get an entry each, which reaches the in-flight limit.
                 while log.entries.lock().unwrap().len() as u32 <= i {
                     tokio::task::yield_now().await;
                 }
@@ -420,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_long_commands_do_not_wait_without_end() {
+    async fn queued_command_bytes_are_bounded() {
         let (log, batcher) = recorder();
         let large = Bytes::from(vec![7; COMMAND_LEN_MAX]);
         let count = 2 * WAITING_LEN_MAX / COMMAND_LEN_MAX;

@@ -28,7 +28,7 @@ pub struct GroupMember {
     pub votes: bool,
 }
 
-/// The error for what only the leader may do.
+/// The error for a request that only the leader can serve.
 pub fn not_leader(leader: Option<&Leader>) -> Error {
     wire::not_leader(leader.map(|leader| (leader.id, leader.address.as_str())))
 }
@@ -38,7 +38,7 @@ pub fn not_leader(leader: Option<&Leader>) -> Error {
 pub struct Metrics {
     /// The term, which grows with every election.
     pub term: u64,
-    /// Who leads, if that is known.
+    /// The leader, if it is known.
     pub leader: Option<ServerId>,
     /// Whether this metaserver leads.
     pub is_leader: bool,
@@ -46,7 +46,7 @@ pub struct Metrics {
     pub last_log: Option<u64>,
     /// Index of the last entry in the state.
     pub applied: Option<u64>,
-    /// Index of the last entry in the newest snapshot: what a restart need not replay.
+    /// Index of the last entry in the newest snapshot. A restart replays only later entries.
     pub snapshot: Option<u64>,
     /// Index of the last entry that was purged from the log.
     pub purged: Option<u64>,
@@ -56,19 +56,18 @@ pub struct Metrics {
 
 /// Orders the commands of one shard by consensus.
 pub trait Consensus: Send + Sync + 'static {
-    /// Puts a command into the agreed order and returns its answer when it is durable and applied.
+    /// Appends a command to the replicated log, and returns its reply once it is durable and applied.
     ///
-    /// Fails with `NotLeader`, whose text names the leader, with `Overloaded` when too much
-    /// waits, with `TooBig`, and with `Stopping` or `Disconnected` when it is not known whether it
-    /// was done.
+    /// Fails with `NotLeader`, whose text names the leader, with `Overloaded` if the queue is full, with `TooBig`, and
+    /// with `Stopping` or `Disconnected` if the outcome is unknown.
     fn propose(&self, command: Bytes) -> Pending<'_, Bytes>;
 
-    /// Returns when this metaserver has shown, after the call, that it leads, and its state holds
-    /// everything that was answered before the call: what is read then is linearizable. All
-    /// that wait share one barrier. Fails as [`Consensus::propose`] does.
+    /// Returns once this metaserver has confirmed its leadership after the call began, and has applied every command
+    /// that was acknowledged before the call. A read that follows is therefore linearizable. Waiting callers share one
+    /// barrier. Fails as [`Consensus::propose`] does.
     fn read_barrier(&self) -> Pending<'_, ()>;
 
-    /// Who leads, if that is known; one of those who may, if this metaserver was removed.
+    /// The leader, if it is known. A removed metaserver returns one of the remaining voters instead.
     fn leader(&self) -> Option<Leader>;
 
     /// Why no leader can be elected, and the remedy, if this metaserver hears of none and knows the reason.
@@ -93,44 +92,44 @@ pub trait Consensus: Send + Sync + 'static {
         ))))
     }
 
-    /// The term in which this metaserver leads, while it does: what is kept in memory about the cluster lives as
-    /// long as that. `None` as soon as a majority has been silent for a while.
+    /// The term in which this metaserver serves as the leader. Soft state is valid only while this value is unchanged.
+    /// It also becomes `None` when no majority has replied within the quorum timeout.
     fn leading(&self) -> watch::Receiver<Option<u64>>;
 
     /// The members as this metaserver knows them.
     fn members(&self) -> Vec<GroupMember>;
 
-    /// The index of the entry that says so.
+    /// The log index of the current membership entry.
     fn members_at(&self) -> Option<u64>;
 
-    /// Invites a metaserver: it gets everything, and votes once it has caught up (see
-    /// [`Consensus::settle_members`]). It need not run yet. On the leader alone, as removing and settling are.
+    /// Adds a metaserver as a learner, which need not be running yet. It receives the log, and becomes a voter once it
+    /// has caught up (see [`Consensus::settle_members`]). Only the leader can add, promote or remove members.
     fn add_member(&self, id: ServerId, address: String) -> Pending<'_, ()>;
 
-    /// Tells the group where this metaserver is reached now, if the others do not know that. Fails with
-    /// `Unreachable` when nobody who leads was reached, with `WrongRole` when this metaserver was removed.
+    /// Announces this metaserver's address to the group, if it has changed. Fails with `Unreachable` if no leader was
+    /// reached, and with `WrongRole` if this metaserver was removed.
     fn announce<'a>(&'a self, address: &'a str) -> Pending<'a, ()>;
 
-    /// Removes a member. Fails with `NotFound`, and with `Busy` when those who stay and run would be no majority
-    /// of those who stay. A leader that removes itself steps down afterwards.
+    /// Removes a member. Fails with `NotFound`, and with `Busy` unless a majority of the remaining voters is running
+    /// and has caught up. A leader that removes itself steps down afterwards.
     fn remove_member(&self, id: ServerId) -> Pending<'_, ()>;
 
-    /// Does what is left to do about members: finishes a change that an earlier leader began, lets one vote that has
-    /// caught up. To be called now and then.
+    /// Completes a membership change that an earlier leader began, or promotes one learner that has caught up. Call it
+    /// periodically.
     fn settle_members(&self) -> Pending<'_, ()>;
 
-    /// How far each member is that answers within a second.
+    /// The progress of each member that replies within a second.
     fn standings(&self) -> Pending<'_, Vec<(ServerId, RaftProgress)>>;
 
-    /// Whether this metaserver leads and has applied what its predecessors agreed on. Without a
-    /// barrier it may have lost that by the time the caller looks.
+    /// Whether this metaserver leads and has applied all entries that earlier leaders committed. The result may be
+    /// stale: only a read barrier confirms the leadership.
     fn is_leader(&self) -> bool;
 
     /// Makes a snapshot of everything applied so far, after which the log before it may be purged.
     fn snapshot(&self) -> Pending<'_, ()>;
 
-    /// Stops taking part, makes the state durable, and returns when log and state are not used
-    /// any more. What waits is answered with `Stopping`.
+    /// Stops Raft, flushes the state, and returns when the log and the state are no longer in use. Pending requests
+    /// fail with `Stopping`.
     fn stop(&self) -> Pending<'_, ()>;
 
     /// Figures for status pages.

@@ -24,7 +24,7 @@ const APPLIED: &[u8] = b"raft/applied";
 /// Key in [`Family::System`]: the members as of the applied index.
 const MEMBERSHIP: &[u8] = b"raft/membership";
 
-/// The state machine; clones are the same one.
+/// The state machine. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Machine {
     shared: Arc<Shared>,
@@ -101,15 +101,15 @@ impl Machine {
         self.shared.apply(entries).map(drop)
     }
 
-    /// An empty directory for a snapshot that arrives.
+    /// Creates an empty directory for an incoming snapshot.
     pub(crate) fn receive(&self) -> Result<SnapshotCopy> {
         self.shared.snapshots.receive()
     }
 
-    /// Whether a copy that was received is what is said of it: whole, and of that entry and those members.
+    /// Verifies that a received snapshot is complete, and that its last entry and membership match `meta`.
     ///
     /// # Errors
-    /// `ChecksumMismatch`: it is not; those of the store.
+    /// `ChecksumMismatch` if they differ, or an error of the store.
     pub(crate) fn check_received(
         &self,
         meta: &SnapshotMeta,
@@ -206,7 +206,7 @@ impl Shared {
 
     fn build(&self) -> Result<openraft::Snapshot<Types>> {
         self.growth.restart();
-        // Most of the writing happens here, while entries are applied.
+        // Flush before taking the lock, so that most of the writing does not block applying entries.
         self.kv.flush()?;
         let made = self.snapshots.make(|to| {
             let _still = self.lock();
@@ -319,7 +319,7 @@ impl RaftStateMachine<Types> for Machine {
         snapshot: Box<SnapshotCopy>,
     ) -> Result<(), StorageError> {
         blocking(|| self.shared.install(meta, &snapshot)).map_err(|error| {
-            // It was checked when it was received: now the disk has failed.
+            // The snapshot was verified on receipt, so this is a failure of the local disk.
             (self.shared.fatal)(&error);
             StorageIOError::write_snapshot(Some(meta.signature()), any(error)).into()
         })
@@ -334,7 +334,7 @@ impl RaftStateMachine<Types> for Machine {
 
 impl RaftSnapshotBuilder<Types> for Machine {
     async fn build_snapshot(&mut self) -> Result<openraft::Snapshot<Types>, StorageError> {
-        // openraft would end the same way, with words of its own.
+        // openraft would stop too, but with its own error message.
         blocking(|| {
             self.shared
                 .build()
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_after_a_snapshot_read_what_it_brought() {
+    fn entries_after_a_snapshot_see_the_installed_state() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [ahead, behind] = [&dirs[0], &dirs[1]].map(|dir| machine(dir.path()));
         apply(&ahead, entry(4, "of the snapshot"));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_was_received_is_the_state_before_another_one_is_built() {
+    fn a_received_snapshot_is_installed_before_another_is_built() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [ahead, behind] = [&dirs[0], &dirs[1]].map(|dir| machine(dir.path()));
         apply(&ahead, entry(4, "x"));
@@ -442,7 +442,7 @@ mod tests {
                 let (built, is_built) = channel();
                 scope.spawn(move || {
                     snapshots.make(|_| Ok(SnapshotMeta::default())).unwrap();
-                    // Nobody waits for it any more if all is well.
+                    // In a passing run, the receiver has stopped waiting.
                     built.send(()).ok();
                 });
                 let early = is_built.recv_timeout(Duration::from_millis(300));
@@ -471,7 +471,7 @@ mod tests {
         std::thread::spawn(move || {
             let made = building.shared.snapshots.make(|to| {
                 begun.send(()).unwrap();
-                // Whoever installs one is on its way by then.
+                // Gives the installation time to start.
                 std::thread::sleep(Duration::from_millis(200));
                 let shared = &building.shared;
                 let _still = shared.applying.lock().unwrap();

@@ -33,7 +33,7 @@ impl Raft {
         members_of(&self.metrics_now().membership_config)
     }
 
-    /// The index of the entry that says so.
+    /// The log index of the current membership entry.
     pub(crate) fn members_at_now(&self) -> Option<u64> {
         let metrics = self.metrics_now();
         metrics.membership_config.log_id().map(|id| id.index)
@@ -45,8 +45,8 @@ impl Raft {
         (roster.at > self.members_at_now()).then_some(roster.members)
     }
 
-    /// Whether the members in the log are outdated, because it has not reached this metaserver's invitation or the start
-    /// of its rebuild.
+    /// Whether the members in the log are outdated, because it has not reached the entry that added this metaserver or
+    /// the start of its rebuild.
     pub(crate) fn is_on_the_way(&self) -> bool {
         if self.members_ahead().is_some() {
             return true;
@@ -58,8 +58,9 @@ impl Raft {
         !self.told_of.is_empty() && (membership.nodes().next().is_none() || lacks_it)
     }
 
-    /// The members as far as they are known: those of whom this metaserver was told when it was made, as long as its log is
-    /// on the way to there. Members without it are from before it was invited, and may all be gone by now.
+    /// The best known membership. Until the log has caught up, that is the roster of a rebuild, or the peers configured
+    /// at this metaserver's creation. A membership without this metaserver predates its addition, and all those members
+    /// may have been removed since.
     pub(crate) fn known(&self) -> Vec<GroupMember> {
         if let Some(members) = self.members_ahead() {
             return members;
@@ -75,12 +76,12 @@ impl Raft {
         told_of.collect()
     }
 
-    /// The others that are known, and where they are.
+    /// The other known members and their addresses.
     pub(crate) fn others(&self) -> BTreeMap<ServerId, String> {
         self.others_that(|_| true)
     }
 
-    /// As [`Raft::others`], without those who only listen.
+    /// Like [`Raft::others`], without learners.
     pub(crate) fn other_voters(&self) -> BTreeMap<ServerId, String> {
         self.others_that(|member| member.votes)
     }
@@ -93,8 +94,8 @@ impl Raft {
             .collect()
     }
 
-    /// Those who vote, if this metaserver is to vote no more: it was removed, is being removed, or the removal is not agreed
-    /// on and comes to nothing.
+    /// The remaining voters if this metaserver's log says that it was or is being removed, and otherwise empty. The
+    /// removal may be uncommitted, and may never take effect.
     pub(crate) fn left_to(&self) -> Vec<Leader> {
         let metrics = self.metrics_now();
         let own = metrics.id;
@@ -117,8 +118,8 @@ impl Raft {
         others.collect()
     }
 
-    /// One of those who are left, if one of them says that this metaserver is no member any more. Who was removed gets no more
-    /// entries of the log, so it has to ask.
+    /// A remaining voter that confirms this metaserver's removal, if any. A removed member receives no more log
+    /// entries, so it has to ask.
     async fn removed_by(&self) -> Option<Leader> {
         let ours = self.members_at_now();
         for other in self.left_to() {
@@ -136,7 +137,7 @@ impl Raft {
         None
     }
 
-    /// How far this member is.
+    /// This member's Raft progress.
     pub(crate) fn progress(&self) -> RaftProgress {
         let metrics = self.metrics_now();
         RaftProgress {
@@ -148,7 +149,7 @@ impl Raft {
         }
     }
 
-    /// Asks all members at once.
+    /// Asks all members for their progress, concurrently.
     pub(crate) async fn ask_progress(&self) -> Vec<(ServerId, RaftProgress)> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
@@ -169,10 +170,10 @@ impl Raft {
         standings
     }
 
-    /// Tells the group where this member is reached now, if that is not what the others know.
+    /// Announces this member's address to the group, if it has changed.
     ///
     /// # Errors
-    /// `Unreachable`: nobody who leads was reached; `WrongRole`: this metaserver was removed.
+    /// `Unreachable` if no leader was reached, `WrongRole` if this metaserver was removed.
     pub(crate) async fn tell_address(&self, address: &str) -> Result<()> {
         if !self.is_leader()
             && let Some(Leader { id, address }) = self.removed_by().await
@@ -223,7 +224,7 @@ impl Raft {
         own.is_none_or(|own| own.address == address)
     }
 
-    /// Asks those of whom this metaserver was told whether they are in a group; who is first to say so.
+    /// Asks the known peers whether they belong to a group, and returns the first that does.
     pub async fn find_group(&self) -> Option<ServerId> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
@@ -243,7 +244,7 @@ impl Raft {
         None
     }
 
-    /// A member is reached elsewhere from now on.
+    /// Changes a member's address.
     pub(crate) async fn move_member(&self, id: ServerId, address: String) -> Result<()> {
         let known = self
             .members_now()
@@ -259,7 +260,7 @@ impl Raft {
         self.change(ChangeMembers::SetNodes(nodes)).await
     }
 
-    /// Invites a metaserver.
+    /// Adds a metaserver as a learner.
     pub(crate) async fn add(&self, id: ServerId, address: String) -> Result<()> {
         let nodes = BTreeMap::from([(node_id(id), BasicNode::new(address))]);
         self.change(ChangeMembers::AddNodes(nodes)).await
@@ -301,7 +302,7 @@ impl Raft {
         self.change(ChangeMembers::RemoveVoters(ids)).await
     }
 
-    /// Finishes what an earlier leader began, and lets those vote who have caught up.
+    /// Completes a membership change that an earlier leader began, or promotes one learner that has caught up.
     pub(crate) async fn settle(&self) -> Result<()> {
         let metrics = self.metrics_now();
         let membership = metrics.membership_config.membership();
@@ -330,7 +331,7 @@ impl Raft {
     async fn change(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<()> {
         let mut leading = self.leading();
         let term = *leading.borrow_and_update();
-        // Whoever stops to vote has no business in the group any more: not even as one that listens.
+        // `false` removes a former voter from the group instead of retaining it as a learner.
         let changed = async {
             match self.inner.change_membership(changes, false).await {
                 Ok(_) => Ok(()),

@@ -116,9 +116,8 @@ impl Snapshots {
         lock(&self.current).clone()
     }
 
-    /// Makes a snapshot and lets it replace the current one. `copy` puts a complete copy into
-    /// the directory it is given, which does not exist, and returns what that copy holds; an
-    /// empty `snapshot_id` is set here.
+    /// Creates a snapshot and makes it current. `copy` must create the given directory with a complete copy of the
+    /// state, and return its metadata. An empty `snapshot_id` is filled in here.
     pub(crate) fn make(
         &self,
         copy: impl FnOnce(&Path) -> Result<SnapshotMeta>,
@@ -149,7 +148,7 @@ impl Snapshots {
             .map_err(|error| io_error(&path, "cannot be created", error))?;
         sync_directory(&self.dir)
             .map_err(|error| io_error(&self.dir, "cannot be synced", error))?;
-        // The name it had is gone: there is nothing to remove.
+        // The temporary directory was renamed, so there is nothing to clean up.
         unfinished.0.unneeded.store(false, Ordering::Release);
 
         let made = (meta, SnapshotCopy::new(path, false));
@@ -160,8 +159,8 @@ impl Snapshots {
         Ok(made)
     }
 
-    /// Takes over a received copy, whose files stay where they are, as the current snapshot, and lets `install` make
-    /// it the state before another one is made: that would be of the state before.
+    /// Makes a copy of a received snapshot current, and calls `install` to replace the state with it. The lock is held
+    /// throughout, because a snapshot built in between would capture the old state and replace this one.
     pub(crate) fn adopt(
         &self,
         meta: &SnapshotMeta,
@@ -176,7 +175,7 @@ impl Snapshots {
         install(&adopted)
     }
 
-    /// Removes the current snapshot, which turned out to be of no use.
+    /// Removes the current snapshot after its installation has failed.
     pub(crate) fn discard_current(&self) {
         if let Some((_, discarded)) = lock(&self.current).take() {
             discarded.0.unneeded.store(true, Ordering::Release);
@@ -209,7 +208,7 @@ pub(crate) fn newest(dir: &Path) -> Result<Option<(SnapshotMeta, PathBuf)>> {
     Ok(Some((read_meta(&path)?, path.join(COPY))))
 }
 
-/// A snapshot as Raft hands it around.
+/// Converts a snapshot to openraft's type.
 pub(crate) fn as_raft(found: (SnapshotMeta, SnapshotCopy)) -> openraft::Snapshot<Types> {
     openraft::Snapshot {
         meta: found.0,
@@ -217,9 +216,9 @@ pub(crate) fn as_raft(found: (SnapshotMeta, SnapshotCopy)) -> openraft::Snapshot
     }
 }
 
-/// Copies the state with its flush; returns when both are durable.
+/// Flushes the state and exports a copy. Returns when both are durable.
 pub(crate) fn copy_state(kv: &dyn Kv, to: &Path) -> Result<()> {
-    // The snapshot is what lets the log be purged, so the state on disk must hold as much.
+    // A snapshot allows the log to be purged, so the state on disk must cover the same entries.
     kv.flush()?;
     kv.export(to)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// new leader relies on it to know when the cache leases that its predecessor granted have expired.
 pub const OPENRAFT_LEASE: Duration = Duration::from_millis(400);
 
-/// A busy follower is behind by the entries of this time, which a new leader applies before it serves.
+/// A busy follower lags by up to this long in applying entries. If it is elected, it applies them before it serves.
 const COMMIT_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 const HEARTBEAT_INTERVAL_MS_MIN: u64 = 10;
@@ -153,7 +153,7 @@ impl Timing {
         self.scaled(1_000)
     }
 
-    /// What is added to a timeout for a member at this distance. It is capped, because packet loss can raise the
+    /// The extension of a timeout for a member at this distance. It is capped, because packet loss can raise the
     /// estimate to many seconds.
     pub(crate) fn allowance(self, round_trip: Duration) -> Duration {
         (2 * round_trip).min(self.election)

@@ -13,8 +13,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 openraft::declare_raft_types!(
-    /// An entry is an encoded [`quarry_metaserver_store::entry::Entry`], its answer the encoded answers of its
-    /// commands; a node is the number of a metaserver.
+    /// An entry is an encoded [`quarry_metaserver_store::entry::Entry`], and its reply holds the encoded replies to its
+    /// commands. A node id is a metaserver's id.
     pub(crate) Types: D = Bytes, R = Bytes, SnapshotData = SnapshotCopy
 );
 
@@ -25,20 +25,20 @@ pub(crate) type Membership = openraft::StoredMembership<NodeId, openraft::BasicN
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::BasicNode>;
 pub(crate) type StorageError = openraft::StorageError<NodeId>;
 
-/// A boxed future of something that may fail: what an async method of an object-safe trait returns.
+/// A boxed, fallible future, for the async methods of object-safe traits.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = quarry_common::Result<T>> + Send + 'a>>;
 
 /// Called with the reason when this metaserver must not go on: its log cannot be written or
 /// its state cannot be applied. If it returns, Raft stops and acknowledges nothing more.
 pub type Fatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
-/// Ends the process at once, without any clean-up: what is in memory may be wrong, and what is
-/// on disk, in `dir`, is as after a crash.
+/// Aborts the process without cleanup, because its memory may be inconsistent. The files in `dir` are left as after a
+/// crash.
 pub fn end_process(dir: &Path) -> Fatal {
     let dir = dir.to_owned();
     Arc::new(move |error| {
         let words = exit_message(&dir, error);
-        // Who has the log without errors is told all the same.
+        // Print the reason even if error logging is disabled.
         match tracing::enabled!(tracing::Level::ERROR) {
             true => tracing::error!("{words}"),
             false => note!("{words}"),
@@ -47,7 +47,7 @@ pub fn end_process(dir: &Path) -> Fatal {
     })
 }
 
-/// Why a metaserver ends, and what to do.
+/// The message for a fatal error, with the remedy.
 fn exit_message(dir: &Path, error: &Error) -> String {
     // The clone's text names the source.
     let why = format!("this metaserver cannot continue: {}", error.clone());
@@ -66,19 +66,18 @@ pub(crate) fn node_id(server: ServerId) -> NodeId {
     NodeId::from(server.0)
 }
 
-/// The metaserver that openraft knows by a number. Numbers are only made by [`node_id`]; another
-/// one is shown as the greatest.
+/// The inverse of [`node_id`], which creates all node ids. An id out of range maps to `u32::MAX`.
 pub(crate) fn server_id(node: NodeId) -> ServerId {
     ServerId(u32::try_from(node).unwrap_or(u32::MAX))
 }
 
-/// An entry, for people.
+/// Formats a log id for messages.
 pub(crate) fn named(entry: Option<LogId>) -> String {
     let words = |entry: LogId| format!("entry {} of term {}", entry.index, entry.leader_id.term);
     entry.map_or_else(|| "no entry".to_owned(), words)
 }
 
-/// An error of ours as openraft wants it.
+/// Converts an error to openraft's type.
 pub(crate) fn any(error: Error) -> openraft::AnyError {
     // The clone's text names the source.
     openraft::AnyError::error(error.clone())
@@ -93,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_disk_ends_a_metaserver_with_what_is_free_and_what_to_do() {
+    fn the_exit_message_for_a_full_disk_gives_free_space_and_remedy() {
         let error = Error::new(Code::DiskFull, "the Raft log /m/log cannot be written");
         let words = exit_message(Path::new("/"), &error);
         for part in ["/m/log", "MiB are free", "restart this metaserver"] {

@@ -432,7 +432,7 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
         }
         before = Some(entry.log_id);
     }
-    // Entries before the leader's own are of earlier leaders.
+    // A leader's log holds only its own entries and those of earlier leaders.
     for id in before.iter().chain(&request.leader_commit) {
         if id.leader_id > leader {
             return Err(protocol_violation(format_args!(
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_speaks_for_another_or_in_a_term_that_can_not_be() {
+    fn impersonation_and_implausible_terms_are_refused() {
         let mut request = append(None, &[]);
         assert!(check_append(3, 5, &request).is_err(), "another's vote");
         request.vote = Vote::new(5, 2);

@@ -54,7 +54,7 @@ impl ElectionTimer {
         self.is_leader_silent().then(|| self.too_far())?
     }
 
-    /// Keeps the members' addresses at hand, and logs a warning while they are too far away.
+    /// Connects to the members ahead of an election, and logs a warning while they are too far away.
     pub(super) async fn watch_distance(&self) {
         let mut warned_at: Option<Instant> = None;
         loop {

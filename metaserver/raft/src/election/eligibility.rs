@@ -65,7 +65,7 @@ pub(crate) struct VoteEligibility {
     details: Mutex<Details>,
 }
 
-/// What is known about a new log.
+/// The rebuild and the voting floor of a new log.
 #[derive(Default)]
 struct Details {
     rebuild: Option<Rebuild>,
@@ -100,7 +100,7 @@ impl VoteEligibility {
         lock(&self.details)
     }
 
-    /// Whether the log is new: it may lack what this metaserver has acknowledged.
+    /// Whether the log is new, and so may lack entries that this metaserver has acknowledged.
     pub(crate) fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Acquire)
     }

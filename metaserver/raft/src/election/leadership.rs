@@ -24,7 +24,7 @@ pub(crate) struct Leadership {
     is_paused: AtomicBool,
 }
 
-/// Keeps a leader from serving until it is dropped.
+/// A guard that keeps the leader from serving until the guard is dropped.
 pub(super) struct Paused<'a>(&'a Leadership);
 
 impl Leadership {

@@ -333,10 +333,11 @@ fn warning(id: ServerId, loss: Loss) -> String {
     }
 }
 
-/// The floor above which a new log may vote although it has not caught up, if no leader can be elected without it.
+/// The log end and term that a candidate or leader must reach to be accepted by a member whose log is new. There is a
+/// floor only if no leader can be elected without votes from new logs.
 ///
-/// That is so in a group of two, where the other member holds every committed entry, and when the directories of most
-/// members were moved. Every voter must have reported, so that the longest log is among them.
+/// That is the case in a group of two, where the other member holds every committed entry, and when the directories of
+/// most members were moved. Every voter must have reported, so that the floor covers the longest log.
 fn floor(own: ServerId, loss: Option<Loss>, reports: &Reports) -> Option<Floor> {
     let rosters = reports.values().flatten().map(|report| &report.roster);
     let roster = rosters.max_by_key(|roster| roster.at)?;

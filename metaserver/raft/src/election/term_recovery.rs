@@ -127,7 +127,7 @@ mod tests {
 
     /// Every majority, with or without this member, includes a member that replied.
     #[test]
-    fn no_majority_is_without_one_that_has_answered() {
+    fn every_majority_includes_a_member_that_replied() {
         for members in 2..=7usize {
             let majority = members / 2 + 1;
             let asked = replies_needed(members);

@@ -443,7 +443,7 @@ mod tests {
         Some(LogId::new(CommittedLeaderId::new(1, LEADER), index))
     }
 
-    /// A leader was heard so long ago.
+    /// The last message from a leader arrived `silence` ago.
     fn silent_for(silence: Duration) -> LeaderContact {
         let mut contact = LeaderContact::default();
         contact.handle_heard();
@@ -461,7 +461,7 @@ mod tests {
     const SILENT: Duration = Duration::from_millis(601);
 
     #[test]
-    fn nobody_votes_against_a_leader_that_was_just_heard() {
+    fn pre_votes_are_refused_after_recent_leader_contact() {
         assert!(
             would_vote(&mut LeaderContact::default(), None),
             "none was ever heard"
@@ -484,7 +484,7 @@ mod tests {
         assert!(!would_vote(&mut contact, Some(LEADER)));
         contact.heard_at = Instant::now().checked_sub(LATER);
         assert!(!would_vote(&mut contact, None), "it ran when that was said");
-        // The word was about another leader.
+        // The report was about another leader.
         assert!(!would_vote(&mut silent_for(LATER), Some(OTHER)));
         let mut contact = silent_for(LATER);
         assert!(!contact.would_vote((end(5), end(5)), None, None));
@@ -511,13 +511,13 @@ mod tests {
         assert!(!contact.would_vote((None, end(5)), None, Some(LEADER)));
         contact.handle_heard();
         assert!(!contact.skip_stagger);
-        // No reason to stand while there is a leader.
+        // There is no reason to campaign while there is a leader.
         assert!(!contact.would_vote((end(4), end(5)), None, Some(LEADER)));
         assert!(!contact.skip_stagger);
     }
 
     #[test]
-    fn while_an_election_runs_nobody_begins_another_one() {
+    fn pre_votes_are_refused_during_an_election() {
         let mut contact = silent_for(SILENT);
         contact.electing_until = Some(Instant::now() + Duration::from_secs(60));
         assert!(!would_vote(&mut contact, None));

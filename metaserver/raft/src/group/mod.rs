@@ -50,7 +50,7 @@ pub struct Raft {
     pub(crate) leadership: Weak<Leadership>,
     /// The term in which this metaserver leads, while it does.
     leading: watch::Receiver<Option<u64>>,
-    /// Taken away by `stop`.
+    /// `None` after `stop`.
     batcher: Mutex<Option<Arc<Batcher>>>,
     barrier: Barrier,
     growth: Arc<Growth>,
@@ -58,15 +58,15 @@ pub struct Raft {
     /// The last entry of the log when it was opened.
     end_at_start: Option<LogId>,
     stopped: CancellationToken,
-    /// Taken away by `stop`.
+    /// `None` after `stop`.
     machine: Mutex<Option<Machine>>,
-    /// Ends when openraft's tasks have let go of log and state; taken away by `stop`.
+    /// Closes when openraft's tasks have released the log and the state. `None` after `stop`.
     closed: Mutex<Option<mpsc::Receiver<()>>>,
 }
 
 impl Raft {
-    /// Makes a group of these members, of which this metaserver is one: the others wait to be called.
-    /// Fails with `Exists` when it is in a group already.
+    /// Bootstraps a group of `members`, which include this metaserver. The others wait to be contacted. Fails with
+    /// `Exists` if this metaserver already belongs to a group.
     pub async fn init(&self, members: &[(ServerId, String)]) -> Result<()> {
         let members: BTreeMap<NodeId, BasicNode> = members
             .iter()
@@ -98,7 +98,8 @@ impl Raft {
         self.inner.is_initialized().await.map_err(failed)
     }
 
-    /// As `is_alone`, asked through Raft's own queue: right even before it has said anything of itself.
+    /// Like `is_alone`, but queries openraft's core task, so it is correct even before the first metrics. False during
+    /// a rebuild.
     pub async fn is_sole_voter(&self) -> Result<bool> {
         let is_sole_voter = is_sole_voter(&self.inner, node_id(self.server)).await?;
         Ok(is_sole_voter && !self.is_rebuilding())
@@ -115,8 +116,9 @@ impl Raft {
         self.inner.metrics().borrow().clone()
     }
 
-    /// Whether this metaserver is the only one that votes. One that votes can only be added by it, and can only
-    /// lead without it after two more changes of members, which it has seen by then.
+    /// Whether this metaserver is the only voter. No other leader can exist then: only this metaserver can add a voter,
+    /// and that voter can lead without it only after two more membership changes, which this metaserver has seen by
+    /// then.
     #[doc(hidden)]
     pub fn is_alone(&self) -> bool {
         let metrics = self.inner.metrics();

@@ -16,18 +16,18 @@ use std::time::Duration;
 /// The options of this metaserver's member of a Raft group.
 #[derive(Clone)]
 pub struct RaftOptions {
-    /// Directory of the log and of the snapshots; the state is where its [`Kv`](quarry_metaserver_store::Kv) is, best
-    /// on the same file system, since snapshots link its files.
+    /// The directory of the log and the snapshots. The state's [`Kv`](quarry_metaserver_store::Kv) should be on the
+    /// same file system, because snapshots hard-link its files.
     pub dir: PathBuf,
     /// This metaserver.
     pub server: ServerId,
     /// The shard of this group.
     pub shard: ShardId,
-    /// The way to the other members.
+    /// The connections to the other members.
     pub network: Network,
     /// The peers that this metaserver accepts before it has joined a group, and their addresses.
     pub told_of: BTreeMap<ServerId, String>,
-    /// A snapshot is made after this many entries: what a restart replays at most.
+    /// A snapshot is made after this many entries, which bounds the replay at a restart.
     pub snapshot_entries: u64,
     /// A snapshot is made after this many bytes of log, if that comes first.
     pub snapshot_len: u64,
@@ -44,8 +44,8 @@ pub struct RaftOptions {
 }
 
 impl RaftOptions {
-    /// The usual way, alone: a snapshot every 20,000 entries or 256 MiB, so that a restart replays for a few
-    /// seconds at most; the system's clock; a failure of the log ends the process.
+    /// The defaults for a group of one. A snapshot every 20,000 entries or 256 MiB limits the replay at a restart to a
+    /// few seconds. Entries use the system clock, and a log failure aborts the process.
     pub fn new(dir: &Path, server: ServerId, shard: ShardId) -> RaftOptions {
         RaftOptions {
             dir: dir.to_owned(),

@@ -30,11 +30,11 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 impl Raft {
-    /// Opens log and snapshots, and takes part in the group if it was initialised before.
+    /// Opens the log and the snapshots, and joins the group if it was initialised before.
     ///
-    /// `kv` was just opened: what it holds is durable. Fails with `ChecksumMismatch` when the log is
-    /// damaged or ends before what the state holds, with `Configuration` when the directory
-    /// belongs to another metaserver or shard.
+    /// `kv` must be freshly opened, so that all its contents are durable. Fails with `ChecksumMismatch` if the log is
+    /// damaged or ends before the last applied entry, and with `Configuration` if the directory belongs to another
+    /// metaserver or shard.
     pub async fn start(
         options: RaftOptions,
         kv: Arc<dyn Kv>,
@@ -115,10 +115,11 @@ impl Raft {
         let inner = Inner::new(id, Arc::new(config), members, log, machine.clone())
             .await
             .map_err(failed)?;
-        // This also waits for openraft's first metrics. Until then it reports term 0, which peers would believe.
+        // This also waits for openraft's first metrics. Until then it reports term 0, which peers would take for its
+        // real term.
         let is_sole_voter = is_sole_voter(&inner, id).await?;
         if is_sole_voter && !eligibility.has_lost_entries() {
-            // Nobody else can lead: there is no need to wait for a timeout.
+            // A sole voter has no competitor, so it need not wait for the election timeout.
             inner.trigger().elect().await.map_err(failed)?;
         }
         let stopped = CancellationToken::new();
@@ -222,7 +223,7 @@ fn check_log(log: &LogStore, machine: &Machine, dir: &Path) -> Result<VoteEligib
             roster: Roster::default(),
         })?;
     }
-    // After the marker, because this replaces the evidence of a copy.
+    // This overwrites the evidence that the files are a copy, so the rebuild marker must be durable first.
     log.record_syncs(dir)?;
     Ok(eligibility)
 }

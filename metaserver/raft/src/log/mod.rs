@@ -48,8 +48,8 @@ const OWNER: &[u8] = b"owner";
 const VOTE: &[u8] = b"vote";
 const PURGED: &[u8] = b"purged";
 
-/// How much of the log the state on disk no longer needs: the index after the last entry whose
-/// effects a completed flush holds. The log is never purged beyond it.
+/// The index after the last entry that a completed flush of the state covers. The log on disk is never purged beyond
+/// it, because a restart must replay all later entries.
 #[derive(Debug, Default)]
 pub(crate) struct Flushed {
     next: AtomicU64,
@@ -58,7 +58,7 @@ pub(crate) struct Flushed {
 }
 
 impl Flushed {
-    /// A flush is complete that holds everything up to `last`.
+    /// Records a completed flush that covers all entries up to `last`.
     pub(crate) fn advance(&self, last: Option<LogId>) {
         self.next
             .fetch_max(last.map_or(0, |last| last.index + 1), Ordering::AcqRel);
@@ -69,12 +69,12 @@ impl Flushed {
         index < self.next.load(Ordering::Acquire)
     }
 
-    /// Returns when a flush holds the entry.
+    /// Waits until a flush covers the entry at `index`.
     async fn wait_for(&self, index: u64) {
         loop {
             let advanced = self.advanced.notified();
             tokio::pin!(advanced);
-            // Registered before the look, so that a flush in between is not missed.
+            // Register before the check, so that a flush in between is not missed.
             advanced.as_mut().enable();
             if self.holds(index) {
                 return;
@@ -112,7 +112,7 @@ impl Growth {
         }
     }
 
-    /// A snapshot begins.
+    /// Resets the count when a snapshot begins.
     pub(crate) fn restart(&self) {
         self.len.store(0, Ordering::Release);
     }
@@ -153,7 +153,7 @@ struct Ends {
     purged: Option<LogId>,
     /// The last entry, or the last purged one.
     last: Option<LogId>,
-    /// `purged` is not on disk yet: a snapshot is being taken over whose state is to be durable first.
+    /// A purge that has not been written yet, because the snapshot being installed must first be durable in the state.
     owed: Option<LogId>,
 }
 
@@ -235,7 +235,7 @@ impl LogStore {
         self.shared.ends().last
     }
 
-    /// Its end, for who does not keep it open.
+    /// A handle for reading the last log id, which does not keep the log open.
     pub(crate) fn end(&self) -> LogEnd {
         LogEnd(Arc::downgrade(&self.shared))
     }
@@ -275,13 +275,12 @@ fn db_options() -> (Options, [ColumnFamilyDescriptor; 3]) {
     db.create_if_missing(true);
     db.create_missing_column_families(true);
     db.set_paranoid_checks(true);
-    // Any checksum that does not match is an error; only a record that a crash cut short at the
-    // very end, which was therefore never acknowledged, is dropped. `AbsoluteConsistency` would
-    // refuse that too and so not start after a power cut; `PointInTime`, the default,
-    // silently drops everything after a damaged record. RocksDB does not recycle log
-    // files in this mode, because it could not tell an old record from a damaged one.
+    // Every checksum mismatch is an error. Only a torn record at the very end is dropped, which was never synced and so
+    // never acknowledged. `AbsoluteConsistency` would reject that too, and fail to start after a power cut.
+    // `PointInTime`, the default, silently drops everything after a damaged record. RocksDB does not recycle WAL files
+    // in the chosen mode, because it could not tell an old record from a damaged one.
     db.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // A log file of RocksDB that is missing or shorter than was synced is an error as well.
+    // A WAL file that is missing or shorter than its synced length is an error too.
     db.set_track_and_verify_wals_in_manifest(true);
     db.set_max_total_wal_size(512 << 20);
     db.set_max_background_jobs(2);
@@ -373,7 +372,7 @@ impl Shared {
         Ok(found)
     }
 
-    /// Purges on disk what is still owed, once the state on disk holds as much.
+    /// Writes a deferred purge, after waiting until a flush of the state covers the purged entries.
     async fn settle(&self) -> Result<(), StorageError> {
         let Some(log_id) = self.ends().owed else {
             return Ok(());
@@ -465,8 +464,9 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Result<(), StorageError> {
         let given = *self.shared.given();
-        // That the others gave theirs too is not promised to anybody: it need not be durable before the first entry of
-        // that leader, which is synced after it. Each election has two syncs less.
+        // A new vote is synced before the reply. Saving it again for the same leader only records that a majority
+        // granted it, which no other member relies on. That write becomes durable with the leader's first entry, which
+        // saves two syncs per election.
         let is_given = given.is_some_and(|given| given.leader_id == vote.leader_id);
         let durability = match is_given {
             true => Durability::WithTheNext,
@@ -497,7 +497,8 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // What follows a snapshot must not stand behind entries that do not reach it.
+        // Finish a deferred purge first. Otherwise a crash could leave a gap between the old entries and those after
+        // the snapshot.
         self.shared.settle().await?;
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         let mut len = 0;
@@ -527,7 +528,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             entries.into_iter().for_each(|entry| tail.push(entry));
         }
         self.shared.growth.add(len);
-        // After the sync, since this is what lets Raft count this copy.
+        // Only after the sync, because this callback lets Raft count this replica towards the quorum.
         callback.log_io_completed(Ok(()));
         Ok(())
     }
@@ -543,7 +544,8 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         };
         let last = before.map(|entry| entry.log_id).or(self.purged());
         let failed = |error| StorageError::from(StorageIOError::write_logs(any(error)));
-        // First the record, or a crash would leave it ahead of the log.
+        // Lower `DIR/synced` first. Otherwise a crash would leave it ahead of the log, which would look like lost
+        // entries.
         if let Some(lower) = self.shared.then_record(move |file| file.truncating(last)) {
             let lowered = self
                 .shared
@@ -570,8 +572,8 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             ends.last = ends.last.max(Some(log_id));
             ends.owed = Some(log_id);
         }
-        // A snapshot that is taken over makes openraft purge at once, beside the taking over. Then the entries stay on
-        // disk until the state holds what replaces them: at the latest until the next write.
+        // openraft purges concurrently with installing a snapshot. The entries must stay on disk until the state that
+        // replaces them is durable, so the purge is deferred. The next append or truncation completes it.
         if !self.shared.flushed.holds(log_id.index) {
             return Ok(());
         }

@@ -52,11 +52,11 @@ impl LogReader {
         (first, lock(&self.window).recent(Instant::now()).max(first))
     }
 
-    /// The payloads of one or more entries from `from` to `to` (exclusive), which the caller knows to be committed. They
-    /// are empty for the entries that concern only Raft.
+    /// The payloads of one or more entries from `from` to `to` (exclusive), which the caller knows to be committed.
+    /// They are empty for the entries that concern only Raft.
     ///
     /// # Errors
-    /// `NotFound` if the first one has been purged; those of the log.
+    /// `NotFound` if the first one has been purged, or an error from reading the log.
     pub fn entries(&self, from: u64, to: u64) -> Result<Vec<Bytes>> {
         let log = self.log.upgrade().ok_or_else(stopping)?;
         let to = to.min(from.saturating_add(PAGE_ENTRIES_MAX));

@@ -25,7 +25,7 @@ pub(super) fn encode(entry: &LogEntry) -> Vec<u8> {
     bytes
 }
 
-/// Reads the entry at `key`; what does not match its checksum or place is damaged.
+/// Decodes the entry stored at `key`. A wrong checksum or index is reported as damage.
 pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Result<LogEntry> {
     let Ok(place) = <[u8; 8]>::try_from(key) else {
         return Err(damaged(format!("invalid key of {} bytes", key.len())));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_and_another_place_are_refused() {
+    fn a_flipped_bit_or_wrong_index_is_refused() {
         let bytes = encode(&entry(7));
         assert_eq!(decode(&key(7), &bytes).unwrap(), entry(7));
         assert!(decode(&key(8), &bytes).is_err());

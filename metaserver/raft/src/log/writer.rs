@@ -38,7 +38,7 @@ pub(super) enum Change {
 pub(super) enum Durability {
     /// Before the writer answers.
     Now,
-    /// With the next change that is. They survive the end of the process at once.
+    /// With the next synced write. Until then the change survives a process crash, but not a power cut.
     WithTheNext,
 }
 
@@ -73,7 +73,8 @@ impl Writer {
         })
     }
 
-    /// Returns when the changes are as durable as they are to be; changes of earlier calls are so before.
+    /// Returns when the changes have the requested durability. Writes are ordered, so all earlier changes then have it
+    /// too.
     pub(super) async fn write(&self, changes: Vec<Change>, durability: Durability) -> Result<()> {
         let gone = || Error::new(Code::Stopping, "the Raft log is closed");
         let (done, written) = oneshot::channel();
@@ -120,13 +121,13 @@ fn run(db: &DB, name: &str, fatal: &Fatal, waiting: &Receiver<Job>, times: &Sync
         group.extend(waiting.try_iter());
         let result = write(db, name, &mut group, times);
         if let Err(error) = &result {
-            // What the disk holds now is not known, and the next sync may succeed without
-            // having written it: nothing may be answered from here on.
+            // After a failed write the disk's contents are unknown, and a later sync may succeed without writing the
+            // lost data. So the writer must acknowledge nothing more.
             fatal(error);
         }
         let failed = result.is_err();
         for job in group {
-            // A caller that went away does not need the answer.
+            // The caller may have stopped waiting.
             job.done.send(result.clone()).ok();
         }
         if failed {

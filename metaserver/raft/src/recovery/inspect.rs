@@ -1,4 +1,4 @@
-//! Checks the files of a metaserver without changing them: checksums, missing files, and whether log and state meet.
+//! Checks the files of a metaserver without changing them: checksums, missing files, and gaps between log and state.
 
 use crate::log::{SYNCED, StoredLog, Synced};
 use crate::machine::read_applied;
@@ -133,7 +133,7 @@ impl Inspection<'_> {
     }
 }
 
-/// Checks that log and state meet: nothing may be missing at the end of either.
+/// Checks that the state reaches the start of the log, and that the log or a snapshot reaches the state.
 pub(crate) fn check_ends(
     (purged, last): (Option<LogId>, Option<LogId>),
     applied: Option<LogId>,
@@ -143,7 +143,7 @@ pub(crate) fn check_ends(
         let text = format!("{what}, so this metaserver must not vote");
         Err(Error::new(Code::ChecksumMismatch, text))
     };
-    // The log is purged only up to what a flush of the state holds.
+    // The log is purged only up to the last flush of the state.
     if applied < purged {
         return lost(format!(
             "the state ends at {}, but the Raft log starts after {}: part of the state was lost",
@@ -151,8 +151,8 @@ pub(crate) fn check_ends(
             named(purged)
         ));
     }
-    // The log is synced before anything of it is applied. Installing a snapshot replaces the state first, but then
-    // the snapshot holds as much as the state.
+    // An entry is synced before it is applied, so the state can be ahead of the log only after installing a snapshot.
+    // That snapshot then covers the state.
     if last < applied && snapshot < applied {
         return lost(format!(
             "the Raft log ends at {}, but the state ends at {}: part of the log was lost",

@@ -32,7 +32,7 @@ pub struct Rebuilder {
     shard: ShardId,
     /// The newest known members.
     roster: Roster,
-    /// Everyone who is or was a member.
+    /// The addresses of all current and former members.
     contacts: BTreeMap<ServerId, String>,
 }
 
@@ -83,7 +83,7 @@ impl Rebuilder {
             roster: self.roster,
         };
         blocking(|| {
-            // The marker comes first: whatever a crash leaves of the files must not vote.
+            // Write the marker first, so that this member cannot vote with the partial files that a crash may leave.
             rebuild.store(&self.dir)?;
             set_aside(&self.dir)
         })

@@ -31,7 +31,7 @@ pub struct Replayed {
 /// `dir` must be a scratch copy: its log and snapshots are opened for writing.
 ///
 /// # Errors
-/// `ChecksumMismatch` if the log is damaged or does not meet the state; `NotFound` if it is empty.
+/// `ChecksumMismatch` if the log is damaged or does not continue the state; `NotFound` if it is empty.
 pub fn replay(dir: &Path, kv: Arc<dyn Kv>, apply: Arc<dyn Apply>) -> Result<Replayed> {
     let path = dir.join("log");
     let empty = || Error::new(Code::NotFound, "the metaserver's Raft log is empty");

@@ -50,7 +50,7 @@ impl Roster {
         let snapshot = snapshot::newest(&dir.join("snapshots")).ok().flatten();
         let in_snapshot = snapshot.map(|(meta, _)| Roster::of(&meta.last_membership));
         let stored = [in_file, in_state(), in_snapshot].into_iter().flatten();
-        // An older one may predate this metaserver's invitation.
+        // An older roster may predate this metaserver's addition to the group.
         let stored = stored.filter(|roster| roster.contains(own));
         if let Some(roster) = stored.max_by_key(|roster| roster.at) {
             return roster;

@@ -117,7 +117,8 @@ impl Appender {
             tokio::select! {
                 biased;
                 answer = &mut in_flight.response => break answer,
-                // Success proves that the member has the log up to `before`. Any failure also meets the entries.
+                // Success proves that the member has the log up to `before`. Failures are ignored, because they affect
+                // the append too.
                 answer = heartbeat => if matches!(answer, Ok(Response::Success)) && before.is_some() {
                     return Ok(Response::PartialSuccess(before));
                 },

@@ -203,7 +203,7 @@ impl Link {
 pub(crate) struct Members {
     network: Network,
     shard: ShardId,
-    /// Who asks.
+    /// This member's id.
     own: NodeId,
     acknowledged: Arc<Acknowledged>,
 }
@@ -290,7 +290,7 @@ pub(crate) fn unexpected_reply() -> Error {
     Error::malformed("a metaserver sent an unexpected reply")
 }
 
-/// Cuts entries so that they fit one request; the last one that is left, if others are not.
+/// Truncates the entries to fit one request. If any were dropped, returns the id of the last one kept.
 fn cut(request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
     let mut len = 0;
     let fitting = request.entries.iter().take_while(|entry| {
@@ -325,7 +325,8 @@ impl RaftNetwork<Types> for Member {
                 self.acknowledged.note_commit(self.node, leader, commit);
                 return Ok(AppendEntriesResponse::Success);
             }
-            // Not an older index, which a follower with a new log would take for proof that it has caught up.
+            // Send no index rather than an older one, which a follower with a new log would take as proof that it has
+            // caught up.
             Pace::Withhold => request.leader_commit = None,
             Pace::Announce | Pace::CatchUp => {}
         }
@@ -343,11 +344,11 @@ impl RaftNetwork<Types> for Member {
             (Ok(AppendEntriesResponse::Success), Some(last)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
             }
-            // openraft takes it for impossible that an entry is lost after it was acknowledged, and ends the process.
-            // (Its feature `loosen-follower-log-revert` forgets the acknowledgement without sorting the members anew, and
-            // then may count the one that lost it, of five members, for what it never had.) The next leader begins with no
-            // acknowledgements: so this one stops to lead, as if the other had asked for its vote. (Which it does not: it
-            // stands for nothing before its log has caught up.)
+            // The follower has lost an entry that it acknowledged. openraft assumes that this cannot happen, and ends
+            // the process. Its feature `loosen-follower-log-revert` is unsafe: it drops the acknowledgement without
+            // sorting the members again, and in a group of five may then count that follower for entries that it never
+            // had. A new leader starts without acknowledgements, so this one steps down by reporting a higher vote in
+            // the follower's name. The follower itself does not campaign until its log has caught up.
             (Ok(AppendEntriesResponse::Conflict), _)
                 if self.acknowledged.is_lost(self.node, leader, before) =>
             {
@@ -439,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_cut_to_what_one_request_carries_and_one_always_goes() {
+    fn an_append_is_cut_to_the_size_limit_but_keeps_one_entry() {
         let large = APPEND_LEN_MAX / 2;
         for (lens, left) in [
             (vec![], 0),

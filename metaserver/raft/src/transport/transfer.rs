@@ -38,7 +38,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(15);
 const INSTALLED_WITHIN: Duration = Duration::from_secs(1_800);
 const INSTALLED_LEN_PER_SECOND: u64 = 4 << 20;
 
-/// Space that a received snapshot leaves free: the Raft log beside it must never meet a full disk.
+/// The space that a received snapshot must leave free, so that the Raft log on the same disk does not run out.
 const SPARE_LEN: u64 = 256 << 20;
 
 async fn moving<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
@@ -54,10 +54,11 @@ async fn moving<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
         .unwrap_or_else(stalled)
 }
 
-/// Sends a snapshot and returns the receiver's vote once it is installed there. Dropping the future ends it.
+/// Sends a snapshot, and returns the receiver's vote once it is installed there. Dropping the future aborts the
+/// transfer.
 ///
 /// # Errors
-/// Those of the disk and the stream; the receiver's refusal.
+/// A disk or stream error, or the receiver's refusal.
 pub(crate) async fn send(
     (send, recv): (SendStream, RecvStream),
     shard: ShardId,
@@ -109,7 +110,7 @@ async fn await_answer<T>(
         answer = &mut answer => answer,
         sent = sent => match sent {
             Ok(()) => tokio::time::timeout(install, answer).await.unwrap_or_else(late),
-            // The reason may be on its way.
+            // The receiver's refusal may still arrive, and explains the failure better.
             Err(error) => match tokio::time::timeout(Duration::from_secs(1), answer).await {
                 Ok(Err(reason)) if reason.code != Code::Disconnected => Err(reason),
                 _ => Err(error),
@@ -161,13 +162,13 @@ async fn send_file(writer: &mut BulkWriter, path: &Path, head: FileHead) -> Resu
 /// one, whose sender has either abandoned it or lost the leadership and may be partitioned.
 #[derive(Default)]
 pub(crate) struct Arrivals {
-    /// The number of the latest.
+    /// The sequence number of the latest transfer.
     latest: watch::Sender<u64>,
     turn: Mutex<()>,
 }
 
 impl Arrivals {
-    /// Ends the one that is on its way, if there is one, and waits until it is gone.
+    /// Aborts the running transfer, if any, and waits until it has ended.
     pub(crate) async fn begin(&self) -> Turn<'_> {
         let mut number = 0;
         self.latest.send_modify(|latest| {
@@ -199,7 +200,7 @@ impl Turn<'_> {
     /// Writes all files of a snapshot, as [`Arriving::receive`] does.
     ///
     /// # Errors
-    /// Those of it; `Overloaded` when a later snapshot takes its place.
+    /// Its errors, and `Overloaded` when a later snapshot takes its place.
     pub(crate) async fn receive(
         &mut self,
         arriving: &mut Arriving,
@@ -221,15 +222,15 @@ impl Turn<'_> {
 pub(crate) struct Arriving {
     writer: BulkWriter,
     reader: BulkReader,
-    /// What is said of it.
+    /// The snapshot's header.
     pub(crate) head: SnapshotHead,
 }
 
 impl Arriving {
-    /// Reads what comes before the files.
+    /// Reads the header.
     ///
     /// # Errors
-    /// `Malformed`; those of the stream.
+    /// `Malformed`, or a stream error.
     pub(crate) async fn begin(send: SendStream, recv: RecvStream) -> Result<Arriving> {
         let (writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
         let head = moving(reader.read_message::<SnapshotHead>("a snapshot header")).await?;
@@ -251,8 +252,8 @@ impl Arriving {
     /// Writes all files into the directory of `to`, durably.
     ///
     /// # Errors
-    /// `DamagedOnTheWay` for a wrong CRC, `Malformed` for other files than were announced, `DiskFull`; those
-    /// of disk and stream.
+    /// `DamagedOnTheWay` for a wrong CRC, `Malformed` if the files do not match the header, `DiskFull`, or a disk or
+    /// stream error.
     async fn receive(&mut self, to: &SnapshotCopy) -> Result<()> {
         let dir = to.copy_dir();
         check_space(&dir, self.head.len)?;
@@ -284,7 +285,7 @@ impl Arriving {
 
     async fn receive_file(&mut self, path: &Path, len: u64) -> Result<()> {
         let failed = |error| io_error(path, "cannot be written", error);
-        // Refused if it is there: two files of one name.
+        // `create_new` rejects a duplicate file name.
         let mut file = File::create_new(path).map_err(failed)?;
         let mut left = len;
         let mut crc = Crc::default();
@@ -311,11 +312,11 @@ impl Arriving {
             let text = format!("snapshot file {name} arrived with a wrong checksum");
             return Err(Error::new(Code::DamagedOnTheWay, text));
         }
-        // Before it is taken over: a state that was answered for must survive a power cut.
+        // Sync before installing, because an acknowledged snapshot must survive a power cut.
         blocking(|| file.sync_all()).map_err(failed)
     }
 
-    /// Tells the sender how it ended.
+    /// Sends the result to the sender.
     pub(crate) async fn answer(mut self, answer: &SnapshotAnswer) {
         let refused = answer.is_err();
         let told = async {
@@ -332,7 +333,7 @@ impl Arriving {
     }
 }
 
-/// Whether a name is one of a plain file, and none that leads elsewhere.
+/// Whether `name` is a plain file name that cannot escape the directory.
 fn is_file_name(name: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(fits) && !name.starts_with('.')
@@ -342,7 +343,7 @@ fn check_space(dir: &Path, len: u64) -> Result<()> {
     let room = DiskSpace::of(dir)
         .map_err(|error| io_error(dir, "cannot be checked for free space", error))?;
     let free = room.free;
-    // Twice: the state is built beside the copy when files can not be linked.
+    // Twice the length, because the files are copied into the state if they cannot be hard-linked.
     if len.saturating_mul(2).saturating_add(SPARE_LEN) <= free {
         return Ok(());
     }

@@ -21,31 +21,32 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct RaftRequest {
     /// The group.
     pub(crate) shard: ShardId,
-    /// What is asked.
+    /// The request.
     pub(crate) call: RaftCall,
 }
 
 /// The requests between members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RaftCall {
-    /// The leader's entries, or its sign of life. Reply: `Append`.
+    /// The leader's entries, or a heartbeat. Reply: `Append`.
     Append(AppendEntriesRequest<Types>),
     /// A candidate asks for a vote. Reply: `Vote`.
     Vote(VoteRequest<NodeId>),
-    /// Who is in the group, as far as the one who is asked knows. Reply: `Members`.
+    /// Asks for the receiver's view of the membership. Reply: `Members`.
     Members,
-    /// How far it is. Reply: `Standing`.
+    /// Asks for the receiver's Raft progress. Reply: `Standing`.
     Standing,
     /// The caller has moved to this address. Only the leader records it in the log. Reply: `Done`.
     Moved(String),
-    /// Whether it would vote for the asker: without that nobody asks for votes. Reply: `WouldVote`.
+    /// A pre-vote: asks whether the receiver would vote for the caller, before the caller campaigns. Reply:
+    /// `WouldVote`.
     WouldVote {
-        /// Where the asker's log ends.
+        /// The last entry of the caller's log.
         end: Option<LogId>,
-        /// A leader whose machine has told the asker that it does not run.
+        /// A leader that the caller knows to be dead, because its host reported a closed port.
         gone: Option<NodeId>,
     },
-    /// Its condition, and what it knows about the caller's log. Reply: `Report`.
+    /// Asks for the receiver's condition and its knowledge of the caller's log. Reply: `Report`.
     Report,
     /// The caller led with this vote, and has stepped down in favour of the receiver. Reply: `Done`.
     TakeOver(Vote<NodeId>),
@@ -75,7 +76,7 @@ pub(crate) enum RaftReply {
     Members {
         /// The index of the entry with these members.
         at: Option<u64>,
-        /// All of them.
+        /// The voters and learners.
         members: Vec<ServerId>,
     },
     /// To `Standing`.
@@ -97,7 +98,7 @@ pub(crate) struct SnapshotHead {
     pub(crate) shard: ShardId,
     /// The leader's vote.
     pub(crate) vote: Vote<NodeId>,
-    /// What the snapshot holds.
+    /// The snapshot's last entry and membership.
     pub(crate) meta: SnapshotMeta,
     /// How many files follow.
     pub(crate) files: u32,
@@ -110,7 +111,7 @@ pub(crate) struct SnapshotHead {
 pub(crate) struct FileHead {
     /// Its name.
     pub(crate) name: String,
-    /// Its bytes.
+    /// Its length in bytes.
     pub(crate) len: u64,
 }
 
