@@ -98,8 +98,14 @@ async fn a_reader_notices_soon_that_the_server_is_gone_after_its_reply() {
     let quic = quic.unwrap();
     let mut stream = quic.read(&peer, read).await.unwrap();
     drop(stop);
-    let next = tokio::time::timeout(Duration::from_secs(4), stream.frames.next());
+    let next = tokio::time::timeout(Duration::from_secs(60), stream.frames.next());
     let error = next.await.expect("it is given up").unwrap_err();
     let gone = matches!(error.code, Code::Unreachable | Code::Disconnected);
     assert!(gone, "{error}");
+    // The liveness check reports these, and the connection's idle timeout does not.
+    let causes = ["nothing is listening", "has not responded for"];
+    assert!(
+        causes.iter().any(|cause| error.text.contains(*cause)),
+        "{error}"
+    );
 }

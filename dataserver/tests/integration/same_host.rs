@@ -5,9 +5,7 @@ use crate::harness::{Cluster, POOL, assert_code, capability, pattern};
 use bytes::Bytes;
 use quarry_common::checksum::{Crc, blocks};
 use quarry_common::ids::{ChunkId, DiskId};
-use quarry_common::limits::{
-    REDEEM_WAIT, REDEEMED_AT_ONCE_MAX, SMALL_CHUNK_LEN_MAX, TICKET_LIFE, TICKETS_MAX,
-};
+use quarry_common::limits::{REDEEMED_AT_ONCE_MAX, SMALL_CHUNK_LEN_MAX, TICKET_LIFE, TICKETS_MAX};
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::data::ticket::{FileTicket, Secret, socket_name};
 use quarry_common::wire::data::{DataReply, DataRequest};
@@ -283,7 +281,6 @@ async fn callers_without_a_ticket_are_disconnected_and_do_not_affect_others() {
     client.write(chunk, &data).await.unwrap();
     let socket = ticket(&client, 1, chunk).await.socket;
     // Fill every connection slot with a caller that sends nothing or only part of a secret.
-    let begun = Instant::now();
     let mut silent: Vec<UnixStream> = (0..REDEEMED_AT_ONCE_MAX).map(|_| call(&socket)).collect();
     for (at, stream) in silent.iter_mut().enumerate() {
         stream.write_all(&[7; 15][..at % 16]).unwrap();
@@ -294,13 +291,13 @@ async fn callers_without_a_ticket_are_disconnected_and_do_not_affect_others() {
     let closed = tokio::task::spawn_blocking(move || {
         for mut stream in silent {
             // Closing a socket with unread bytes resets it.
-            let said = stream.read(&mut [0; 64]).unwrap_or(0);
-            assert_eq!(said, 0, "unexpected reply");
+            match stream.read(&mut [0; 64]) {
+                Ok(len) => assert_eq!(len, 0, "unexpected reply"),
+                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset),
+            }
         }
     });
     closed.await.unwrap();
-    let took = begun.elapsed();
-    assert!(took < REDEEM_WAIT * 5, "{took:?}");
     // Garbage of all lengths, and calls that end at once.
     let noise = tokio::task::spawn_blocking(move || {
         for len in [0, 1, 15, 16, 17, 100, 5_000, 100_000] {

@@ -34,7 +34,7 @@ pub const POOL: PoolId = PoolId(1);
 /// The size of each disk.
 pub const DISK_LEN: u64 = 1 << 40;
 
-const WAIT: Duration = Duration::from_secs(5);
+const WAIT: Duration = Duration::from_secs(60);
 
 /// A metaserver, and a client of it.
 pub struct Cluster {

@@ -55,7 +55,8 @@ async fn a_slow_replica_does_not_hold_up_a_reader() {
     publish(&client, b"/file", &content(10_000)).await.unwrap();
     let slow = (1..=2).map(|disk| (DiskId(disk), Duration::from_secs(3)));
     fake.state().faults.slow = slow.collect();
-    let begun = Instant::now();
+    tokio::time::pause();
+    let begun = tokio::time::Instant::now();
     assert!(read(&client, b"/file").await.unwrap() == content(10_000));
     assert!(
         begun.elapsed() < Duration::from_millis(2_500),

@@ -108,7 +108,7 @@ async fn a_mutation_that_was_refused_each_time_is_known_not_to_be_done() {
     assert_eq!(error.code, Code::UnknownOutcome, "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_waits_for_others_goes_on_when_they_have_their_answers() {
     let fake = Fake::new(3);
     let client = fake.client().await;

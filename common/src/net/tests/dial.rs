@@ -101,7 +101,12 @@ async fn the_last_good_address_is_used_while_dns_fails_or_hangs() {
             }
         })
         .await;
-        soon(dial.anew(&meta(1), &address)).await.unwrap();
+        // Less than the 12 s for which only a first lookup is awaited.
+        let limit = Duration::from_secs(10);
+        timeout(limit, dial.anew(&meta(1), &address))
+            .await
+            .unwrap()
+            .unwrap();
     }
     dns.hang(false);
 }

@@ -103,7 +103,8 @@ async fn echo(request: Bytes) -> Bytes {
     request
 }
 
-const SOON: Duration = Duration::from_secs(5);
+/// A guard against hanging. It exceeds the transport's own timeouts, so tests rule those out by the error.
+const SOON: Duration = Duration::from_secs(60);
 
 async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(SOON, future)

@@ -55,25 +55,23 @@ async fn a_failure_is_remembered_for_a_moment_and_for_its_address_only() {
     let wrong = silent.local_addr().unwrap();
     let peers = Peers::new(client());
     let begun = Instant::now();
+    let error = peers.get(&meta(1), wrong).await.unwrap_err();
+    assert!(
+        error.text.contains("has not answered within 1000 ms"),
+        "{error}"
+    );
     let error = loop {
-        let asked = Instant::now();
         let error = peers.get(&meta(1), wrong).await.unwrap_err();
         assert_eq!(error.code, Code::Unreachable);
-        assert!(
-            asked.elapsed() < CONNECT_TIMEOUT / 2,
-            "the caller waited too long"
-        );
         // Wait for the attempt's own error, as opposed to the caller's one-second timeout.
         if error.to_string().contains("no answer within 5 s") {
             break error;
         }
-        assert!(begun.elapsed() < CONNECT_TIMEOUT * 2, "{error}");
+        assert!(begun.elapsed() < SOON, "{error}");
     };
-    // The cached error is returned immediately, whereas a new attempt would block.
-    let asked = Instant::now();
+    // The cached error is returned, whereas a new attempt would end in the caller's timeout.
     let again = peers.get(&meta(1), wrong).await.unwrap_err();
     assert_eq!(again.to_string(), error.to_string());
-    assert!(asked.elapsed() < Duration::from_millis(500));
     soon(peers.get(&meta(1), good)).await.unwrap();
 }
 
@@ -119,7 +117,10 @@ async fn a_slow_handshake_continues_for_later_callers() {
     let begun = Instant::now();
     let error = peers.get(&meta(1), address).await.unwrap_err();
     assert_eq!(error.code, Code::Unreachable);
-    assert!(begun.elapsed() < Duration::from_millis(1_500), "{begun:?}");
+    assert!(
+        error.text.contains("has not answered within 1000 ms"),
+        "{error}"
+    );
     open.store(true, Ordering::Release);
     while peers.get(&meta(1), address).await.is_err() {
         assert!(begun.elapsed() < CONNECT_TIMEOUT, "handshake restarted");

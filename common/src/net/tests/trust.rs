@@ -58,6 +58,7 @@ async fn peers_of_one_cluster_know_each_other_by_name() {
     drop(ours);
     let error = soon(theirs.closed()).await;
     assert_eq!(error.code, Code::Disconnected);
+    assert!(!error.text.contains("timed out"), "{error}");
     assert!(theirs.is_closed());
 }
 
@@ -256,10 +257,9 @@ async fn a_closed_port_is_detected_immediately() {
     };
     // The socket closes a moment later, when the endpoint's driver ends.
     tokio::time::sleep(Duration::from_millis(50)).await;
-    let begun = std::time::Instant::now();
     let error = client().connect(address, &meta(1)).await.unwrap_err();
     assert_eq!(error.code, Code::Unreachable);
-    assert!(begun.elapsed() < Duration::from_secs(2), "{error}");
+    assert!(error.text.contains("nothing is listening"), "{error}");
     assert!(error.text.contains(&address.to_string()), "{error}");
 }
 
@@ -333,8 +333,7 @@ async fn a_closed_port_is_detected_even_if_the_first_probe_is_unanswered() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         drop(deaf);
     });
-    let began = std::time::Instant::now();
     let error = client().connect(address, &meta(1)).await.unwrap_err();
     assert_eq!(error.code, Code::Unreachable, "{error}");
-    assert!(began.elapsed() < Duration::from_secs(3), "{error}");
+    assert!(error.text.contains("nothing is listening"), "{error}");
 }

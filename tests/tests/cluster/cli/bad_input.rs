@@ -482,9 +482,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
         let address = config["advertise"].as_str().context("an address")?;
         file.metaservers[0].address = address.to_owned();
         file.save(&wrong)?;
-        let begun = Instant::now();
         fails(client(&wrong), &[said, "use a client file", address])?;
-        ensure!(begun.elapsed() < Duration::from_secs(5), "it waited");
     }
     for (when, said) in [("+400d", "expired"), ("-400d", "becomes valid only in")] {
         let mut late = Command::new("faketime");

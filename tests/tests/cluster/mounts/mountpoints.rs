@@ -10,10 +10,6 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
-
-/// What is wrong is told sooner than this.
-const SOON: Duration = Duration::from_secs(2);
 
 fn line_of(place: &Path) -> Result<Option<String>> {
     let mounts = fs::read_to_string("/proc/mounts")?;
@@ -231,7 +227,7 @@ pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Each quickly and with what to do.
+/// Each error names its own cause, rather than a timeout, and what to do.
 pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
     let path = |name: &str| {
         scratch
@@ -265,14 +261,8 @@ pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
         (vec!["umount", &place], "nothing is mounted there"),
         (vec!["umount", "/proc"], "use umount(8)"),
     ] {
-        let begun = Instant::now();
         let said = dev.refused(&args)?;
         ensure!(said.contains(wanted), "{args:?}: {said}");
-        ensure!(
-            begun.elapsed() < SOON,
-            "{args:?}: after {:?}",
-            begun.elapsed()
-        );
     }
     // It is in use: told, and out of sight if that is wanted.
     let file = fs::File::create(second.at("open"))?;

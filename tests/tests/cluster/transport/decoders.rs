@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use quarry_tests::decoders::{self, Decoder};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeSet;
 use std::fs;
 use std::iter;
@@ -18,7 +19,7 @@ const INPUTS: u64 = 200_000;
 /// Decoders that are fed at the same time.
 const THREADS: usize = 2;
 
-/// The longest that one decoding may take.
+/// The most CPU time that one decoding may take.
 const SLOW: Duration = Duration::from_secs(1);
 
 /// Bytes at which encodings turn: tags of variable-length numbers, signs, ends.
@@ -55,6 +56,12 @@ fn mutated(samples: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     bytes
 }
 
+/// The CPU time that this thread has used.
+fn cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// Feeds `inputs` mutated samples to one decoder and returns how many it accepted.
 fn feed(decoder: &Decoder, inputs: u64) -> Result<u64> {
     for sample in &decoder.samples {
@@ -73,12 +80,17 @@ fn feed(decoder: &Decoder, inputs: u64) -> Result<u64> {
         let accepts = accepts
             .ok()
             .with_context(|| format!("{} panics at {bytes:02x?}", decoder.name))?;
-        ensure!(
-            begun.elapsed() < SLOW,
-            "{} takes {:?} for {bytes:02x?}",
-            decoder.name,
-            begun.elapsed()
-        );
+        // Reading the CPU clock is a system call, so only an input that seems slow is measured with it.
+        if begun.elapsed() >= SLOW {
+            let before = cpu_time();
+            std::hint::black_box(decoder.accepts(&bytes));
+            let took = cpu_time().saturating_sub(before);
+            ensure!(
+                took < SLOW,
+                "{} takes {took:?} for {bytes:02x?}",
+                decoder.name
+            );
+        }
         accepted += u64::from(accepts);
     }
     Ok(accepted)

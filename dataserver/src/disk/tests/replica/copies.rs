@@ -235,7 +235,7 @@ async fn a_copy_on_a_hung_disk_does_not_block_the_runtime() {
         let went_on = Arc::clone(&went_on);
         std::thread::spawn(move || {
             let began = Instant::now();
-            while !went_on.load(Ordering::Acquire) && began.elapsed() < Duration::from_secs(5) {
+            while !went_on.load(Ordering::Acquire) && began.elapsed() < Duration::from_secs(60) {
                 std::thread::sleep(Duration::from_millis(5));
             }
             let in_time = went_on.load(Ordering::Acquire);

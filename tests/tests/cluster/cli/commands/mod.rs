@@ -51,12 +51,15 @@ fn json(dev: &Dev, args: &[&str]) -> Result<serde_json::Value> {
     Ok(serde_json::from_str(&said(dev, args)?)?)
 }
 
-/// Sends SIGINT, as Ctrl-C does, and returns the exit code and how long the end took.
-fn interrupt(child: &mut std::process::Child) -> Result<(Option<i32>, Duration)> {
+/// Sends SIGINT, as Ctrl-C does, and returns the exit code.
+fn interrupt(child: &mut std::process::Child) -> Result<Option<i32>> {
     let pid = rustix::process::Pid::from_raw(child.id() as i32).context("a process")?;
     let begun = Instant::now();
     rustix::process::kill_process(pid, rustix::process::Signal::INT)?;
-    Ok((child.wait()?.code(), begun.elapsed()))
+    let code = child.wait()?.code();
+    let took = begun.elapsed();
+    ensure!(took < Duration::from_secs(60), "{code:?} after {took:?}");
+    Ok(code)
 }
 
 // Where a scenario has several steps, the later ones use the files of the earlier ones.
@@ -231,7 +234,7 @@ fn an_interrupted_append_tells_what_stays(dev: &Dev) -> Result<()> {
     }
     // The cluster has it before the command hears of that.
     std::thread::sleep(Duration::from_secs(2));
-    let (code, _) = interrupt(&mut append)?;
+    let code = interrupt(&mut append)?;
     drop(input);
     let told = std::io::read_to_string(append.stderr.context("a pipe was asked for")?)?;
     let what = "stopped after appending 16777216 bytes, which remain in the file: interrupted";
@@ -366,9 +369,8 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut input = put.stdin.take().context("a pipe was asked for")?;
     (0..12).try_for_each(|_| input.write_all(&random))?;
-    let (code, took) = interrupt(&mut put)?;
+    let code = interrupt(&mut put)?;
     ensure!(code == Some(130), "{code:?}");
-    ensure!(took < Duration::from_secs(5), "{took:?}");
     drop(input);
     let mut told = String::new();
     let mut errors = put.stderr.take().context("a pipe was asked for")?;
@@ -392,8 +394,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     while fs::read_dir(&back)?.next().is_none() && get.try_wait()?.is_none() {
         ensure!(begun.elapsed() < Duration::from_secs(30), "nothing arrives");
     }
-    let (code, took) = interrupt(&mut get)?;
-    ensure!(took < Duration::from_secs(5), "{took:?}");
+    let code = interrupt(&mut get)?;
     for entry in fs::read_dir(&back)? {
         let entry = entry?;
         // What is there under its name is whole; it may have been done by then.
@@ -420,15 +421,12 @@ fn an_unreachable_cluster_is_reported_and_ctrl_c_ends_the_wait() -> Result<()> {
         .spawn()?;
     std::thread::sleep(Duration::from_secs(1));
     ensure!(waiting.try_wait()?.is_none(), "it gave up at once");
-    let (code, took) = interrupt(&mut waiting)?;
+    let code = interrupt(&mut waiting)?;
     let mut told = String::new();
     let mut errors = waiting.stderr.take().context("a pipe was asked for")?;
     errors.read_to_string(&mut told)?;
     ensure!(told.ends_with("quarry: ls: interrupted\n"), "{told}");
-    ensure!(
-        code == Some(130) && took < Duration::from_secs(1),
-        "{code:?} after {took:?}"
-    );
+    ensure!(code == Some(130), "{code:?}");
 
     let begun = Instant::now();
     let refused = dev.refused(["ls", "/"])?;
