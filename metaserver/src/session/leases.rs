@@ -195,8 +195,10 @@ impl Leases {
         }
     }
 
-    /// Extends all leases by the length of a pause of this process, during which clients could not renew.
+    /// Extends all leases by the length of a pause of this process, during which clients could not renew. They
+    /// could not report their open files either, so the pause does not count as time that this metaserver has led.
     pub fn handle_standstill(&mut self, lasted: Duration) {
+        self.since += lasted;
         for lease in self.sessions.values_mut() {
             lease.renewed_at += lasted;
         }
@@ -284,6 +286,15 @@ mod tests {
             .handle_renewal(SessionId(1), vec![InodeId(7)], later)
             .unwrap();
         assert_eq!(leases.held(later), Some(HashSet::from([InodeId(7)])));
+    }
+
+    #[test]
+    fn a_paused_new_leader_still_waits_for_the_reports_of_open_files() {
+        let start = Instant::now();
+        let mut leases = Leases::new([(SessionId(1), ONE)], start);
+        leases.handle_standstill(SESSION_LEASE * 2);
+        assert_eq!(leases.held(start + SESSION_LEASE * 3), None);
+        assert!(leases.held(start + SESSION_LEASE * 4).is_some());
     }
 
     #[test]
