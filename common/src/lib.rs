@@ -33,4 +33,6 @@ pub use values::{counter, duration, retention, size, time, typed};
 pub use deprecated::given_file;
 pub use error::{Code, Error, Kind, Result};
 #[doc(hidden)]
-pub use {local::encryption, local::mounts, posix::byte_path, runtime::memory, runtime::sync};
+pub use runtime::{memory, sync, test_hooks};
+#[doc(hidden)]
+pub use {local::encryption, local::mounts, posix::byte_path};

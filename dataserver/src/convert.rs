@@ -1,17 +1,18 @@
 //! Stores a replicated chunk as a new, erasure-coded chunk, when the leader asks for it.
 //!
-//! The leader deletes the replicas on the strength of the reply. So the worker checks what it read against the
+//! The leader relies on the reply to delete the replicas. The dataserver therefore checks the source data against the
 //! committed CRC, and then reads every fragment back from its disk and checks those against that CRC too.
 
 use crate::fragment::{self, GroupSource};
+use crate::merge;
 use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::membership::check_epoch;
-use crate::{fault_point, merge};
 use quarry_common::checksum::{self, Crc};
 use quarry_common::erasure::{self, Fragment, Scheme};
 use quarry_common::ids::DiskId;
 use quarry_common::task;
+use quarry_common::test_hooks;
 use quarry_common::token::fragment::{FragmentReceipt, SignedFragment};
 use quarry_common::token::{Capability, DurableFragment};
 use quarry_common::wire::data::fragment::ConvertChunk;
@@ -45,9 +46,9 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: ConvertChunk) -> R
     }
 
     let fragments = encode(node, &wanted, scheme).await?;
-    fault_point::hold("convert-encoded").await;
+    test_hooks::hold("convert-encoded").await;
     let receipt = distribute(node, &wanted, scheme, &members, fragments).await?;
-    fault_point::hold("convert-stored").await;
+    test_hooks::hold("convert-stored").await;
 
     let capability = wanted.capabilities.iter().find(|of| of.pool == pool);
     let capability = capability.map_or_else(|| Capability::none(pool, chunk), Capability::clone);
@@ -58,7 +59,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: ConvertChunk) -> R
         let text = "the disks returned other fragments than they signed for";
         return Err(Error::new(Code::ChecksumMismatch, text));
     }
-    fault_point::hold("convert-verified").await;
+    test_hooks::hold("convert-verified").await;
     Ok(DataReply::Converted(receipt))
 }
 
@@ -79,7 +80,7 @@ async fn encode(node: &Arc<Node>, wanted: &ConvertChunk, scheme: Scheme) -> Resu
         let text = "its replicas do not have the committed CRC: run 'quarry fsck'";
         return Err(Error::new(Code::ChecksumMismatch, text));
     }
-    if fault_point::is_armed("convert-wrong-parity")
+    if test_hooks::is_armed("convert-wrong-parity")
         && let Some(parity) = encoded.fragments.last_mut()
     {
         flip_a_bit(parity, scheme.fragment_len(wanted.len));
@@ -118,7 +119,7 @@ async fn distribute(
             crc,
         };
         storing.spawn(async move {
-            fault_point::hold("convert-storing").await;
+            test_hooks::hold("convert-storing").await;
             let stored = fragment::store(&node, disk, durable, &fragment).await;
             stored.map(|mac| (index.position(), SignedFragment { crc, mac }))
         });

@@ -10,7 +10,6 @@ pub mod config;
 mod convert;
 mod deprecated;
 pub mod disk;
-mod fault_point;
 mod fragment;
 mod gc;
 mod merge;

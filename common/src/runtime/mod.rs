@@ -8,5 +8,7 @@ pub mod read_buffers;
 pub mod sync;
 pub mod task;
 pub mod telemetry;
+#[doc(hidden)]
+pub mod test_hooks;
 pub mod trace;
 pub mod worker;

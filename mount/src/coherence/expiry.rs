@@ -8,15 +8,8 @@ use fuser::{INodeNo, InitFlags, KernelConfig, Notifier};
 use std::ffi::OsStr;
 
 /// For tests: makes a newer kernel behave like one that cannot expire dentries.
-#[cfg(debug_assertions)]
 fn emulates_old_kernel() -> bool {
-    static IS_SET: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    *IS_SET.get_or_init(|| std::env::var_os("QUARRY_TEST_NO_EXPIRE_ONLY").is_some())
-}
-
-#[cfg(not(debug_assertions))]
-fn emulates_old_kernel() -> bool {
-    false
+    quarry_common::test_hooks::value("NO_EXPIRE_ONLY").is_some()
 }
 
 /// Whether the kernel can expire dentries without removing them.

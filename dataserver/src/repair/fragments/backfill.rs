@@ -1,4 +1,4 @@
-//! Fills the positions that a disk has taken in the placement groups of erasure pools.
+//! Backfills the positions that a disk has taken in the placement groups of erasure pools.
 //!
 //! The metaservers' list of a group is complete. A conversion commits only with the signature of every member at the
 //! group's current epoch, so a chunk that is committed after the listing has its fragment on this disk already.
@@ -24,7 +24,7 @@ use tokio::task::{AbortHandle, JoinSet};
 /// An attempt at a group ends after this many failures in a row. A single chunk does not hold up the others.
 const FAILURES_MAX: usize = 8;
 
-/// Fills the positions of a disk until it is dropped. Cancel-safe: an unfinished fragment leaves nothing.
+/// Backfills the positions of a disk until it is dropped. Cancel-safe: a partial fragment is discarded.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
     let (mut schedule, mut changes) = (Schedule::default(), node.membership.changes());
@@ -115,7 +115,7 @@ async fn fill(node: &Arc<Node>, disk: &Disk, metaservers: Metaservers, job: Job)
         tracing::info!(
             "disk {id} has backfilled {stored} fragments of placement group {pool}.{pg}"
         );
-        crate::fault_point::hold("rebuild-complete").await;
+        quarry_common::test_hooks::hold("rebuild-complete").await;
     }
     let complete = Complete {
         disk: id,

@@ -1,7 +1,8 @@
 //! Stores a fragment by copying it from another disk, or by computing it from k others.
 //!
-//! The choice is made for each frame, so the intact parts of quarantined fragments are used as well. The result takes
-//! the place of what the disk had only if it matches the CRC in the chunk's record, and has been synced and read back.
+//! The choice is made for each frame, so the intact parts of quarantined fragments are used as well. The result
+//! replaces the disk's old fragment only if it matches the CRC in the chunk's record, and has been synced and read
+//! back.
 
 use super::ExpectedFragment;
 use super::survey::{Depth, Survey};
@@ -61,7 +62,7 @@ async fn try_restore(
     *survey = Survey::default();
     survey.ask(node, wanted, inside, Depth::Full).await;
     let mut stored = store(node, disk, wanted, survey, priority).await;
-    // A disk that is out and silent will hardly come back. Any other may have what is missing.
+    // An unresponsive disk may have the missing data, so retry later, unless it is out and thus unlikely to return.
     let awaited = survey.silent.iter().find(|(disk, _)| !is_out(&map, **disk));
     if let (Err(_), Some((_, error))) = (&stored, awaited) {
         return Err(error.clone());
@@ -80,7 +81,7 @@ async fn try_restore(
     }
 }
 
-/// Whether the sources cannot supply the fragment, as opposed to a failure that may pass.
+/// Whether the sources cannot supply the fragment, as opposed to a transient failure.
 fn is_final(error: &Error) -> bool {
     error.kind() == Kind::Corrupt && error.code != Code::DiskFailed
 }
@@ -101,7 +102,7 @@ async fn store(
         failed: Mutex::default(),
     };
     let (mut at, mut crc, mut trailer) = (0, Crc::default(), None);
-    // The first frame comes before the file, which an attempt without sources then does not create.
+    // Read the first frame before creating the file, so that an attempt without sources creates none.
     let mut pieces = Box::pin(sources.read_frame(at, &mut trailer)).await?;
     let mut writer = fetch::create(node, disk, stored, fetch::BUSY_WAIT).await?;
     loop {
@@ -118,7 +119,7 @@ async fn store(
         if at >= stored.len {
             break;
         }
-        crate::fault_point::hold("rebuild-writing").await;
+        quarry_common::test_hooks::hold("rebuild-writing").await;
         pieces = Box::pin(sources.read_frame(at, &mut trailer)).await?;
     }
     if crc != stored.crc {
@@ -130,10 +131,10 @@ async fn store(
         let text = "the metaservers marked the chunk for deletion in the meantime";
         return Err(Error::new(Code::ChunkMissing, text));
     }
-    crate::fault_point::hold("rebuild-written").await;
+    quarry_common::test_hooks::hold("rebuild-written").await;
     writer.seal(stored.len, stored.crc).await?;
     node.tally.add_copied(disk.identity().disk, stored.len);
-    crate::fault_point::hold("rebuild-stored").await;
+    quarry_common::test_hooks::hold("rebuild-stored").await;
     Ok(())
 }
 

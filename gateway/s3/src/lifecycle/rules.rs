@@ -16,14 +16,9 @@ const ID_LEN_MAX: usize = 255;
 
 /// The unit of ages. Tests of a debug build can shorten it.
 pub(super) fn day() -> Duration {
-    let shortened = std::env::var("QUARRY_TEST_DAY_SECONDS")
-        .ok()
-        .filter(|_| cfg!(debug_assertions));
-    Duration::from_secs(
-        shortened
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(86_400),
-    )
+    let shortened = quarry_common::test_hooks::value("DAY_SECONDS");
+    let seconds = shortened.and_then(|text| text.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(86_400))
 }
 
 enum Expiry {

@@ -113,6 +113,6 @@ impl Host for ShardService {
 
     #[cfg(debug_assertions)]
     fn reach(&self, point: commit::FaultPoint) -> BoxFuture<'_, ()> {
-        Box::pin(super::fault_point::reach(point))
+        Box::pin(async move { quarry_common::test_hooks::hold(&point.to_string()).await })
     }
 }

@@ -13,8 +13,6 @@ pub(super) mod census;
 pub(super) mod copies;
 mod cuts;
 pub(super) mod exports;
-#[cfg(debug_assertions)]
-mod fault_point;
 mod hold;
 pub(super) mod host;
 mod members;
