@@ -23,6 +23,11 @@ impl Release {
         version: "0.2.0",
         level: 2,
     };
+    /// Release 0.3.0.
+    pub const V0_3: Release = Release {
+        version: "0.3.0",
+        level: 3,
+    };
 
     /// Its binary, which `scripts/setup/release.sh` builds.
     pub fn binary(self) -> Result<PathBuf> {
@@ -46,6 +51,7 @@ macro_rules! for_each_release {
     ($($name:ident),* $(,)?) => {
         $crate::for_each_release!(@ from_0_1 V0_1 $($name)*);
         $crate::for_each_release!(@ from_0_2 V0_2 $($name)*);
+        $crate::for_each_release!(@ from_0_3 V0_3 $($name)*);
     };
     (@ $module:ident $release:ident $($name:ident)*) => {
         mod $module {$(

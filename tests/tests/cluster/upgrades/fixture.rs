@@ -3,6 +3,7 @@
 use super::contents::{Contents, fixtures};
 use super::{CURRENT, LATEST, finalize, json, refused};
 use anyhow::{Result, ensure};
+use quarry_tests::cluster::start_and_wait;
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
@@ -46,6 +47,8 @@ impl Fixture {
             fixtures().join(format!("{}.tar.gz", release.version)),
         );
         ok(Command::new("tar").arg("-xf").arg(archive).current_dir(dir))?;
+        // The stored schedule of checkpoints names this path. `scripts/gate/isolate.sh` makes it private.
+        std::os::unix::fs::symlink(dir, "/dev/shm/fixture")?;
         let made_at: i64 = fs::read_to_string(dir.join("made-at"))?.trim().parse()?;
         let mut contents = Contents::new(quarry(), dir);
         contents.environment = clock_set_back_to(made_at + 60)?;
@@ -127,19 +130,71 @@ fn stored_quotas_are_enforced_and_stored_parity_replaces_lost_fragments() -> Res
     Ok(())
 }
 
-#[test]
-fn a_stored_checkpoint_restores_every_shard() -> Result<()> {
-    let mut fixture = Fixture::start(Release::V0_2)?;
+/// Replaces the metaserver with a restore from `source`, and compares the result with the manifest.
+fn restore_and_verify(fixture: &mut Fixture, source: &[&str]) -> Result<()> {
     let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
     cluster.kill("metaserver-1")?;
     fs::remove_dir_all(cluster.folder("metaserver-1"))?;
-    let mut restore = contents.quarry(&["metaserver", "restore", "checkpoints"]);
-    restore.args(["--address", "127.0.0.1:7410", "--out"]);
+    let mut restore = contents.quarry(&["metaserver", "restore"]);
+    restore
+        .args(source)
+        .args(["--address", "127.0.0.1:7410", "--out"]);
     ok(restore.arg(cluster.folder("metaserver-1")))?;
     cluster.start("metaserver-1")?;
     cluster.ok(["metaserver", "restore-status", "--wait"])?;
     cluster.ok(["metaserver", "confirm-restore"])?;
     contents.verify()
+}
+
+#[test]
+fn a_stored_checkpoint_restores_every_shard() -> Result<()> {
+    restore_and_verify(&mut Fixture::start(Release::V0_2)?, &["checkpoints"])
+}
+
+#[test]
+fn a_stored_encrypted_checkpoint_and_its_archive_restore_every_change() -> Result<()> {
+    let mut fixture = Fixture::start(Release::V0_3)?;
+    // The running cluster adds to its own copy.
+    let mut extract = Command::new("tar");
+    extract.arg("-xf").arg(fixtures().join("0.3.0.tar.gz"));
+    ok(extract
+        .args(["--one-top-level=released"])
+        .current_dir(&fixture.contents.dir))?;
+    let source = fixture.contents.dir.join("released/scheduled");
+    let source = source.to_string_lossy();
+    let output = fixture
+        .cluster
+        .quarry(["metaserver", "restore", &source, "--dry-run"])
+        .output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && said.contains("password"),
+        "{said}"
+    );
+    restore_and_verify(&mut fixture, &[&source, "--password-file", "password"])
+}
+
+#[test]
+fn a_stored_mirror_stays_read_only_continues_and_can_be_promoted() -> Result<()> {
+    let fixture = Fixture::start(Release::V0_3)?;
+    let (cluster, contents) = (&fixture.cluster, &fixture.contents);
+    let standby = |line: &str| {
+        let mut command = contents.quarry(&["--cluster", "standby/client.toml"]);
+        ok(command.args(line.split(' ')))
+    };
+    let mut process = start_and_wait(&mut contents.quarry(&["dev", "--dir", "standby"]))?;
+    let outcome = (|| {
+        ensure!(standby("cat /buckets/site/secret")?.stdout == b"not public");
+        ensure!(standby("mkdir /buckets/new").is_err());
+        cluster.ok(["mv", "/buckets/site/secret", "/buckets/site/moved"])?;
+        standby("mirror run /buckets /buckets --from cluster/client.toml")?;
+        standby("mirror promote /buckets")?;
+        ensure!(standby("cat /buckets/site/moved")?.stdout == b"not public");
+        standby("mkdir /buckets/new").map(drop)
+    })();
+    process.kill()?;
+    process.wait()?;
+    outcome
 }
 
 #[test]
