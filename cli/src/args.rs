@@ -3,33 +3,45 @@
 use crate::commands;
 use crate::context::Context;
 use crate::context::runtime::run_client;
-use crate::error;
+use crate::{error, help};
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quarry_common::note;
+use std::ffi::OsString;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+const INTRODUCTION: &str = "\
+Quarry, a distributed file system
+
+Examples (paths in the cluster are absolute):
+  quarry dev --detach              Start a cluster on this machine
+  quarry put -r photos /           Upload a directory
+  quarry ls -l /photos             List it
+  quarry get /photos/cat.jpg       Download a file to the current directory
+  quarry snapshot create /photos   Take a snapshot
+  quarry mount mnt                 Use the cluster as a file system
+  quarry status                    Show the cluster's health";
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  failure
+  2  usage error
+  3  a backup was created, but some files could not be read
+  4  a precondition of a transaction is false
+  5  a transaction or an addition to a counter may or may not have been applied";
+
 /// Quarry, a distributed file system
-///
-/// Paths in the cluster are absolute, such as /home/anna/file. To get started, run
-/// 'quarry dev', which starts a cluster on this machine.
-///
-/// Exit codes:
-///   0  success
-///   1  failure
-///   2  usage error
-///   3  a backup was created, but some files could not be read
-///   4  a precondition of a transaction is false
-///   5  a transaction or an addition to a counter may or may not have been applied
 #[derive(Debug, Parser)]
 #[command(
     name = "quarry",
     version,
     propagate_version = true,
-    verbatim_doc_comment
+    long_about = INTRODUCTION,
+    after_long_help = EXIT_CODES
 )]
 pub struct Arguments {
     /// Client file with the cluster's addresses and your credentials [default: $QUARRY_CLUSTER, or
@@ -45,7 +57,7 @@ pub struct Arguments {
     command: Command,
 }
 
-/// Declares the subcommands in the order of the help text. Each row has the module, which is also
+/// Declares the subcommands, which `help` groups by task. Each row has the module, which is also
 /// the command's name, its arguments, its folder, and the function that completes what `run` returns:
 /// `run_client` for an async command, and `convert::identity` for one that creates its own runtime.
 macro_rules! subcommands {
@@ -156,6 +168,15 @@ subcommands! {
 }
 
 impl Arguments {
+    /// Parses a command line, which starts with the program's name.
+    pub fn from_words(words: &[OsString]) -> Result<Arguments, clap::Error> {
+        let root = Arguments::command().about(INTRODUCTION);
+        match help::grouped(root).try_get_matches_from(words) {
+            Ok(mut matches) => Arguments::from_arg_matches_mut(&mut matches),
+            Err(error) => Err(help::with_hints(error, words)),
+        }
+    }
+
     /// Runs the command and returns its exit code.
     pub fn run(self) -> ExitCode {
         self.command.run(self.cluster, self.json)
@@ -216,7 +237,6 @@ fn finish(context: &Context, done: Result<()>) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn command_definitions_are_consistent() {
@@ -254,6 +274,7 @@ mod tests {
             "put -r -j 8 a b /c",
             "put - /c",
             "get -r /a -",
+            "get /a",
             "get /a /b . --json",
             "ls -lahRdtrS /a",
             "rm -rf /a /b",
@@ -354,7 +375,7 @@ mod tests {
         for line in [
             "",
             "put",
-            "put a",
+            "get",
             "frobnicate",
             "txn",
             "shard move 1",

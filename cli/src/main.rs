@@ -7,6 +7,7 @@
 mod args;
 mod commands;
 mod files;
+mod help;
 mod os;
 mod output;
 mod parse;
@@ -15,23 +16,21 @@ mod parse;
 #[cfg(all(feature = "hdfs", feature = "nbd", feature = "s3"))]
 mod reference;
 
-use clap::Parser;
 use quarry_command::{context, error};
 use std::process::ExitCode;
 
-/// With glibc's allocator a metaserver creates 10 to 20% fewer files per second in the same memory.
 #[cfg(feature = "servers")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+use quarry_allocator as _;
 
 fn main() -> ExitCode {
     quarry_common::task::abort_on_panic();
     quarry_common::telemetry::survive_file_size_limit();
+    let words: Vec<_> = std::env::args_os().collect();
     #[cfg(feature = "mount")]
-    if let Some(request) = os::mount_helper::parse(&std::env::args_os().collect::<Vec<_>>()) {
+    if let Some(request) = os::mount_helper::parse(&words) {
         return args::mount(request);
     }
-    match args::Arguments::try_parse() {
+    match args::Arguments::from_words(&words) {
         Ok(args) => args.run(),
         Err(clap_error) => args::report_clap_error(&clap_error),
     }

@@ -13,17 +13,19 @@ fn page() -> String {
     root.build();
     let mut text = format!(
         "# Command reference\n\n<!-- Generated from the help texts. To update it, {UPDATE}. -->\n\n{}\
-         Every command accepts `--help`, `--version` and these options:\n\n{}\
-         | Command | Purpose |\n| --- | --- |\n",
+         Every command accepts `--help`, `--version` and these options:\n\n{}",
         description(&root),
         arguments(&root, None)
     );
-    for command in visible(&root) {
-        let name = command.get_name();
-        let about = inline(&command.get_about().unwrap_or_default().to_string());
-        text += &format!("| [{name}](#quarry-{name}) | {about} |\n");
+    for (heading, commands) in crate::help::groups(&root) {
+        text += &format!("| {heading} | Purpose |\n| --- | --- |\n");
+        for command in commands {
+            let name = command.get_name();
+            let about = inline(&command.get_about().unwrap_or_default().to_string());
+            text += &format!("| [{name}](#quarry-{name}) | {about} |\n");
+        }
+        text += "\n";
     }
-    text += "\n";
     text += &sections(&root, "quarry", "##");
     format!("{}\n", text.trim_end())
 }

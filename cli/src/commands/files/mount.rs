@@ -25,8 +25,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Mount the cluster, or one of its directories, on this machine
 ///
-/// When close(2) or fsync(2) returns, the written data is on stable storage on
-/// every replica and is visible to later reads on any machine. '-o writeback' gives
+/// When close(2) or fsync(2) returns, the written data is on stable storage,
+/// replicated, and visible to later reads on any machine. '-o writeback' gives
 /// that up for close(2) in new directories, to create small files much faster.
 ///
 /// Unchanged data is cached as on a local disk. A change on another machine

@@ -32,17 +32,19 @@ use tokio::io::AsyncWriteExt;
 /// Metadata that the local file system cannot store is reported as a warning. Of two
 /// names that it treats as equal, such as README and readme on exFAT, one fails.
 #[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
+#[command(
+    override_usage = "quarry get [OPTIONS] <REMOTE>\n       quarry get [OPTIONS] <REMOTE>... <LOCAL>",
+    verbatim_doc_comment
+)]
 pub struct Get {
     #[command(flatten)]
     flags: TransferFlags,
     #[command(flatten)]
     at: At,
-    /// Source paths or quoted patterns in the cluster
-    #[arg(required = true, value_name = "REMOTE")]
-    remote: Vec<OsString>,
-    /// Local destination, or '-' for standard output
-    local: OsString,
+    /// Source paths or quoted patterns in the cluster, and then the local destination, or '-' for standard output.
+    /// A single path is downloaded to the current directory
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<OsString>,
 }
 
 /// One source and its destination.
@@ -61,16 +63,20 @@ impl Get {
     /// # Errors
     /// A request fails, or a local file cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let remote = RemotePath::parse_all(&self.remote)?;
-        destination(&self.local)?;
+        let (remote, local) = match self.paths.split_last() {
+            Some((local, remote)) if !remote.is_empty() => (remote, local.as_os_str()),
+            _ => (&self.paths[..], OsStr::new(".")),
+        };
+        let remote = RemotePath::parse_all(remote)?;
+        destination(local)?;
         let mut started = None;
         let done = context
             .with_transfer_client(async |client| {
                 let remote = expand_at(client, &self.at, &remote).await?;
-                if self.local == "-" {
+                if local == "-" {
                     return self.standard_output(client, &remote).await;
                 }
-                let jobs = self.plan(client, remote).await?;
+                let jobs = self.plan(client, remote, local).await?;
                 let reporter = started.insert(self.flags.start(context, jobs.len()));
                 self.transfer(jobs, reporter).await;
                 Ok(())
@@ -88,11 +94,16 @@ impl Get {
         Ok(out.flush().await?)
     }
 
-    async fn plan(&self, client: &Client, remote: Vec<RemotePath>) -> Result<Vec<Job>> {
-        let local = Path::new(&self.local);
-        let shown = escaped(self.local.as_bytes());
+    async fn plan(
+        &self,
+        client: &Client,
+        remote: Vec<RemotePath>,
+        typed: &OsStr,
+    ) -> Result<Vec<Job>> {
+        let local = Path::new(typed);
+        let shown = escaped(typed.as_bytes());
         let into = local.is_dir();
-        let wants_directory = self.local.as_bytes().ends_with(b"/");
+        let wants_directory = typed.as_bytes().ends_with(b"/");
         if !into && remote.len() > 1 {
             return Err(UsageError::new(format!(
                 "{shown}: the destination of multiple sources must be an existing directory"

@@ -33,15 +33,16 @@ use std::path::{Path, PathBuf};
 /// As with cp, if REMOTE is an existing directory, the sources are placed inside
 /// it. When you upload a single file onto a symbolic link, the link is followed.
 #[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
+#[command(
+    override_usage = "quarry put [OPTIONS] <LOCAL>... <REMOTE>",
+    verbatim_doc_comment
+)]
 pub struct Put {
     #[command(flatten)]
     flags: TransferFlags,
-    /// Local source paths, or '-' for standard input
-    #[arg(required = true, value_name = "LOCAL")]
-    local: Vec<OsString>,
-    /// Destination path in the cluster
-    remote: OsString,
+    /// Local source paths, or '-' for standard input, and then the destination in the cluster
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<OsString>,
 }
 
 /// How a source is uploaded.
@@ -68,15 +69,19 @@ impl Put {
     /// # Errors
     /// A local file cannot be read, or a request fails.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let remote = RemotePath::parse(&self.remote)?;
-        if self.local.iter().any(|name| name == "-") && self.local.len() > 1 {
+        let Some((remote, local @ [_, ..])) = self.paths.split_last() else {
+            let text = "missing the destination REMOTE: add a path in the cluster, as in 'quarry put FILE /'";
+            return Err(UsageError::new(text).into());
+        };
+        let remote = RemotePath::parse(remote)?;
+        if local.iter().any(|name| name == "-") && local.len() > 1 {
             return Err(UsageError::new(
                 "'-' (standard input) cannot be combined with other sources",
             )
             .into());
         }
         // Check the local sources before sending anything.
-        let local = self.local.iter().map(|name| self.examine(name));
+        let local = local.iter().map(|name| self.examine(name));
         let local = local.collect::<Result<Vec<_>>>()?;
         let mut started = None;
         let done = context
