@@ -18,9 +18,9 @@ mkdir -p "$source_copy"
 lock=$quarry_cache/source.lock
 flock --nonblock "$lock" true || echo "waiting for another build or test run on this machine" >&2
 export QUARRY_CHECKOUT=$PWD
-# A wrapper gives the workspace's artifacts names of their own. Without it, Cargo could mistake what it built directly in
-# a checkout, into the same target directory, for a current build of the copy.
-export RUSTC_WORKSPACE_WRAPPER=/usr/bin/env
+# A wrapper also gives the workspace's artifacts names of their own. Without it, Cargo could mistake what it built directly
+# in a checkout, into the same target directory, for a current build of the copy.
+export RUSTC_WORKSPACE_WRAPPER=$source_copy/scripts/rustc/default.sh
 cd "$source_copy"
 # --close: a server that outlives the command must not keep the lock.
 # shellcheck disable=SC2016

@@ -1,7 +1,7 @@
 # To be sourced: where builds go and which RocksDB they link.
 #
 # One target folder outside the checkout serves tools, tests and benchmarks of every clone on this
-# machine (scripts/at-fixed-path.sh); RocksDB is compiled once (scripts/setup/rocksdb.sh).
+# machine (scripts/at-fixed-path.sh); RocksDB is installed once (scripts/setup/rocksdb.sh).
 quarry_cache=${XDG_CACHE_HOME:-$HOME/.cache}/quarry
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$quarry_cache/target}
 if [ -f "$HOME/.cargo/env" ]; then . "$HOME/.cargo/env"; fi
@@ -35,7 +35,7 @@ quarry_rust() {
 
 # Everything that a build needs.
 quarry_build_setup() {
-  quarry_install gcc g++ make libclang-dev git rsync ca-certificates
+  quarry_install gcc g++ make libclang-dev git rsync ca-certificates tzdata
   quarry_rust
   ROCKSDB_LIB_DIR=$(scripts/setup/rocksdb.sh)
   export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
@@ -60,13 +60,13 @@ quarry_api_json() {
 }
 
 # Installs a Cargo subcommand into the cache, once, and puts it on PATH: quarry_tool NAME VERSION.
-# conda-forge's build takes seconds where micromamba is present; compiling takes about ten minutes.
+# conda-forge's build takes seconds where micromamba is present; compiling takes minutes, even unoptimized.
 quarry_tool() {
   local root=$quarry_cache/tools/$1-$2
   if ! [ -x "$root/bin/$1" ]; then
     echo "installing $1 $2, once for this machine" >&2
     if ! { command -v micromamba >/dev/null && micromamba create -q -y -p "$root" -c conda-forge "$1=$2" >&2; }; then
-      env -u CARGO_TARGET_DIR cargo install --locked --quiet --root "$root" --version "$2" "$1" >&2
+      env -u CARGO_TARGET_DIR CARGO_PROFILE_RELEASE_OPT_LEVEL=0 cargo install --locked --quiet --root "$root" --version "$2" "$1" >&2
     fi
   fi
   export PATH=$root/bin:$PATH

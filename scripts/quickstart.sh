@@ -9,11 +9,18 @@ cd "$(dirname "$0")/.."
 tree=$(realpath "${1:-/usr/share}")
 [ -d "$tree" ] || { echo "quickstart: '$tree' is not a directory: name a tree of files to store" >&2; exit 2; }
 . scripts/env.sh
+step() { printf '== step %s of 5, at %d:%02d: %s\n' "$1" $((SECONDS / 60)) $((SECONDS % 60)) "$2" >&2; }
+step 1 "installing compilers and RocksDB (the first time under a minute, or about 7 on two cores without micromamba)"
 quarry_build_setup
-echo "building quarry" >&2
-quarry_build_release
+step 2 "building quarry (the first time about 11 minutes on two cores)"
 quarry=$CARGO_TARGET_DIR/release/quarry
+# --workspace selects the features that the tests need of the dependencies. The build directory is theirs too.
+scripts/at-fixed-path.sh env CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$CARGO_TARGET_DIR" \
+  RUSTC_WORKSPACE_WRAPPER="$quarry_cache/source/scripts/rustc/quickstart.sh" \
+  cargo build --locked --workspace --bins --target-dir "$CARGO_TARGET_DIR/quickstart"
+install -D "$CARGO_TARGET_DIR/quickstart/debug/quarry" "$quarry"
 
+step 3 "starting a cluster (a few seconds)"
 "$quarry" dev --detach
 # The user's own client file may be for another cluster.
 export QUARRY_CLUSTER=${XDG_DATA_HOME:-$HOME/.local/share}/quarry/dev/client.toml
@@ -27,9 +34,9 @@ seconds() { awk -v a="$1" -v b="$2" 'BEGIN {printf "%.1f", b - a}'; }
 rate() { awk -v n="$1" -v s="$2" 'BEGIN {printf "%.0f", n / (s > 0 ? s : 0.1)}'; }
 
 "$quarry" mkdir "/$name"
-echo "storing $tree ($files files and links, $((bytes >> 20)) MiB), three copies of each" >&2
+step 4 "storing three copies of $tree: $files files and links, $((bytes >> 20)) MiB (under a minute per GiB)"
 t0=$(date +%s.%N); "$quarry" put -r "$tree/." "/$name/tree"; t1=$(date +%s.%N)
-echo "reading it back" >&2
+step 5 "reading it back and comparing (about as long)"
 "$quarry" get -r "/$name/tree" "$scratch/"; t2=$(date +%s.%N)
 echo "comparing names, contents, modes, times and links" >&2
 differences=$(rsync -rlptgoDHcni --no-owner --no-group --no-devices --no-specials --delete "$tree/" "$scratch/tree/" | head -20)

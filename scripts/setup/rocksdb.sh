@@ -1,29 +1,64 @@
 #!/usr/bin/env bash
-# Compiles RocksDB once per machine and user, and prints the folder of the archive.
+# Provides the version of RocksDB in Cargo.lock as an archive, once per machine and user, and prints its directory.
 #
-# The crate librocksdb-sys would compile it again for every new target folder and for
-# some changes of shared build dependencies: twenty minutes and more on two cores. So it is compiled
-# here, from the version in Cargo.lock, into the cache, and every later build links that.
+# It takes conda-forge's build where micromamba is present, and otherwise compiles the source of the crate librocksdb-sys.
+# QUARRY_ROCKSDB=source always compiles. The crate itself would do that again for every profile and target directory.
+#
+# The crate links -lstdc++ and searches this directory first. So libstdc++.so here is a linker script that names the
+# static C++ library, and whatever else the archive needs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/quarry
+. scripts/env.sh
 version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/version = "\(.*\)"/\1/p}' Cargo.lock)
-lib=$cache/rocksdb-$version
-if [ ! -s "$lib/librocksdb.a" ]; then
-  mkdir -p "$cache"
-  exec 9>"$cache/rocksdb.lock"
-  flock 9
-  if [ ! -s "$lib/librocksdb.a" ]; then
-    echo "compiling RocksDB $version, once for this machine (five to ten minutes on two cores)" >&2
-    # Without debug information: every test is linked with it, in a fraction of the time and the room.
-    env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CARGO_PROFILE_RELEASE_DEBUG=false \
-      QUARRY_CXX="${CXX:-c++}" CXX="$PWD/scripts/setup/rocksdb-c++.sh" \
-      cargo build --locked --release -p librocksdb-sys --target-dir "$cache/rocksdb-build" >&2
-    found=$(find "$cache/rocksdb-build/release/build" -name librocksdb.a -print -quit)
-    mkdir -p "$lib"
-    cp "$found" "$lib/librocksdb.a.new"
-    mv "$lib/librocksdb.a.new" "$lib/librocksdb.a"
-    rm -rf "$cache/rocksdb-build"
+lib=$quarry_cache/rocksdb-$version
+work=$quarry_cache/rocksdb-build
+case ${QUARRY_ROCKSDB:-} in
+  '') origins=(conda source) ;;
+  source) origins=(source) ;;
+  *) echo "invalid QUARRY_ROCKSDB '$QUARRY_ROCKSDB': expected 'source' or nothing" >&2; exit 2 ;;
+esac
+
+# This build needs a newer C++ library than Debian's, and three codecs that Quarry never selects.
+from_conda() {
+  command -v micromamba >/dev/null || return 1
+  echo "downloading RocksDB ${version#*+}, once for this machine" >&2
+  local platform=64
+  [ "$(uname -m)" = x86_64 ] || platform=$(uname -m)
+  micromamba create -q -y -p "$work/conda" -c conda-forge --no-deps \
+    "rocksdb=${version#*+}=*_default" "libstdcxx-devel_linux-$platform>=14" &&
+    quarry_install libsnappy-dev &&
+    cp "$work"/conda/lib/{librocksdb.a,gcc/*/*/libstdc++.a} "$work/lib" &&
+    echo 'GROUP(-l:libsnappy.a -l:libstdc++.a AS_NEEDED(-l:libz.so.1 -l:libzstd.so.1 -lm))' >"$work/lib/libstdc++.so" &&
+    echo 'void *rocksdb_options_create(void); int main(void) { return !rocksdb_options_create(); }' |
+    cc -x c - -o "$work/probe" -L "$work/lib" -lrocksdb -lstdc++ -l:liblz4.so.1 &&
+    "$work/probe"
+}
+
+from_source() {
+  echo "compiling RocksDB ${version#*+}, once for this machine (five to ten minutes on two cores)" >&2
+  # Without debug information: every test is linked with it, in a fraction of the time and the space.
+  env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CARGO_PROFILE_RELEASE_DEBUG=false \
+    QUARRY_CXX="${CXX:-c++}" CXX="$PWD/scripts/setup/rocksdb-c++.sh" \
+    cargo build --locked --release -p librocksdb-sys --target-dir "$work/target" &&
+    cp "$work"/target/release/build/*/out/librocksdb.a "$work/lib" &&
+    cc -O2 -fPIC -c scripts/setup/arc4random.c -o "$work/lib/arc4random.o" &&
+    echo 'GROUP(-l:arc4random.o -l:libstdc++.a AS_NEEDED(-lm))' >"$work/lib/libstdc++.so"
+}
+
+mkdir -p "$quarry_cache"
+exec 9>"$quarry_cache/rocksdb.lock"
+flock 9
+for origin in "${origins[@]}"; do
+  if [ -d "$lib-$origin" ]; then echo "$lib-$origin"; exit; fi
+done
+trap 'rm -rf "$work"' EXIT
+for origin in "${origins[@]}"; do
+  rm -rf "$work"
+  mkdir -p "$work/lib"
+  if "from_$origin" >&2; then
+    mv "$work/lib" "$lib-$origin"
+    echo "$lib-$origin"
+    exit
   fi
-fi
-echo "$lib"
+done
+exit 1
