@@ -41,12 +41,13 @@ extract() {
   mv "$source"/third_party/fuser{,"-of-$version"}
   sed -i "s|third_party/fuser|&-of-$version|" "$source/Cargo.toml"
   sed -i "s|^name = \"quarry\"$|name = \"$binary\"|" "$source/cli/Cargo.toml"
+  # Cargo rebuilds the shared dependencies if their environment differs.
+  cp -r .cargo "$source"
   # The dev profile is the end of a release's manifest.
   sed -i '/^\[profile.dev\]$/,$d' "$source/Cargo.toml"
   {
-    sed -n '/^\[profile.dev\]$/,/^$/p' Cargo.toml
-    echo '[profile.dev.package]'
-    sed -n 's/^name = "\(quarry-.*\)"$/\1 = { opt-level = 0, incremental = false }/p' "$source/Cargo.lock"
+    sed -n '/^quarry-/d; /^\[profile.dev\]$/,$p' Cargo.toml
+    sed -n 's/^name = "\(quarry-.*\)"$/\1 = { opt-level = 0, codegen-units = 16, incremental = false }/p' "$source/Cargo.lock"
   } >>"$source/Cargo.toml"
 }
 
