@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The gate: format, lints, documentation, licences, tests. It only reads; scripts/fix.sh rewrites.
-# Arguments go to scripts/test.sh.
+# It runs the quick tier and the cluster tier, unless there are arguments, which go to scripts/test.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
@@ -11,6 +11,11 @@ build() { scripts/at-fixed-path.sh cargo "$@"; }
 
 step format
 cargo fmt --all --check
+step "test hooks"
+if git grep --untracked -n QUARRY_TEST_ -- '*.rs' ':!tests/' ':!common/src/runtime/test_hooks.rs'; then
+  echo "read a test hook through quarry_common::test_hooks, which a release omits" >&2
+  exit 1
+fi
 step "script lints"
 scripts/gate/lint-scripts.sh
 step lints
@@ -34,4 +39,5 @@ if ! cargo deny --locked check advisories 2>"$CARGO_TARGET_DIR/advisories.log"; 
 fi
 step tests
 scripts/test.sh "$@"
+if [ $# = 0 ]; then scripts/test.sh --cluster; fi
 step passed

@@ -1,64 +1,55 @@
 #!/usr/bin/env bash
-# Installs what is missing and runs the tests. Those of whole clusters need root.
+# Runs the tests, and installs what the selected ones need.
 #
-#   scripts/test.sh                     unit tests, cluster tests, two short fault drills and the whole-system test
-#   scripts/test.sh --full              also the other drills, upgrades from each release, more fuzzing, pjdfstest, fsx,
-#                                       git, SQLite and tar on a mount, the Rust API, and the package
+#   scripts/test.sh                     the quick tier: unit tests, the simulation, and a real cluster through put, get, a
+#                                       kill, a snapshot, a backup and a mount
+#   scripts/test.sh --cluster           the cluster tier: every interface with real clients, two short fault drills, the
+#                                       whole-system test and the documentation's examples; needs root
+#   scripts/test.sh --long              the long tier: the other drills, upgrades from each release, pjdfstest, fsx, git,
+#                                       SQLite and tar on a mount, the Rust API, and the package; needs root
+#   scripts/test.sh --full              all three tiers, with more fuzzing
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
-#   scripts/test.sh FILTER              the tests whose names contain FILTER
+#   scripts/test.sh FILTER              the tests of any tier whose names contain FILTER
 #
-# Arguments other than --full go to `cargo nextest run`. With a filter or a crate, tests of --full are selected too.
-# .config/nextest.toml says which tests belong to --full and which run at the same time.
+# Other arguments go to `cargo nextest run`. scripts/gate/tier.sh defines the tiers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+if [[ ${1:-} =~ ^(-h|--help)$ ]]; then exec sed -n '2,/^set /s/^# \?//p' scripts/test.sh; fi
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 [ "$PWD" -ef "$quarry_cache/source" ] || exec scripts/at-fixed-path.sh scripts/test.sh "$@"
 
-full=false one_crate=false needs_binary=false arguments=()
+tier='' selection=(--workspace) arguments=()
 for argument in "$@"; do
   case $argument in
-    --full) full=true; continue ;;
-    -p | --package | --package=*) one_crate=true ;;
+    --cluster | --long | --full) tier=${argument#--}; continue ;;
+    # quarry-features makes one crate's tests use the dependencies that were built for the workspace.
+    -p | --package | --package=*) selection=(-p quarry-features) ;;
   esac
-  [[ $argument != *quarry-tests ]] || needs_binary=true
   arguments+=("$argument")
 done
-profile=default
-if $full || [ ${#arguments[@]} -gt 0 ]; then profile=full; fi
-# quarry-features makes one crate's tests use the dependencies that were built for the workspace.
-if $one_crate; then packages=(-p quarry-features); else packages=(--workspace) needs_binary=true; fi
-
-# Network namespaces, packet filters, loop file systems that lose power, skewed clocks, and tools that run on a mount.
-quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3 \
-  exfatprogs exfat-fuse tzdata curl
-quarry_tool cargo-nextest 0.9.132
-if $needs_binary; then
-  # An S3 server, and a second implementation of restore.
-  scripts/setup/backup-tools.sh >/dev/null
-  # NBD clients.
-  quarry_install qemu-utils libnbd-bin fio openssl
-  scripts/hadoop.sh install
-  # A KDC, and packet captures, for secured HDFS gateways.
-  quarry_install krb5-kdc krb5-admin-server krb5-user tcpdump
-  scripts/setup/s3-clients.sh >/dev/null
-  scripts/setup/web-tools.sh --browser >/dev/null
-  scripts/setup/prometheus.sh >/dev/null
-  scripts/setup/python.sh >/dev/null
-  # pjdfstest, fsx, Spark, and other HDFS and S3 clients, if their tests may be selected.
-  if [ $profile = full ]; then
-    scripts/setup/suites.sh >/dev/null
-    scripts/hadoop.sh clients >/dev/null
-    scripts/setup/pyspark.sh >/dev/null
-    scripts/setup/s3-clients.sh --all >/dev/null
-  fi
-  # The binary, and the native module of the Python package.
-  cargo build --locked --workspace
+if [ $# = 0 ]; then
+  tier=quick
+  selection+=(--exclude quarry-python --exclude quarry-api-tests --lib --bins --test integration --test simulation --test smoke)
 fi
+[ -z "$tier" ] || selection+=(--filterset "$(scripts/gate/tier.sh "$tier")")
+if [ "$tier" = full ]; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
+# These variables make tests run for as long as the caller wants.
+export NEXTEST_PROFILE=default
+if [ -n "${QUARRY_SEEDS:-}${QUARRY_MODEL_SEEDS:-}${QUARRY_THRASH_SECONDS:-}" ]; then NEXTEST_PROFILE=soak; fi
 
-if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
-export NEXTEST_PROFILE=$profile
-runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/gate/isolate.sh'"
+quarry_tool cargo-nextest 0.9.132
+export QUARRY_NAMESPACES=false QUARRY_KEPT_LOGS=$quarry_cache/test-logs
+if unshare --mount --net true 2>/dev/null; then
+  QUARRY_NAMESPACES=true
+  quarry_install iproute2
+elif [[ $tier =~ cluster|long|full ]]; then
+  echo "test: --$tier needs root, for namespaces and loop devices" >&2
+  exit 2
+fi
+mkdir -p "$QUARRY_KEPT_LOGS"
+find "$QUARRY_KEPT_LOGS" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +
+
 skips=$(scripts/gate/skips.sh)
 skip_options=()
 if [ -n "$skips" ]; then
@@ -66,20 +57,21 @@ if [ -n "$skips" ]; then
   while read -r name _; do skip_options+=(--skip "$name"); done <<<"$skips"
   trap 'printf "skipped on this machine:\n%s\n" "$skips" >&2' EXIT
 fi
-selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}" "${skip_options[@]}")
-if $needs_binary && [ $profile = full ]; then
-  cargo nextest run --no-run "${selection[@]}"
-  # Tests in modules named `long` may run earlier releases. Listing fails on an option that only `run` accepts.
-  if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *::long::* ]]; then
-    for release in $(quarry_releases); do scripts/setup/release.sh "$release" >/dev/null; done
-    scripts/setup/platform.sh
-  fi
-fi
-cargo nextest run "${selection[@]}"
-[ ${#arguments[@]} = 0 ] || exit 0
-cargo test --locked --workspace --doc
-if $full; then
+
+runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/gate/isolate.sh'"
+report=target/nextest/$NEXTEST_PROFILE/junit.xml status=0
+rm -f "$report"
+cargo nextest run --locked --config "$runner" "${selection[@]}" "${arguments[@]}" "${skip_options[@]}" || status=$?
+if [ -f "$report" ]; then
+  echo "the slowest tests:"
+  sed -n 's/^ *<testcase name="\([^"]*\)" classname="\([^"@]*\)".* time="\([^"]*\)".*/\3 \2 \1/p' "$report" |
+    sort -rn | awk 'NR <= 10 { printf "%7.1f s  %s %s\n", $1, $2, $3 }'
+fi >&2
+{ [ $status = 0 ] && [ ${#arguments[@]} = 0 ]; } || exit $status
+
+if [[ $tier =~ cluster|full ]]; then cargo test --locked --workspace --doc; fi
+if [[ $tier =~ long|full ]]; then
   QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
   scripts/gate/api.sh
-  scripts/test-package.sh --binary "$CARGO_TARGET_DIR/debug/quarry"
+  scripts/test-package.sh
 fi

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks with cargo-semver-checks that the Rust libraries are a minor release after each earlier one.
-# scripts/test.sh --full runs this. It needs the git history.
+# scripts/test.sh --long runs this. It needs the git history.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh
@@ -8,8 +8,8 @@ cd "$(dirname "$0")/../.."
 [ "$PWD" -ef "$quarry_cache/source" ] || exec scripts/at-fixed-path.sh scripts/gate/api.sh
 
 quarry_install python3 cmake
-# The tool reads the rustdoc JSON of recent compilers only. Optimizing it would take longer than many runs.
-CARGO_PROFILE_RELEASE_OPT_LEVEL=0 quarry_tool cargo-semver-checks 0.49.0
+# The tool reads the rustdoc JSON of recent compilers only.
+quarry_tool cargo-semver-checks 0.49.0
 current=$CARGO_TARGET_DIR/api
 quarry_api_json "$current"
 status=0

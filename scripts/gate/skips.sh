@@ -13,9 +13,12 @@ needs_linux 6.18 large_directories_are_listed_and_evicted
 if [ "$(id -u)" != 0 ] || ! [ -e /dev/fuse ]; then
   echo "mountpoint::tests::what_stands_in_the_way_is_told needs root and /dev/fuse"
 fi
+if ! [ -c /dev/fuse ] || ! (: <>/dev/fuse) 2>/dev/null || { [ "$(id -u)" != 0 ] && ! command -v fusermount3 >/dev/null; }; then
+  echo "a_mount_and_the_commands_see_the_same_files needs /dev/fuse, and root or fusermount3"
+fi
 
 # The test needs 4 %, and other tests take some space meanwhile.
 read -r free total < <(stat --file-system --format '%a %b' "${TMPDIR:-/tmp}")
 if ((free * 100 < total * 8)); then
-  echo "repair_goes_on_where_clients_have_to_stop needs 8 % of free space in ${TMPDIR:-/tmp}"
+  echo "repair_continues_on_a_disk_too_full_for_clients needs 8 % of free space in ${TMPDIR:-/tmp}"
 fi

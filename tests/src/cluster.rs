@@ -1,5 +1,6 @@
 //! A `quarry dev` cluster, in one process or several, that a test can kill and restart.
 
+use crate::logs;
 use crate::power::LoopDisk;
 use crate::run::quarry;
 use anyhow::{Context, Result, bail, ensure};
@@ -49,6 +50,9 @@ impl Dev {
             .arg(self.dataservers.to_string())
             .args(&self.more)
             .env("QUARRY_LOG", "error");
+        if let Some(log) = logs::new_path("dev") {
+            logs::redirect(&mut command, &log)?;
+        }
         self.process = Some(start_and_wait(&mut self.environment(command))?);
         Ok(())
     }
@@ -153,6 +157,8 @@ impl Drop for Dev {
             process.kill().ok();
             process.wait().ok();
         }
+        // The test may have removed the directory, or cut its power.
+        logs::copy_from(&self.dir).ok();
     }
 }
 

@@ -17,6 +17,7 @@ pub mod generator;
 pub mod hdfs;
 pub mod hosts;
 pub mod load;
+pub mod logs;
 pub mod model;
 pub mod mounts;
 pub mod packaged;

@@ -2,6 +2,7 @@
 
 use crate::cluster::start_and_wait;
 use crate::hosts::Hosts;
+use crate::logs;
 use crate::network::Cable;
 use crate::run::{ok, quarry, wait_until};
 use anyhow::{Context, Result, ensure};
@@ -155,7 +156,7 @@ impl<'a> Processes<'a> {
         self.settings.push((variable, value));
     }
 
-    /// From now on a server's log goes to the file `log` in its folder, not to this process's standard error.
+    /// From now on the test can read a server's log, as the file `log` in its folder.
     pub fn keep_logs(&mut self) {
         self.keeps_logs = true;
     }
@@ -191,11 +192,15 @@ impl<'a> Processes<'a> {
 
     fn command_with_log(&self, server: &str) -> Result<Command> {
         let mut command = self.command(server);
+        let kept = logs::new_path(server);
         if self.keeps_logs {
             let log = self.folder(server).join("log");
-            let log = fs::File::options().create(true).append(true).open(log)?;
-            // Of an election openraft tells more than anybody wants to know.
-            command.stderr(log).env("QUARRY_LOG", "info,openraft=error");
+            if let Some(kept) = kept.filter(|_| !log.exists()) {
+                std::os::unix::fs::symlink(kept, &log)?;
+            }
+            logs::redirect(&mut command, &log)?;
+        } else if let Some(kept) = kept {
+            logs::redirect(&mut command, &kept)?;
         }
         Ok(command)
     }

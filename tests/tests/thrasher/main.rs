@@ -46,8 +46,9 @@ fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
         if let Err(error) = &result {
             drill.say(&format!("failed: {error:#}"));
         }
-        if let Some(out) = std::env::var_os("QUARRY_THRASH_LOGS") {
-            save_logs(drill, out.as_ref())?;
+        let named = std::env::var_os("QUARRY_THRASH_LOGS").map(Into::into);
+        if let Some(out) = named.or_else(quarry_tests::logs::directory) {
+            save_logs(drill, &out)?;
         }
         result
     })
