@@ -75,7 +75,7 @@ impl Nodes {
     /// Shortens or extends the nodes of a block to the fixed number.
     pub(super) fn fit(&self, mut nodes: Vec<DatanodeInfo>) -> Vec<DatanodeInfo> {
         let count = self.count.unwrap_or(nodes.len());
-        nodes.resize_with(count, || self.alias());
+        nodes.resize_with(count, || alias(&self.own));
         // With few nodes, a reader needs one that is certain to be alive.
         if self.count.is_some_and(|count| count < HOSTS_MAX)
             && !nodes.iter().any(|node| is_at(node, &self.own))
@@ -88,13 +88,6 @@ impl Nodes {
             );
         }
         nodes
-    }
-
-    /// This gateway under a new id, which clients take for a further node.
-    fn alias(&self) -> DatanodeInfo {
-        let mut node = datanode_info(&self.own);
-        node.id.datanode_uuid += &format!("#{:x}", rand::random::<u64>());
-        node
     }
 
     /// Returns all gateways: the client's own, and then the others in random order, which spreads the load.
@@ -116,7 +109,7 @@ impl Nodes {
         let mut peers = self.ranked();
         peers.retain(|peer| !excluded.iter().any(|node| is_at(node, peer)));
         peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
-        let aliases = std::iter::repeat_with(|| self.alias());
+        let aliases = std::iter::repeat_with(|| alias(&self.own));
         peers
             .into_iter()
             .map(datanode_info)
@@ -128,6 +121,29 @@ impl Nodes {
     /// Returns the pipeline for a writer.
     pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
         self.others(PIPELINE_LEN, excluded, favored)
+    }
+
+    /// Returns the `existing` nodes of a pipeline and `count` more.
+    ///
+    /// A writer recovers only through the nodes that it has. If all would be this gateway, the last is therefore an alias
+    /// of another one, even of an excluded one: that may be back when this one stops, and gets no data until then.
+    pub fn extended(
+        &self,
+        existing: &[DatanodeInfo],
+        count: usize,
+        excluded: &[DatanodeInfo],
+    ) -> Vec<DatanodeInfo> {
+        let mut added = self.others(count, &[existing, excluded].concat(), &[]);
+        if existing
+            .iter()
+            .chain(&added)
+            .all(|node| is_at(node, &self.own))
+            && let Some(other) = self.ranked().into_iter().find(|peer| **peer != self.own)
+            && let Some(last) = added.last_mut()
+        {
+            *last = alias(other);
+        }
+        [existing, &added].concat()
     }
 
     /// Returns the nodes for a reader, of which at least one is a gateway under its own name.
@@ -176,6 +192,13 @@ fn is_at(node: &DatanodeInfo, peer: &Peer) -> bool {
 fn is_named(name: &str, peer: &Peer) -> bool {
     let host = name.rsplit_once(':').map_or(name, |(host, _port)| host);
     host == peer.host || host == peer.ip
+}
+
+/// A gateway under a new id, which clients take for a further node.
+fn alias(peer: &Peer) -> DatanodeInfo {
+    let mut node = datanode_info(peer);
+    node.id.datanode_uuid += &format!("#{:x}", rand::random::<u64>());
+    node
 }
 
 /// Describes a gateway as a DataNode.
@@ -249,6 +272,18 @@ mod tests {
         assert_eq!(named[1].id.ip_addr, "10.0.0.3");
         assert_eq!(named[1].location.as_deref(), Some("/r"));
         assert_eq!(hosts(&read("10.0.0.3", &[("x", 9)])), ["x", "h3"]);
+    }
+
+    #[test]
+    fn a_pipeline_keeps_two_gateways_after_all_have_restarted() {
+        let nodes = nodes("10.0.0.2");
+        let (mut pipeline, mut failed) = (nodes.pipeline(&[], &[]), Vec::new());
+        for _ in 0..12 {
+            failed.push(pipeline.remove(0));
+            pipeline = nodes.extended(&pipeline, 1, &failed);
+            assert!(pipeline.len() == 3 && !failed.contains(&pipeline[2]));
+            assert_ne!(hosts(&pipeline), ["h1"; 3]);
+        }
     }
 
     #[test]

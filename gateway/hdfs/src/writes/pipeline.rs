@@ -107,10 +107,12 @@ pub(crate) async fn get_additional_datanode(
     {
         return Err(Class::FileNotFound.error(format!("File does not exist: {}", request.src)));
     }
-    let mut pipeline = bounded(&request.existings).to_vec();
-    let excluded = [&pipeline[..], bounded(&request.excludes)].concat();
     let count = PIPELINE_LEN.min(request.num_additional_nodes as usize);
-    pipeline.extend(Nodes::of(call).others(count, &excluded, &[]));
+    let pipeline = Nodes::of(call).extended(
+        bounded(&request.existings),
+        count,
+        bounded(&request.excludes),
+    );
     let block = renewed(call, &request.blk, &request.client_name, pipeline).await?;
     Ok(GetAdditionalDatanodeResponse { block })
 }
