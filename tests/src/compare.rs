@@ -146,7 +146,9 @@ fn first_difference(left: &Path, right: &Path) -> Result<Option<u64>> {
         if len == 0 {
             return Ok(None);
         }
-        if let Some(at) = a[..len].iter().zip(&b[..len]).position(|(a, b)| a != b) {
+        if a[..len] != b[..len]
+            && let Some(at) = a[..len].iter().zip(&b[..len]).position(|(a, b)| a != b)
+        {
             return Ok(Some(place + at as u64));
         }
         place += len as u64;

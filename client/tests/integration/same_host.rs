@@ -7,7 +7,8 @@ use quarry_common::ids::DiskId;
 const MIB: usize = 1 << 20;
 
 fn content(len: usize) -> Vec<u8> {
-    (0..len).map(|at| ((at * 7) >> 5) as u8 | 1).collect()
+    let period: Vec<u8> = (0..8_192).map(|at| ((at * 7) >> 5) as u8 | 1).collect();
+    period.repeat(len.div_ceil(period.len()))[..len].to_vec()
 }
 
 /// A client on the host of server 1, in a cluster of three where each disk has every chunk.

@@ -72,8 +72,9 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
             Some(round) => {
                 thrasher.standby.keep_running(thrasher.drill)?;
                 thrasher.play(round)?;
-                if deck.is_empty() {
+                if deck.is_empty() && Instant::now() < end {
                     thrasher.fail_the_mirror()?;
+                    thrasher.standby.verify(thrasher.drill)?;
                 }
             }
             None => {
@@ -83,6 +84,9 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
         }
     }
     thrasher.fail_the_mirror()?;
+    // No fault follows, so the workers would only slow down the comparison.
+    thrasher.workers.ask("pause")?;
+    thrasher.standby.verify(thrasher.drill)?;
     admin::run(thrasher.drill, "mirror forget /tree")?;
     thrasher.check_the_end(baseline)
 }

@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 const MIB: usize = 1 << 20;
 
 fn content(len: usize) -> Vec<u8> {
-    (0..len).map(|at| ((at * 7) >> 5) as u8 | 1).collect()
+    let period: Vec<u8> = (0..8_192).map(|at| ((at * 7) >> 5) as u8 | 1).collect();
+    period.repeat(len.div_ceil(period.len()))[..len].to_vec()
 }
 
 fn transfer(options: TreeOptions) -> Arc<Transfer> {

@@ -152,8 +152,9 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
+            let records = found(&flipped);
             let wrong: Vec<_> = (0..ends.len() as u64)
-                .filter(|chunk| !found(&flipped).contains(&(*chunk, true)))
+                .filter(|chunk| !records.contains(&(*chunk, true)))
                 .collect();
             assert!(wrong.len() <= 1, "bit {bit} damaged {wrong:?}");
             assert!(scan(&flipped, NONCE, BATCHES_AT).iter().all(|found| {
