@@ -8,7 +8,7 @@
 # anything but its own loopback interface. /dev/shm is private too: libfaketime leaves semaphores there that are named
 # after process ids, which are reused. So is /run/netns, where tests remove the namespaces of dead processes.
 [ -n "${NEXTEST_TEST_NAME:-}" ] || exec "$@"
-export QUARRY_TEST_LOGS="$QUARRY_KEPT_LOGS/$NEXTEST_TEST_NAME.$$"
+export QUARRY_TEST_LOGS="${QUARRY_KEPT_LOGS:?}/$NEXTEST_TEST_NAME.$$"
 mkdir -p "$QUARRY_TEST_LOGS"
 if [ "$QUARRY_NAMESPACES" = true ]; then
   # Clients remember the metaservers of each cluster here.

@@ -22,7 +22,7 @@ libraries=$(awk '$1 == "NEEDED" && $2 !~ /^(lib(c|m|gcc_s)\.so|ld-linux)/ { prin
 glibc=$({ grep -oP 'GLIBC_\K[0-9.]+' <<<"$headers" && echo $glibc_max; } | sort -V | tail -1)
 if [ "$glibc" != $glibc_max ]; then
   # A build on a newer system still suits that system.
-  report=echo
+  report='echo'
   if grep -qx VERSION_CODENAME=bookworm /etc/os-release; then report=refuse; fi
   $report "$1 needs glibc $glibc, so it will not run on RHEL 9, which has $glibc_max" >&2
 fi

@@ -10,4 +10,4 @@ case ${CARGO_PKG_NAME:-} in
   quarry-cli) level=s units=4 ;;
   *) level=3 ;;
 esac
-exec "$@" -C opt-level=$level -C codegen-units=$units -C debug-assertions=off -C overflow-checks=on -C panic=abort
+exec "$@" -C opt-level="$level" -C codegen-units=$units -C debug-assertions=off -C overflow-checks=on -C panic=abort
