@@ -222,7 +222,11 @@ impl Mock {
 
     /// Applies `fault` to the next `count` requests.
     pub fn fail_next(&self, mut count: u32, fault: Fault) {
-        self.inject(move |_| {
+        self.inject(move |request| {
+            // On a busy machine, the outage detector sends a probe beside the request under test.
+            if request.method == "HEAD" && request.target.ends_with("/any") {
+                return None;
+            }
             count = count.checked_sub(1)?;
             Some(fault)
         });
