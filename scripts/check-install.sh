@@ -62,5 +62,5 @@ if [ "$*" != library ]; then
   "$quarry" put "$quarry" /quarry
   "$quarry" cat /quarry | cmp - "$quarry"
   [ "$*" = binary ] || example/target/debug/example
-  "$repository/scripts/package/check-binary.sh" "$quarry"
+  "$repository/scripts/package/check-binary.sh" "$quarry" --local
 fi

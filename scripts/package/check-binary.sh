@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Fails if a binary is not fit for a release, and names every reason: check-binary.sh BINARY
+# Fails if a binary is not fit for a release, and names every reason: check-binary.sh BINARY [--local]
+# With --local, it may depend on the libraries of this machine, as the result of `cargo install` does.
 set -euo pipefail
 # Every client machine and container gets the whole binary. The limit is a quarter above its present size: that admits the
 # features of a release, but not an accident such as an unoptimized build or a second copy of the client in each gateway.
@@ -15,6 +16,7 @@ strip -o "$stripped" "$1"
 size=$(stat --format %s "$stripped")
 ((size <= size_max)) || refuse "$1 has $size bytes when stripped, and the limit is $size_max"
 if grep -q QUARRY_TEST_ "$stripped"; then refuse "$1 contains test hooks: build it without debug assertions"; fi
+[ "${2:-}" != --local ] || exit $status
 
 headers=$(objdump --private-headers "$stripped")
 libraries=$(awk '$1 == "NEEDED" && $2 !~ /^(lib(c|m|gcc_s)\.so|ld-linux)/ { printf " %s", $2 }' <<<"$headers")
