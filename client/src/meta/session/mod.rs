@@ -31,6 +31,9 @@ const GRANT_COUNT: u32 = 4_096;
 const UNMARKED_MAX: u64 = 1 << 20;
 const MARKS_DELAY: Duration = Duration::from_millis(300);
 
+/// The first renewal comes early, because the leader knows no open files until then. Short commands have ended by then.
+const FIRST_RENEWAL: Duration = Duration::from_secs(2);
+
 /// Timeout for closing the session. After that, it ends when its lease expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -524,10 +527,16 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
     let (stop, mut stopped) = watch::channel(());
     let task = task::spawn(async move {
         let renewing = async {
+            let mut interval = FIRST_RENEWAL.min(*state.renew_every());
             loop {
-                let interval = *state.renew_every();
+                let leader = state.meta.leader();
                 let early = async {
-                    state.marks_due.notified().await;
+                    tokio::select! {
+                        biased;
+                        () = state.marks_due.notified() => {}
+                        // A new leader learns from a renewal whose session this is.
+                        () = state.meta.leader_changed(&leader) => {}
+                    }
                     tokio::time::sleep(MARKS_DELAY).await;
                 };
                 let _elapsed = tokio::time::timeout(interval, early).await;
@@ -535,6 +544,7 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
                 if let Some(session) = session {
                     state.renew(session).await;
                 }
+                interval = *state.renew_every();
             }
         };
         // An unanswered renewal must not delay closing.
