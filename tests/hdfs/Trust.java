@@ -11,6 +11,7 @@ import org.apache.hadoop.fs.FSDataInputStream;
 import org.apache.hadoop.fs.FSDataOutputStream;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.hdfs.DistributedFileSystem;
 import org.apache.hadoop.io.Text;
 import org.apache.hadoop.ipc.RemoteException;
 import org.apache.hadoop.security.Credentials;
@@ -86,6 +87,9 @@ public final class Trust {
             return in.readUTF();
           }
         }
+      }
+      case "gateways" -> {
+        return Integer.toString(((DistributedFileSystem) fs).getDataNodeStats().length);
       }
       case "log" -> {
         log = log == null ? fs.create(new Path("/log")) : log;

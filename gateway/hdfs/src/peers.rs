@@ -17,6 +17,9 @@ pub const PROTOCOL: &str = "hdfs";
 /// How long a new leader's list may lack gateways that run.
 const REBUILD_TIME: Duration = Duration::from_secs(10);
 
+/// How long a gateway that has stopped is expected to return. This covers a reboot.
+const RESTART_TIME: Duration = Duration::from_secs(1_800);
+
 /// A live gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Peer {
@@ -48,6 +51,8 @@ impl Peer {
 struct Roster {
     known: BTreeSet<GatewayInfo>,
     incomplete_until: Option<Instant>,
+    /// The last gateway that left the list, and when.
+    departed: Option<(GatewayInfo, Instant)>,
 }
 
 impl Roster {
@@ -58,8 +63,16 @@ impl Roster {
             self.incomplete_until = Some(now + REBUILD_TIME);
         }
         if self.incomplete_until.is_none_or(|until| now >= until) {
-            self.known.clear();
+            let mut gone = std::mem::take(&mut self.known);
+            for info in &listed {
+                gone.remove(info);
+            }
+            if let Some(info) = gone.pop_first() {
+                self.departed = Some((info, now));
+            }
         }
+        self.departed
+            .take_if(|(_, left)| now >= *left + RESTART_TIME);
         let listed = listed.into_iter().chain([own.clone()]);
         self.known
             .extend(listed.filter(|info| info.protocol == PROTOCOL));
@@ -96,6 +109,12 @@ impl Peers {
     /// Returns the live gateways in a stable order, this one among them.
     pub fn live(&self) -> Arc<[Peer]> {
         Arc::clone(&read_lock(&self.live))
+    }
+
+    /// Returns the gateway that stopped last, unless that was long ago.
+    pub fn departed(&self) -> Option<Peer> {
+        let (info, _) = lock(&self.roster).departed.clone()?;
+        Peer::of(&info, &self.client.map())
     }
 
     pub fn own(&self) -> Peer {
@@ -157,6 +176,18 @@ mod tests {
         assert_eq!(roster.known.len(), 2);
         roster.update(&own, vec![own.clone()], now);
         assert_eq!(roster.known, [own].into());
+    }
+
+    #[test]
+    fn a_withdrawn_gateway_is_expected_back_for_a_while() {
+        let (own, other) = (gateway(PROTOCOL, 1), gateway(PROTOCOL, 2));
+        let (mut roster, now) = (Roster::default(), Instant::now());
+        roster.update(&own, vec![own.clone(), other.clone()], now);
+        roster.update(&own, vec![own.clone()], now);
+        roster.update(&own, vec![own.clone()], now + RESTART_TIME / 2);
+        assert_eq!(roster.departed, Some((other, now)));
+        roster.update(&own, vec![own.clone()], now + RESTART_TIME);
+        assert_eq!(roster.departed, None);
     }
 
     #[test]

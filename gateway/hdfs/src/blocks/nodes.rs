@@ -28,6 +28,8 @@ pub(crate) struct Nodes {
     live: Arc<[Peer]>,
     /// The gateway that answers the call, and is therefore known to be alive.
     own: Peer,
+    /// A gateway that has stopped recently, and is probably restarting.
+    departed: Option<Peer>,
     /// A gateway on the client's machine.
     local: Option<Peer>,
     /// The number of nodes that each block must list, if that is fixed.
@@ -38,7 +40,10 @@ impl Nodes {
     /// Returns the gateways for the client of a call.
     pub fn of(call: &Call) -> Nodes {
         let peers = &call.gateway.peers;
-        Nodes::new(peers.live(), peers.own(), call.peer.ip())
+        Nodes {
+            departed: peers.departed(),
+            ..Nodes::new(peers.live(), peers.own(), call.peer.ip())
+        }
     }
 
     fn new(live: Arc<[Peer]>, own: Peer, client: IpAddr) -> Nodes {
@@ -51,6 +56,7 @@ impl Nodes {
         Nodes {
             live,
             own,
+            departed: None,
             local,
             count: None,
         }
@@ -98,52 +104,46 @@ impl Nodes {
         peers
     }
 
-    /// Returns `count` nodes: gateways that are not excluded, those in `favored` (`HOST:PORT`) first, and then aliases.
-    /// A writer fails if it gets too few, and it excludes a gateway for good after one restart.
-    pub fn others(
-        &self,
-        count: usize,
-        excluded: &[DatanodeInfo],
-        favored: &[String],
-    ) -> Vec<DatanodeInfo> {
-        let mut peers = self.ranked();
-        peers.retain(|peer| !excluded.iter().any(|node| is_at(node, peer)));
-        peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
-        let aliases = std::iter::repeat_with(|| alias(&self.own));
-        peers
-            .into_iter()
-            .map(datanode_info)
-            .chain(aliases)
-            .take(count)
-            .collect()
-    }
-
-    /// Returns the pipeline for a writer.
-    pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
-        self.others(PIPELINE_LEN, excluded, favored)
-    }
-
-    /// Returns the `existing` nodes of a pipeline and `count` more.
-    ///
-    /// A writer recovers only through the nodes that it has. If all would be this gateway, the last is therefore an alias
-    /// of another one, even of an excluded one: that may be back when this one stops, and gets no data until then.
+    /// Returns the `existing` nodes and `count` more: gateways that are not excluded, those in `favored` (`HOST:PORT`)
+    /// first, and then aliases. A writer fails if it gets too few, and it excludes a gateway for good after one restart.
     pub fn extended(
         &self,
         existing: &[DatanodeInfo],
         count: usize,
         excluded: &[DatanodeInfo],
+        favored: &[String],
     ) -> Vec<DatanodeInfo> {
-        let mut added = self.others(count, &[existing, excluded].concat(), &[]);
-        if existing
-            .iter()
-            .chain(&added)
-            .all(|node| is_at(node, &self.own))
-            && let Some(other) = self.ranked().into_iter().find(|peer| **peer != self.own)
-            && let Some(last) = added.last_mut()
-        {
-            *last = alias(other);
+        let mut peers = self.ranked();
+        peers.retain(|peer| {
+            !existing
+                .iter()
+                .chain(excluded)
+                .any(|node| is_at(node, peer))
+        });
+        peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
+        let mut nodes = existing.to_vec();
+        nodes.extend(peers.into_iter().take(count).map(datanode_info));
+        while nodes.len() < existing.len() + count {
+            nodes.push(alias(self.successor(nodes.last())));
         }
-        [existing, &added].concat()
+        nodes
+    }
+
+    /// Returns the gateway for an alias that follows `previous` in a pipeline.
+    ///
+    /// When Java's writer has lost its first node, it fails unless one of the other two answers. Neighbours are therefore
+    /// different gateways, even if one is excluded or down: it gets no data until the one before it stops.
+    fn successor(&self, previous: Option<&DatanodeInfo>) -> &Peer {
+        if !previous.is_some_and(|node| is_at(node, &self.own)) {
+            return &self.own;
+        }
+        let mut peers = self.ranked().into_iter().chain(&self.departed);
+        peers.find(|peer| **peer != self.own).unwrap_or(&self.own)
+    }
+
+    /// Returns the pipeline for a writer.
+    pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
+        self.extended(&[], PIPELINE_LEN, excluded, favored)
     }
 
     /// Returns the nodes for a reader, of which at least one is a gateway under its own name.
@@ -152,7 +152,7 @@ impl Nodes {
     /// with the address of another gateway, after the holders that have one.
     pub(super) fn for_reading(&self, mut holders: Vec<Holder<'_>>) -> Vec<DatanodeInfo> {
         if holders.is_empty() {
-            return self.others(self.live.len().clamp(1, HOSTS_MAX), &[], &[]);
+            return self.extended(&[], self.live.len().clamp(1, HOSTS_MAX), &[], &[]);
         }
         let is_remote = |holder: &Holder<'_>| {
             let local = self.local.as_ref();
@@ -275,14 +275,27 @@ mod tests {
     }
 
     #[test]
-    fn a_pipeline_keeps_two_gateways_after_all_have_restarted() {
-        let nodes = nodes("10.0.0.2");
-        let (mut pipeline, mut failed) = (nodes.pipeline(&[], &[]), Vec::new());
-        for _ in 0..12 {
-            failed.push(pipeline.remove(0));
-            pipeline = nodes.extended(&pipeline, 1, &failed);
-            assert!(pipeline.len() == 3 && !failed.contains(&pipeline[2]));
-            assert_ne!(hosts(&pipeline), ["h1"; 3]);
+    fn neighbours_in_a_pipeline_differ_whichever_gateway_answers() {
+        let all = nodes("10.0.0.9").live;
+        // Each step takes two bits: which gateway answers, and whether the other one has withdrawn.
+        for (count, steps) in
+            (2..=4).flat_map(|count| (0..1 << 12).map(move |steps| (count, steps)))
+        {
+            let (mut pipeline, mut failed) = (Vec::new(), Vec::new());
+            for step in 0..6 {
+                let bits: usize = steps >> (2 * step);
+                let mut live = all[..count].to_vec();
+                let own = live[bits & 1].clone();
+                let nodes = Nodes {
+                    departed: (bits & 2 != 0).then(|| live.remove(1 - (bits & 1))),
+                    ..Nodes::new(live.into(), own, [10, 0, 0, 9].into())
+                };
+                pipeline = nodes.extended(&pipeline, PIPELINE_LEN - pipeline.len(), &failed, &[]);
+                let hosts = hosts(&pipeline);
+                assert!(hosts[0] != hosts[1] && hosts[1] != hosts[2], "{hosts:?}");
+                assert!(!failed.contains(&pipeline[2]));
+                failed.push(pipeline.remove(0));
+            }
         }
     }
 
@@ -293,10 +306,8 @@ mod tests {
         assert_eq!((first.len(), hosts(&first)[0]), (3, "h2"));
         let rest = nodes.pipeline(&first, &[]);
         assert!(rest.len() == 3 && rest[1] != rest[2] && !first.contains(&rest[0]));
-        assert_eq!(
-            hosts(&nodes.pipeline(&[first, rest].concat(), &[])),
-            ["h1"; 3]
-        );
+        let aliases = nodes.pipeline(&[first, rest].concat(), &[]);
+        assert_eq!((aliases.len(), hosts(&aliases)[0]), (3, "h1"));
         let favored = nodes.pipeline(&[], &["h4:9866".to_owned()]);
         assert_eq!(hosts(&favored)[..2], ["h4", "h2"]);
     }

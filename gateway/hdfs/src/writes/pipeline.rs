@@ -112,6 +112,7 @@ pub(crate) async fn get_additional_datanode(
         bounded(&request.existings),
         count,
         bounded(&request.excludes),
+        &[],
     );
     let block = renewed(call, &request.blk, &request.client_name, pipeline).await?;
     Ok(GetAdditionalDatanodeResponse { block })

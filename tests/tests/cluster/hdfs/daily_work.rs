@@ -56,6 +56,11 @@ fn a_writer_survives_restarts_of_all_gateways() -> Result<()> {
     let mut site = Site::start(2)?;
     let mut clients = Clients::start(&site)?;
     clients.expect("writer simple hdfs://quarry hadoop", "ok")?;
+    wait_until("the writer's gateway knows the other", || {
+        Ok(clients.ask("writer gateways")? == "2")
+    })?;
+    // The writer recovers in the background, and gives up if it finds one gateway down, then the other, and then the
+    // first again. Each stops only once between two flushes, so the timing does not matter.
     for round in 0..6 {
         clients.expect(&format!("writer log {round}"), "flushed")?;
         for gateway in &mut site.gateways {

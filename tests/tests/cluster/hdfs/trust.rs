@@ -32,7 +32,7 @@ impl Clients {
         Ok(Clients { process, answers })
     }
 
-    fn ask(&mut self, line: &str) -> Result<String> {
+    pub fn ask(&mut self, line: &str) -> Result<String> {
         writeln!(self.process.stdin.as_mut().context("no input")?, "{line}")?;
         Ok(self.answers.next().context("the JVM has ended")??)
     }
