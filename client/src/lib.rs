@@ -93,9 +93,13 @@ mod tree;
 mod volume;
 
 pub use client::Client;
+#[doc(hidden)]
+pub use client::admin::clients::{ClientInfo, Eviction};
 pub use client::capacity::space::Space;
 pub use client::capacity::stored::StoredSize;
 pub use client::capacity::usage::Usage;
+#[doc(hidden)]
+pub use client::{connection::handover::SavedPart, writeback::handover::TreeAtRisk};
 pub use client::coordination::lock::{LockLease, LockOptions, PathLock};
 pub use client::files::locate::{Located, Place, ReplicaAt};
 pub use client::files::objects::{ObjectReader, ObjectWriter, StagedObject};
@@ -117,6 +121,8 @@ pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;
 pub use data::disk_cache::DiskCacheStats;
+#[doc(hidden)]
+pub use data::disk_cache::{CacheSpace, check_disk_cache_size};
 pub use deprecated::*;
 pub use file::progress::Progress;
 pub use file::{File, OpenOptions, Piece, Reader, SequentialReader, SharedFile, Source};

@@ -1,12 +1,13 @@
 """The disk cache under repeated passes over a data set."""
 
 import json
+import os
 import random
 import re
 from urllib.request import urlopen
 
 import pytest
-from harness import run
+from harness import eventually, run
 
 FILES, LEN = 200, 500 << 10
 
@@ -52,3 +53,37 @@ def test_warming_stores_everything_that_fits(mount, tmp_path):
     assert warm(f"{tmp_path}/small:20M")["left_out_bytes"] >= FILES * LEN - (20 << 20)
     assert warm(f"{tmp_path}/small:20M")["fetched_bytes"] == 0
     assert "/missing" in run("quarry", "cache", "warm", "--cache-dir", tmp_path, "/missing", fails=True)
+
+
+@pytest.fixture(params=["size=48m", "size=1g,nr_inodes=120"])
+def small_disk(request, tmp_path):
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    run("mount", "-t", "tmpfs", "-o", request.param, "tmpfs", disk)
+    yield disk
+    run("umount", "-l", disk)
+
+
+def free_part(disk):
+    about = os.statvfs(disk)
+    return min(about.f_bavail / about.f_blocks, about.f_favail / about.f_files)
+
+
+def test_a_cache_leaves_space_and_gives_it_back(mount, small_disk):
+    warmed = json.loads(run("quarry", "cache", "warm", "--json", "--cache-dir", f"{small_disk}:1T", "/set"))
+    assert warmed["fetched_bytes"] and warmed["left_out_bytes"]
+    with mount(f"subdir=/set,cache_dir={small_disk}:1T") as place:
+        for number in range(FILES):
+            assert (place / f"{number:03}").read_bytes() == contents(number)
+            assert free_part(small_disk) > 0.1
+        # Another program needs more than is free, while the mount is idle.
+        for number in range(28):
+            eventually(lambda: free_part(small_disk) > 0.05)
+            (small_disk / f"other-{number}").write_bytes(bytes(LEN))
+        eventually(lambda: free_part(small_disk) > 0.15)
+
+
+def test_a_size_without_its_unit_is_refused(tmp_path):
+    cache = f"{tmp_path}/cache:500"
+    assert "500G" in run("quarry", "cache", "warm", "--cache-dir", cache, "/set", fails=True)
+    assert "500G" in run("quarry", "mount", "-o", f"cache_dir={cache}", tmp_path, fails=True)

@@ -1,8 +1,8 @@
 //! [`Client`], the entry point of the library. Its methods are grouped by topic in the submodules.
 
-mod admin;
+pub mod admin;
 pub mod capacity;
-mod connection;
+pub mod connection;
 pub mod coordination;
 pub mod files;
 pub mod fsck;
@@ -141,10 +141,12 @@ impl Client {
     }
 
     /// Makes every later read store its data in the disk cache before it returns, even if that evicts other data.
+    /// Returns how much the cache can hold.
     #[doc(hidden)]
-    pub fn warm_disk_cache(&self) {
-        if let Some(cache) = &self.context.shared.data.disk_cache {
-            cache.begin_warming();
+    pub async fn warm_disk_cache(&self) -> Result<crate::CacheSpace> {
+        match &self.context.shared.data.disk_cache {
+            Some(cache) => cache.begin_warming().await,
+            None => Ok(crate::CacheSpace::default()),
         }
     }
 

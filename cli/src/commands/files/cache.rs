@@ -7,7 +7,7 @@ use crate::files::walk::walk;
 use crate::parse::at::At;
 use crate::parse::path::RemotePath;
 use anyhow::{Context as _, Result};
-use quarry_client::{Client, ClientFile, Options};
+use quarry_client::{CacheSpace, Client, ClientFile, Options};
 use quarry_common::size::format_size;
 use quarry_common::wire::meta::{Attr, FileKind};
 use quarry_mount::CacheDir;
@@ -21,6 +21,7 @@ const JOBS: usize = 16;
 
 /// The block size of a local disk. A cache file takes one block more than its data, of which it has up to 256.
 const BLOCK: u64 = 4_096;
+const FILE_LEN: u64 = 256 * BLOCK;
 
 /// Manage the cache of file data on a local disk
 #[derive(Debug, clap::Args)]
@@ -34,7 +35,7 @@ enum Action {
     /// Read files into the cache, in place of the least recently used data
     ///
     /// Run it as the user who mounts, with the mount's --cache-dir. Whatever exceeds
-    /// the size of the cache is left out.
+    /// the size of the cache, or would fill its disk, is left out.
     #[command(verbatim_doc_comment)]
     Warm {
         /// Cache directory [default size: 1/10 of its file system]
@@ -49,8 +50,8 @@ enum Action {
 }
 
 struct Warming {
-    /// The bytes of data that still fit.
-    room: u64,
+    /// The data and the cache files that still fit.
+    free: CacheSpace,
     left_out: u64,
     reads: JoinSet<quarry_common::Result<u64>>,
     failures: Failures,
@@ -61,15 +62,18 @@ impl Warming {
         if attr.kind != FileKind::File || attr.stored == 0 {
             return;
         }
-        let len = if attr.stored <= self.room {
+        let CacheSpace { bytes, files } = self.free;
+        let fitting = bytes.min(files.saturating_mul(FILE_LEN));
+        let len = if attr.stored <= fitting {
             attr.size
         } else {
-            self.room
+            fitting
         };
-        self.left_out += attr.stored.saturating_sub(self.room);
-        self.room = self
-            .room
-            .saturating_sub(attr.stored.next_multiple_of(BLOCK) + BLOCK);
+        self.left_out += attr.stored.saturating_sub(fitting);
+        self.free = CacheSpace {
+            bytes: bytes.saturating_sub(attr.stored.next_multiple_of(BLOCK) + BLOCK),
+            files: files.saturating_sub(attr.stored.div_ceil(FILE_LEN)),
+        };
         if len > 0 {
             self.wait_until(JOBS - 1).await;
             let (client, path) = (client.clone(), path.to_vec());
@@ -112,13 +116,15 @@ impl Cache {
             ..Options::default()
         };
         let warming = Mutex::new(Warming {
-            room: size - size / 256,
+            free: CacheSpace::default(),
             left_out: 0,
             reads: JoinSet::new(),
             failures: Failures::new(context.command),
         });
         let warm = async |client: &Client| {
-            client.warm_disk_cache();
+            let mut free = client.warm_disk_cache().await?;
+            free.bytes -= free.bytes / 256;
+            warming.lock().await.free = free;
             let paths = expand_at(client, &at, &paths).await?;
             let walked = crate::commands::for_each(context, &paths, async |path| {
                 let client = at.client(client, path).await?;

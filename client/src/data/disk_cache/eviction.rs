@@ -1,5 +1,6 @@
 //! Deletes the least recently used cache files, with memory that does not grow with their number.
 
+use super::disk::{CacheSpace, Disk};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,42 +13,48 @@ const UNUSED_AGE: u64 = 86_400;
 /// After this many seconds, an unfinished file has been abandoned.
 const UNFINISHED_AGE: u64 = 600;
 
-/// Shrinks a cache to `size` bytes, and by up to a further eighth if it has unused files. Returns the bytes that remain.
-pub fn evict(dir: &Path, size: u64, now: SystemTime) -> io::Result<u64> {
-    let mut by_age = BTreeMap::<u64, u64>::new();
-    visit(dir, now, |_, age, len| {
-        *by_age.entry(age).or_default() += len;
+/// Shrinks a cache to its capacity: `size` bytes, or what its disk can spare. If it has unused files, up to a further
+/// eighth goes. Returns the bytes that remain, and the capacity.
+pub fn evict(dir: &Path, size: u64, now: SystemTime) -> io::Result<(u64, CacheSpace)> {
+    let mut by_age = BTreeMap::<u64, CacheSpace>::new();
+    visit(dir, now, |_, age, file| {
+        let sum = by_age.entry(age).or_default();
+        *sum = sum.plus(file);
         Ok(())
     })?;
-    let mut total: u64 = by_age.values().sum();
-    // From here on, the map has the bytes to delete.
+    let mut total = by_age
+        .values()
+        .copied()
+        .fold(CacheSpace::default(), CacheSpace::plus);
+    let mut capacity = Disk::of(dir)?.capacity(total);
+    capacity.bytes = capacity.bytes.min(size);
+    // From here on, the map has the amounts to delete.
     let mut left = total;
-    for (age, len) in by_age.iter_mut().rev() {
-        let limit = if *age > UNUSED_AGE {
-            size - size / 8
-        } else {
-            size
-        };
-        *len = left.saturating_sub(limit).min(*len);
-        left -= *len;
+    for (age, sum) in by_age.iter_mut().rev() {
+        let excess = left.zip(capacity, |left, limit| match *age > UNUSED_AGE {
+            true => left.saturating_sub(limit - limit / 8),
+            false => left.saturating_sub(limit),
+        });
+        *sum = excess.zip(*sum, u64::min);
+        left = left.minus(*sum);
     }
-    if left < total {
-        visit(dir, now, |path, age, len| {
-            if let Some(excess) = by_age.get_mut(&age).filter(|excess| **excess > 0) {
+    if left != total {
+        visit(dir, now, |path, age, file| {
+            if let Some(excess) = by_age.get_mut(&age).filter(|excess| !excess.is_zero()) {
                 remove(path)?;
-                (*excess, total) = (excess.saturating_sub(len), total.saturating_sub(len));
+                (*excess, total) = (excess.minus(file), total.minus(file));
             }
             Ok(())
         })?;
     }
-    Ok(total)
+    Ok((total.bytes, capacity))
 }
 
 /// Calls `each` with the path, the rounded age and the size of every cache file, and deletes abandoned ones.
 fn visit(
     dir: &Path,
     now: SystemTime,
-    mut each: impl FnMut(&Path, u64, u64) -> io::Result<()>,
+    mut each: impl FnMut(&Path, u64, CacheSpace) -> io::Result<()>,
 ) -> io::Result<()> {
     let folders = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -69,7 +76,12 @@ fn visit(
             if !file.file_name().to_string_lossy().starts_with("new-") {
                 // Keep the seven highest bits.
                 let step = (age >> 7).next_power_of_two();
-                each(&file.path(), age - age % step, about.blocks() * 512)?;
+                let bytes = about.blocks() * 512;
+                each(
+                    &file.path(),
+                    age - age % step,
+                    CacheSpace { bytes, files: 1 },
+                )?;
             } else if age > UNFINISHED_AGE {
                 remove(&file.path())?;
             }

@@ -15,22 +15,26 @@
 //!
 //! Nothing is synced. A block that a crash left half written fails its CRC check and counts as a cache miss.
 
+mod disk;
 mod eviction;
+
+pub use disk::CacheSpace;
 
 use crate::data::chunk_range::ChunkRange;
 use bytes::{Bytes, BytesMut};
+use disk::Disk;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ClusterId, PoolId};
 use quarry_common::limits::BLOCK_LEN;
-use quarry_common::sync::lock;
+use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::task;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Semaphore;
 
@@ -57,6 +61,12 @@ const EVICT_AFTER_PART: u64 = 32;
 
 /// A full cache admits one miss in this many, so that data which is read often still gets in.
 const ADMIT_ONE_IN: u64 = 64;
+
+/// The interval between measurements of the disk, which other programs may fill at any time.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+
+/// The number of folders over which the cache files are spread.
+const FOLDERS: u64 = 256;
 
 /// How much of what a client has read came from its disk cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,6 +100,13 @@ pub struct DiskCache {
     /// Every miss is admitted, and written before its read returns.
     is_warming: AtomicBool,
     is_evicting: AtomicBool,
+    /// Held during an eviction, because two at once would each delete the whole excess.
+    eviction: Mutex<()>,
+    is_disk_full: AtomicBool,
+    /// The writes in progress, which a measurement of the disk may not show yet.
+    pending: Mutex<CacheSpace>,
+    /// Shared by writes, and exclusive for one that has to evict first.
+    writing: RwLock<()>,
 }
 
 /// One MiB of a chunk.
@@ -117,7 +134,7 @@ impl Unit {
             chunk,
             number,
         } = self;
-        let folder = format!("{:02x}", chunk.0 & 0xff);
+        let folder = format!("{:02x}", chunk.0 % FOLDERS);
         dir.join(folder)
             .join(format!("{}-{:016x}-{number}", pool.0, chunk.0))
     }
@@ -156,16 +173,35 @@ pub fn whole_blocks(range: &ChunkRange) -> ChunkRange {
     }
 }
 
+/// Refuses a limit that is too small to be meant, as when its unit was forgotten.
+///
+/// # Errors
+/// A message for the user.
+pub fn check_disk_cache_size(size: u64) -> std::result::Result<(), String> {
+    if size >= u64::from(UNIT_LEN) {
+        return Ok(());
+    }
+    let example = if (1..1_024).contains(&size) {
+        size
+    } else {
+        500
+    };
+    Err(format!(
+        "a cache size of {size} bytes is too small: give at least 1M, with a unit as in {example}M or {example}G"
+    ))
+}
+
 impl DiskCache {
     /// Opens the cache of a cluster in `dir`, creating it if necessary, with a limit of `size` bytes.
     ///
     /// # Errors
-    /// `Configuration` if the directory is unusable. The message says what to do.
+    /// `Configuration` if the directory is unusable or the size too small. The message says what to do.
     pub fn open(dir: &Path, size: u64, cluster: ClusterId) -> Result<Arc<DiskCache>> {
         let unfit = |text: String| {
             let text = format!("cache directory {}: {text}", dir.display());
             Error::new(Code::Configuration, text)
         };
+        check_disk_cache_size(size).map_err(unfit)?;
         let own = dir.join(format!("quarry-{cluster}"));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
         made.map_err(|error| unfit(format!("cannot create it: {error}")))?;
@@ -193,8 +229,14 @@ impl DiskCache {
             stats: Mutex::default(),
             is_warming: AtomicBool::new(false),
             is_evicting: AtomicBool::new(false),
+            eviction: Mutex::default(),
+            is_disk_full: AtomicBool::new(false),
+            pending: Mutex::default(),
+            writing: RwLock::default(),
         });
         cache.spawn_eviction();
+        let watched = Arc::downgrade(&cache);
+        std::thread::spawn(move || watch(&watched));
         Ok(cache)
     }
 
@@ -219,8 +261,26 @@ impl DiskCache {
         *lock(&self.stats)
     }
 
-    pub fn begin_warming(&self) {
+    /// Makes every later miss be cached. Returns how much the cache can hold.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub async fn begin_warming(self: &Arc<Self>) -> Result<CacheSpace> {
         self.is_warming.store(true, Ordering::Relaxed);
+        let cache = self.clone();
+        let tidied = task::spawn_blocking(move || cache.tidy(SystemTime::now())).await;
+        let tidied = tidied.unwrap_or_else(|error| Err(error.into()));
+        let mut capacity = tidied.map_err(|error| self.unwritable(&error))?;
+        capacity.files -= FOLDERS.min(capacity.files / 2);
+        Ok(capacity)
+    }
+
+    fn unwritable(&self, error: &io::Error) -> Error {
+        let text = format!(
+            "cannot write to the cache in {}: {error}",
+            self.dir.display()
+        );
+        Error::new(Code::Configuration, text)
     }
 
     fn read(&self, range: &ChunkRange) -> Option<Bytes> {
@@ -258,11 +318,7 @@ impl DiskCache {
             cache.write(&range, &pieces)
         });
         if is_warming && let Err(error) = writing.await.unwrap_or_else(|error| Err(error.into())) {
-            let text = format!(
-                "cannot write to the cache in {}: {error}",
-                self.dir.display()
-            );
-            return Err(Error::new(Code::Configuration, text));
+            return Err(self.unwritable(&error));
         }
         Ok(())
     }
@@ -272,7 +328,7 @@ impl DiskCache {
         let len = ((range.len as usize).next_multiple_of(BLOCKS_AT)
             + BLOCKS_AT * units(range).count()) as u64;
         let mut space = lock(&self.space);
-        let fits = len <= space.free;
+        let fits = len <= space.free && !self.is_disk_full.load(Ordering::Relaxed);
         space.overflows += u64::from(!fits);
         let is_admitted = always || fits || space.overflows.is_multiple_of(ADMIT_ONE_IN);
         if is_admitted {
@@ -295,15 +351,55 @@ impl DiskCache {
         let mut at = 0;
         for (unit, start, end) in units(range) {
             let len = (end - start) as usize;
-            if let Err(error) = self.write_unit(unit, start, &data[at..at + len]) {
+            if let Err(error) = self.store(unit, start, &data[at..at + len]) {
                 tracing::debug!("{}: {error}", unit.path(&self.dir).display());
-                // The disk may be full, since other programs use it too.
-                self.spawn_eviction();
                 return Err(error);
             }
             at += len;
         }
         Ok(())
+    }
+
+    /// Writes part of a unit if the disk can spare the space. While warming, evicts other data for it.
+    fn store(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
+        // It may need a header and a new folder.
+        let wanted = CacheSpace {
+            bytes: (data.len() + 2 * BLOCKS_AT) as u64,
+            files: 2,
+        };
+        let count = |change: fn(CacheSpace, CacheSpace) -> CacheSpace| {
+            let mut pending = lock(&self.pending);
+            *pending = change(*pending, wanted);
+            *pending
+        };
+        let attempt = || {
+            let pending = count(CacheSpace::plus);
+            let written = self
+                .measure()
+                .and_then(|disk| match disk.can_take(pending) {
+                    true => self.write_unit(unit, start, data),
+                    false => Err(io::Error::new(
+                        io::ErrorKind::StorageFull,
+                        "its disk is almost full",
+                    )),
+                });
+            count(CacheSpace::minus);
+            written
+        };
+        let shared = read_lock(&self.writing);
+        let written = attempt();
+        drop(shared);
+        if written.is_ok() || !self.is_warming.load(Ordering::Relaxed) {
+            return written;
+        }
+        let _exclusive = write_lock(&self.writing);
+        attempt().or_else(|_| self.tidy(SystemTime::now()).and_then(|_| attempt()))
+    }
+
+    fn measure(&self) -> io::Result<Disk> {
+        let disk = Disk::of(&self.dir)?;
+        self.is_disk_full.store(disk.is_full(), Ordering::Relaxed);
+        Ok(disk)
     }
 
     fn write_unit(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
@@ -354,14 +450,29 @@ impl DiskCache {
         });
     }
 
-    fn tidy(&self, now: SystemTime) -> io::Result<()> {
+    /// Evicts what exceeds the capacity, and returns the capacity.
+    fn tidy(&self, now: SystemTime) -> io::Result<CacheSpace> {
+        let _alone = lock(&self.eviction);
         let mut space = lock(&self.space);
         (space.admitted, space.checked_at) = (0, Instant::now());
         drop(space);
-        let used = eviction::evict(&self.dir, self.size, now)?;
+        let (used, capacity) = eviction::evict(&self.dir, self.size, now)?;
         let mut space = lock(&self.space);
         space.free = self.size.saturating_sub(used + space.admitted);
-        Ok(())
+        Ok(capacity)
+    }
+}
+
+/// Gives space back whenever the disk runs short, even while nothing is read. Ends when the cache is dropped.
+fn watch(cache: &Weak<DiskCache>) {
+    loop {
+        std::thread::sleep(WATCH_EVERY);
+        let Some(cache) = cache.upgrade() else { return };
+        if cache.measure().is_ok_and(Disk::needs_eviction)
+            && let Err(error) = cache.tidy(SystemTime::now())
+        {
+            tracing::debug!("{}: {error}", cache.dir.display());
+        }
     }
 }
 
@@ -587,7 +698,7 @@ mod tests {
         let unit = range(&all, 0, 1 << 20);
         assert!(!cache.admit(&unit, false));
         // Unused files make room, even in a cache that is within its limit.
-        let remaining = |now| eviction::evict(&cache.dir, 2_200_000, now).unwrap() >> 20;
+        let remaining = |now| eviction::evict(&cache.dir, 2_200_000, now).unwrap().0 >> 20;
         assert_eq!(remaining(now), 2);
         assert_eq!(remaining(now + Duration::from_secs(2 * 86_400)), 1);
         cache.tidy(now).unwrap();
