@@ -35,4 +35,6 @@ pub use error::{Code, Error, Kind, Result};
 #[doc(hidden)]
 pub use runtime::{memory, sync, test_hooks};
 #[doc(hidden)]
+pub use values::{filter, pattern};
+#[doc(hidden)]
 pub use {local::encryption, local::mounts, posix::byte_path};

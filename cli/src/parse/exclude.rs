@@ -1,12 +1,13 @@
 //! The `--exclude` and `--include` flags, whose patterns follow rsync.
 
 use crate::error::UsageError;
+use crate::os::pipeline::Whole;
 use crate::parse::path::escaped;
-use crate::parse::pattern::Pattern;
 use crate::parse::value;
 use anyhow::{Context as _, Result};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use quarry_client::Exclude;
+use quarry_common::filter::Filter;
 use quarry_common::input_file;
 use std::ffi::OsString;
 use std::io::Read;
@@ -17,7 +18,10 @@ use std::sync::Arc;
 /// The longest list of patterns that is read. It ends the reading of a device.
 const FILE_LEN_MAX: u64 = 64 << 20;
 
-/// The flags that leave entries out of a comparison of two trees.
+/// The most rules that one line names.
+const LISTED_MAX: usize = 8;
+
+/// The flags that leave entries out of a sync, a comparison or a backup.
 #[derive(Debug)]
 pub struct Excludes {
     /// In the order in which they apply, each with whether it includes.
@@ -33,7 +37,7 @@ enum Source {
 // The derived parser loses the order between different flags, which `Excludes` recovers.
 #[derive(Debug, Args)]
 struct PatternFlags {
-    /// Leave out entries that match PATTERN, in both trees (repeatable)
+    /// Leave out entries that match PATTERN (repeatable)
     ///
     /// As in rsync: '*.o' matches a name at any depth, '/build' only at the top,
     /// 'cache/' only directories, and '**' also matches slashes.
@@ -110,37 +114,59 @@ impl Excludes {
     /// # Errors
     /// A file cannot be read or is not text.
     pub fn filter(&self) -> Result<Option<Exclude>> {
-        let mut rules: Vec<Rule> = Vec::new();
+        let filter = self.read()?;
+        if filter.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(move |path: &[u8], is_directory| {
+            filter.excludes(path, is_directory)
+        })))
+    }
+
+    /// Reads the files and returns all rules.
+    ///
+    /// # Errors
+    /// A file cannot be read or is not text.
+    pub fn read(&self) -> Result<Filter> {
+        let mut filter = Filter::default();
         for (source, includes) in &self.sources {
             match source {
-                Source::Pattern(text) => rules.extend(Rule::parse(text.as_bytes(), *includes)),
+                Source::Pattern(text) => filter.add(text.as_bytes(), *includes),
                 Source::File(path) => {
                     let name = escaped(path.as_os_str().as_bytes());
                     let text =
                         read(path).with_context(|| format!("{name}: cannot read the patterns"))?;
-                    rules.extend(lines(&text).filter_map(|line| Rule::parse(line, *includes)));
+                    lines(&text).for_each(|line| filter.add(line, *includes));
                 }
             }
         }
-        let Some(last) = rules.last() else {
-            return Ok(None);
-        };
-        if last.includes && self.sources.last().is_some_and(|(_, includes)| *includes) {
+        let last = filter.rules().next_back();
+        if last.is_some_and(|rule| rule.starts_with(b"+"))
+            && self.sources.last().is_some_and(|(_, includes)| *includes)
+        {
             value::note(
                 "as in rsync, --include has no effect unless an --exclude follows it, such as --exclude '*'",
             );
         }
-        Ok(Some(Arc::new(move |path: &[u8], is_directory| {
-            is_excluded(&rules, path, is_directory)
-        })))
+        Ok(filter)
+    }
+}
+
+/// The first few rules of a filter, for one line of text.
+pub fn listed<'a>(mut rules: impl Iterator<Item = &'a [u8]>) -> String {
+    let first = rules
+        .by_ref()
+        .take(LISTED_MAX)
+        .map(|rule| format!("'{}'", escaped(rule)));
+    let first = first.collect::<Vec<_>>().join(", ");
+    match rules.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
     }
 }
 
 fn read(path: &Path) -> Result<String> {
-    let input: Box<dyn Read> = match path.as_os_str() == "-" {
-        true => Box::new(std::io::stdin()),
-        false => Box::new(std::fs::File::open(path)?),
-    };
+    let input = Whole::open(path)?;
     let mut bytes = Vec::new();
     if input.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_LEN_MAX {
         return Err(UsageError::new("it is longer than 64M: expected one pattern per line").into());
@@ -158,108 +184,9 @@ fn lines(text: &str) -> impl Iterator<Item = &[u8]> {
         .map(str::as_bytes)
 }
 
-/// The first rule that matches decides.
-fn is_excluded(rules: &[Rule], path: &[u8], is_directory: bool) -> bool {
-    let rule = rules.iter().find(|rule| rule.matches(path, is_directory));
-    rule.is_some_and(|rule| !rule.includes)
-}
-
-struct Rule {
-    pattern: Pattern,
-    is_anchored: bool,
-    only_directories: bool,
-    /// Whether it also matches everything below a match.
-    has_contents: bool,
-    includes: bool,
-}
-
-impl Rule {
-    /// Returns `None` for an empty pattern. A leading `+ ` or `- ` overrides `includes`.
-    fn parse(text: &[u8], includes: bool) -> Option<Rule> {
-        let (includes, text) = match text {
-            [b'+', b' ', rest @ ..] => (true, rest),
-            [b'-', b' ', rest @ ..] => (false, rest),
-            _ => (includes, text),
-        };
-        let is_anchored = text.starts_with(b"/") || text.starts_with(b"./");
-        let has_contents = text.ends_with(b"/***") && text.len() > 4;
-        let text = if has_contents {
-            &text[..text.len() - 3]
-        } else {
-            text
-        };
-        let names = text.split(|byte| *byte == b'/');
-        let mut names: Vec<&[u8]> = names.filter(|name| !matches!(name, [] | [b'.'])).collect();
-        if !is_anchored && names.len() > 1 && names[0] == b"**" {
-            names.remove(0);
-        }
-        (!names.is_empty()).then(|| Rule {
-            pattern: Pattern::new(&names.join(&b'/')),
-            only_directories: text.ends_with(b"/"),
-            is_anchored,
-            has_contents,
-            includes,
-        })
-    }
-
-    fn matches(&self, path: &[u8], is_directory: bool) -> bool {
-        let found = self.pattern.match_path(path, self.is_anchored);
-        found.whole && (is_directory || !self.only_directories)
-            || found.ancestor && self.has_contents
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A path that ends in a slash is a directory.
-    fn excludes(patterns: &str, path: &str) -> bool {
-        let rules: Vec<Rule> = lines(patterns)
-            .filter_map(|line| Rule::parse(line, false))
-            .collect();
-        is_excluded(
-            &rules,
-            path.trim_end_matches('/').as_bytes(),
-            path.ends_with('/'),
-        )
-    }
-
-    #[test]
-    fn patterns_match_as_in_rsync() {
-        for (pattern, matching, others) in [
-            ("*.o", "a.o x/y/.o d.o/", "a.oo a.o/b"),
-            ("/top", "top top/", "x/top"),
-            ("./top", "top", "x/top"),
-            ("cache/", "cache/ a/cache/", "cache a/cache"),
-            ("a/b", "a/b x/a/b", "xa/b a/x/b"),
-            ("a/*.c", "a/x.c", "a/b/x.c"),
-            ("a/**", "a/x a/x/y z/a/x", "a/"),
-            ("/a/**/z", "a/b/z a/b/c/z", "a/z b/a/b/z"),
-            ("**/z", "z a/z", "az"),
-            ("/a**.c", "a.c ab/x.c", "b/a.c"),
-            ("/a/***", "a/ a/b a/b/c", "a b/a/"),
-            ("/**x*.c", "x.c a/xy.c", "x/y.c"),
-            ("a?b", "a.b", "a/b"),
-            ("a[!.]b", "axb", "a/b"),
-            ("- f[0-9]?", "f1x", "fx1 f1"),
-            ("+ keep.o\n*.o", "a.o", "keep.o"),
-        ] {
-            for path in matching.split(' ') {
-                assert!(excludes(pattern, path), "{pattern} {path}");
-            }
-            for path in others.split(' ') {
-                assert!(!excludes(pattern, path), "{pattern} {path}");
-            }
-        }
-    }
-
-    #[test]
-    fn many_double_stars_do_not_take_exponential_time() {
-        let (pattern, path) = ("**/a/".repeat(50) + "b", "a/".repeat(1_000));
-        assert!(!excludes(&pattern, &format!("{path}c")));
-        assert!(excludes(&pattern, &format!("{path}b")));
-    }
 
     #[test]
     fn the_first_matching_flag_decides() {
@@ -288,7 +215,7 @@ mod tests {
     #[test]
     fn files_from_other_editors_work() {
         let text = "\u{feff}first\r\n# comment\r\n\r\n  with space \r\n";
-        assert!(excludes(text, "first") && excludes(text, "with space"));
-        assert!(!excludes(text, "# comment"));
+        let filter = Filter::of(lines(text));
+        assert!(filter.rules().eq([&b"- first"[..], b"- with space"]));
     }
 }

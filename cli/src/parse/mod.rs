@@ -5,9 +5,9 @@ pub mod exclude;
 pub mod id;
 pub mod location;
 pub mod mode;
-pub mod pattern;
 pub mod script;
 pub mod words;
 pub mod zone;
 
 pub use quarry_command::parse::{local, path, value};
+pub use quarry_common::pattern;

@@ -2,6 +2,8 @@
 
 pub mod counter;
 pub mod duration;
+pub mod filter;
+pub mod pattern;
 pub mod retention;
 pub mod size;
 pub mod time;
