@@ -11,6 +11,7 @@ use crate::restore::restore;
 use quarry_client::local::Xattrs;
 use quarry_client::{Client, Progress, Reader, SequentialReader, escaped, local};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::filter::Filter;
 use quarry_common::ids::InodeId;
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -103,7 +104,8 @@ pub async fn drill(
             owners: disk.keeps_owners(),
             xattrs: disk.takes_xattrs(),
         };
-        report.wrong = compare(&snapshot, manifest.root.inode, top, preserved).await?;
+        let filter = Filter::of(manifest.patterns());
+        report.wrong = compare(&snapshot, manifest.root.inode, top, filter, preserved).await?;
     }
     // Why something is not there says more than that it is not.
     for (path, error) in failures {
@@ -166,12 +168,13 @@ impl Links {
     }
 }
 
-/// Recursively compares a directory in the cluster with a local one.
+/// Recursively compares a directory in the cluster, without what `filter` excludes, with a local one.
 #[inline(never)]
 fn compare(
     client: &Client,
     top: InodeId,
     place: PathBuf,
+    filter: Filter,
     preserved: Preserved,
 ) -> BoxFuture<'_, Result<BTreeMap<Vec<u8>, String>>> {
     Box::pin(async move {
@@ -209,7 +212,9 @@ fn compare(
                 let path = [&path[..], b"/", &entry.name].concat();
                 let place = folder.join(local::local_name(&entry.name)?);
                 if !left.remove(&entry.name) {
-                    wrong.insert(path, "is in the snapshot but was not restored".to_owned());
+                    if !filter.excludes(&path[1..], entry.kind == FileKind::Directory) {
+                        wrong.insert(path, "is in the snapshot but was not restored".to_owned());
+                    }
                     continue;
                 }
                 let attr = match entry.attr {

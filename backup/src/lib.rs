@@ -17,5 +17,7 @@ pub mod format;
 mod process;
 pub mod repository;
 pub mod restore;
+#[doc(hidden)]
+pub mod search;
 pub mod store;
 pub mod verify;

@@ -112,6 +112,7 @@ async fn check_structure(
     findings: &Findings,
 ) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
+    let mut intact = Vec::new();
     for name in CONFIGURATIONS {
         let read = repository.store.get(name, None).await;
         match read.and_then(|bytes| Configuration::parse(&bytes)) {
@@ -119,8 +120,12 @@ async fn check_structure(
                 let text = "is damaged or missing; the other copy is intact: run 'quarry backup prune' to repair it";
                 report.damaged.insert(name.into(), text.into());
             }
-            read => drop(read?),
+            read => intact.push(read?),
         }
+    }
+    if intact.first() != intact.last() {
+        let text = "differs from repository.toml, as after an unfinished change of the password: run 'quarry backup passwd'";
+        report.damaged.insert(CONFIGURATIONS[1].into(), text.into());
     }
     let backups = repository.backups().await?;
     report.backups = backups.len();

@@ -35,6 +35,8 @@ pub struct Found {
     pub attr: Attr,
     /// The previous backup's entry for that inode.
     pub old: Option<Entry>,
+    /// Whether that entry had the same name in the same directory.
+    pub is_in_place: bool,
 }
 
 /// The listing of a directory.
@@ -163,8 +165,15 @@ impl Jobs {
         let entries = entries.into_iter().map(|(name, attr)| {
             let moved = || self.plan.as_ref()?.moved(attr.inode).cloned();
             // It stays for another name of the same file.
-            let old = old.get(&attr.inode).cloned().or_else(moved);
-            Found { name, attr, old }
+            let old = old.get(&attr.inode);
+            let is_in_place = old.is_some_and(|old| old.name == name);
+            let old = old.cloned().or_else(moved);
+            Found {
+                name,
+                attr,
+                old,
+                is_in_place,
+            }
         });
         let entries = entries.collect();
         Ok(Some(Listed { xattrs, entries }))
@@ -176,7 +185,9 @@ impl Jobs {
     /// # Errors
     /// Store and cluster errors.
     pub async fn store(&self, path: &[u8], found: Found) -> Result<Option<Entry>> {
-        let Found { name, attr, old } = found;
+        let Found {
+            name, attr, old, ..
+        } = found;
         if attr.kind != FileKind::Directory {
             self.progress.files.fetch_add(1, Ordering::Relaxed);
         }

@@ -15,7 +15,7 @@ mod walk;
 pub use source::snapshot_of;
 
 use crate::format::ids::BackupId;
-use crate::format::manifest::{self, Manifest};
+use crate::format::manifest::{self, Manifest, Unread};
 use crate::format::running::Task;
 use crate::format::settings::{self, Settings};
 use crate::repository::blobs::Blobs;
@@ -26,7 +26,8 @@ use crate::repository::{Repository, is_unreadable};
 use incremental::{Plan, PlanQuery, Planner};
 use jobs::Jobs;
 use quarry_client::{Client, Progress, SnapshotSelector, escaped};
-use quarry_common::error::{Code, Result};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::filter::Filter;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
@@ -34,6 +35,9 @@ use source::Source;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use walk::Walk;
+
+/// The limit on the bytes of all patterns, which must fit in the manifest.
+const PATTERNS_LEN_MAX: usize = 1 << 20;
 
 /// Backs up a directory from the snapshot `at`, or from a new snapshot. The manifest lists unreadable entries.
 ///
@@ -46,22 +50,29 @@ pub async fn create(
     at: Option<&SnapshotSelector>,
     progress: &Arc<Progress>,
 ) -> Result<(BackupId, Manifest)> {
-    create_boxed(repository, client, path, at, progress).await
+    create_filtered(repository, client, path, at, &Filter::default(), progress).await
 }
 
+/// Like [`create`], without the entries that `filter` excludes.
+#[doc(hidden)]
 #[inline(never)]
-fn create_boxed<'a>(
+pub fn create_filtered<'a>(
     repository: &'a Arc<Repository>,
     client: &'a Client,
     path: &'a [u8],
     at: Option<&'a SnapshotSelector>,
+    filter: &'a Filter,
     progress: &'a Arc<Progress>,
 ) -> BoxFuture<'a, Result<(BackupId, Manifest)>> {
     Box::pin(async move {
+        if filter.rules().map(<[u8]>::len).sum::<usize>() > PATTERNS_LEN_MAX {
+            let text = "the patterns of a backup are limited to 1M: combine them with wildcards";
+            return Err(Error::new(Code::TooBig, text));
+        }
         let run = Run::begin(repository, Task::Create).await?;
         let made = async {
             let source = Source::take(&run, client, path, at).await?;
-            let made = Box::pin(make(&run, &source, progress)).await;
+            let made = Box::pin(make(&run, &source, filter, progress)).await;
             // However it went: what the next one begins with stays. Who does not answer would only be waited for once more.
             match &made {
                 Err(error) if error.code == Code::Unreachable => {}
@@ -76,13 +87,21 @@ fn create_boxed<'a>(
     })
 }
 
-async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Manifest> {
+async fn make(
+    run: &Run,
+    source: &Source,
+    filter: &Filter,
+    progress: &Arc<Progress>,
+) -> Result<Manifest> {
     let begun = Nanos::now();
     let repository = &run.repository;
-    let (files, bytes) = (source.snapshot.files, source.snapshot.bytes);
-    progress.files_total.store(files, Ordering::Relaxed);
-    progress.bytes_total.store(bytes, Ordering::Relaxed);
-    progress.walk_done.store(true, Ordering::Relaxed);
+    // The snapshot's totals include the excluded entries.
+    if filter.is_empty() {
+        let (files, bytes) = (source.snapshot.files, source.snapshot.bytes);
+        progress.files_total.store(files, Ordering::Relaxed);
+        progress.bytes_total.store(bytes, Ordering::Relaxed);
+        progress.walk_done.store(true, Ordering::Relaxed);
+    }
     let top = source.client.stat(&source.path).await?;
     let settings = current_settings(source).await?;
     let cluster = source.client.file().cluster;
@@ -93,11 +112,15 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
     let has_all_xattrs = source.client.user().await?.admin;
     let old_lacks_xattrs =
         has_all_xattrs && previous.as_ref().is_some_and(|old| !old.has_all_xattrs);
+    // Only a full walk finds what the previous backup lost, could not read or see, or excluded by other rules.
+    let is_reusable = |previous: &Manifest| {
+        is_whole
+            && !old_lacks_xattrs
+            && previous.unreadable().next().is_none()
+            && previous.patterns().eq(filter.rules())
+    };
     let plan = match &previous {
-        // What was lost, or could not be read or seen then, is only found by looking at everything.
-        Some(previous) if is_whole && previous.unread.is_empty() && !old_lacks_xattrs => {
-            plan(source, &blobs, previous).await?
-        }
+        Some(previous) if is_reusable(previous) => plan(source, &blobs, previous).await?,
         _ => None,
     };
     let writer = Arc::new(Writer::new(repository.clone(), blobs.index()));
@@ -111,7 +134,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
     );
     let jobs = Arc::new(jobs);
     let previous = previous.map(|previous| previous.root);
-    let root = Walk::new(jobs.clone())
+    let root = Walk::new(jobs.clone(), filter.clone())
         .run(&source.path, top, previous)
         .await?;
     let manifest = Manifest {
@@ -125,7 +148,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
         added: writer.finish(&run.id).await?,
         ended: Nanos::now(),
         root: settings::with(root, &settings),
-        unread: jobs.unread(),
+        unread: Unread::rules(filter).chain(jobs.unread()).collect(),
         has_all_xattrs,
     };
     // Everything that it names is on stable storage by now.

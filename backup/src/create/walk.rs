@@ -7,6 +7,7 @@ use crate::format::entry::{Entry, Node};
 use crate::repository::failed_task;
 use quarry_client::local::Xattrs;
 use quarry_common::error::{Error, Result};
+use quarry_common::filter::Filter;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,6 +21,8 @@ struct Folder {
     parent: Option<usize>,
     path: Vec<u8>,
     found: Found,
+    /// Whether the previous backup has it at the same path.
+    has_same_path: bool,
     xattrs: Xattrs,
     entries: Vec<Entry>,
     /// Entries that are not stored yet.
@@ -48,6 +51,9 @@ enum Done {
 /// One walk over the directory.
 pub struct Walk {
     jobs: Arc<Jobs>,
+    filter: Filter,
+    /// The length of the top directory's path with its slash, which the filter does not see.
+    top_len: usize,
     folders: HashMap<usize, Folder>,
     next: usize,
     /// A stack, so that open directories are finished before more are opened.
@@ -56,10 +62,12 @@ pub struct Walk {
 }
 
 impl Walk {
-    /// One that has not begun.
-    pub fn new(jobs: Arc<Jobs>) -> Walk {
+    /// Prepares a walk that skips what `filter` excludes.
+    pub fn new(jobs: Arc<Jobs>, filter: Filter) -> Walk {
         Walk {
             jobs,
+            filter,
+            top_len: 0,
             folders: HashMap::new(),
             next: 0,
             waiting: Vec::new(),
@@ -76,6 +84,7 @@ impl Walk {
             name: Vec::new(),
             attr: top,
             old,
+            is_in_place: true,
         };
         if self.jobs.is_unchanged(&found) {
             let stored = self.jobs.store(path, found).await?;
@@ -84,7 +93,8 @@ impl Walk {
             });
         }
         let path = path.strip_suffix(b"/").unwrap_or(path);
-        self.open(None, path.to_vec(), found);
+        self.top_len = path.len() + 1;
+        self.open(None, path.to_vec(), found, true);
         loop {
             while self.running.len() < JOBS
                 && let Some(job) = self.waiting.pop()
@@ -104,11 +114,12 @@ impl Walk {
         }
     }
 
-    fn open(&mut self, parent: Option<usize>, path: Vec<u8>, found: Found) {
+    fn open(&mut self, parent: Option<usize>, path: Vec<u8>, found: Found, has_same_path: bool) {
         let folder = Folder {
             parent,
             path,
             found,
+            has_same_path,
             xattrs: Xattrs::new(),
             entries: Vec::new(),
             pending: 0,
@@ -170,12 +181,20 @@ impl Walk {
         folder.entries.reserve(listed.entries.len());
         // One more, so that it is not closed before all are counted.
         folder.pending = 1 + listed.entries.len();
-        let above = folder.path.clone();
+        let (above, has_same_path) = (folder.path.clone(), folder.has_same_path);
         // The first is to come first.
         for found in listed.entries.into_iter().rev() {
             let path = [&above[..], b"/", &found.name].concat();
-            if found.attr.kind == FileKind::Directory && !self.jobs.is_unchanged(&found) {
-                self.open(Some(number), path, found);
+            let is_directory = found.attr.kind == FileKind::Directory;
+            if self.filter.excludes(&path[self.top_len..], is_directory) {
+                self.handle_entry(number, None);
+                continue;
+            }
+            // At another path, the same rules may select other entries below a directory.
+            let has_same_path = has_same_path && found.is_in_place;
+            let selects_the_same = has_same_path || self.filter.is_empty();
+            if is_directory && !(selects_the_same && self.jobs.is_unchanged(&found)) {
+                self.open(Some(number), path, found, has_same_path);
                 continue;
             }
             self.waiting.push(Job::Store {

@@ -76,7 +76,7 @@ impl Configuration {
     /// # Errors
     /// `Bug`: the secret cannot be sealed.
     pub fn new(password: Option<&[u8]>) -> Result<(Configuration, Keys)> {
-        let mut configuration = Configuration {
+        let configuration = Configuration {
             format: FORMAT,
             id: to_hex(&rand::random::<[u8; 16]>()),
             encryption: None,
@@ -85,6 +85,14 @@ impl Configuration {
             return Ok((configuration, Keys::none()));
         };
         let secret: Secret = rand::random();
+        Ok((
+            configuration.with_password(&secret, password)?,
+            Keys::of(&secret),
+        ))
+    }
+
+    /// Returns this configuration with `secret` sealed under `password` and a new salt.
+    pub(crate) fn with_password(&self, secret: &Secret, password: &[u8]) -> Result<Configuration> {
         let mut encryption = Encryption {
             memory_kib: MEMORY_KIB,
             passes: PASSES,
@@ -92,9 +100,11 @@ impl Configuration {
             secret: String::new(),
         };
         let key = encryption.key(password)?;
-        encryption.secret = to_hex(&keys::seal(&key, PURPOSE, &secret)?);
-        configuration.encryption = Some(encryption);
-        Ok((configuration, Keys::of(&secret)))
+        encryption.secret = to_hex(&keys::seal(&key, PURPOSE, secret)?);
+        Ok(Configuration {
+            encryption: Some(encryption),
+            ..self.clone()
+        })
     }
 
     /// The text of the file.

@@ -23,6 +23,7 @@ pub struct Keys(Option<Box<Derived>>);
 
 #[derive(Clone)]
 struct Derived {
+    secret: Secret,
     naming: Secret,
     sealing: Secret,
     chunking_key: Secret,
@@ -38,10 +39,16 @@ impl Keys {
     pub fn of(secret: &Secret) -> Keys {
         let derive = |context| blake3::derive_key(context, secret);
         Keys(Some(Box::new(Derived {
+            secret: *secret,
             naming: derive("quarry 2026 backup names of blobs"),
             sealing: derive("quarry 2026 backup sealing"),
             chunking_key: derive("quarry 2026 backup cutting"),
         })))
+    }
+
+    /// The secret of an encrypted repository.
+    pub(crate) fn secret(&self) -> Option<&Secret> {
+        self.0.as_ref().map(|derived| &derived.secret)
     }
 
     /// Whether the repository is encrypted.

@@ -4,12 +4,19 @@ use super::entry::{Below, Entry, Node};
 use super::keys::Keys;
 use super::record;
 use quarry_common::error::Result;
+use quarry_common::filter::Filter;
 use quarry_common::ids::{ClusterId, Version};
 use quarry_common::time::Nanos;
 use serde::{Deserialize, Serialize};
 
 /// The version of a manifest.
 pub const MANIFEST_VERSION: u8 = 2;
+
+/// The [`Unread::why`] of an item that holds a rule in place of a path.
+///
+/// Releases before 0.4.0 know no rules. Stored like this, they see an incomplete backup: they can restore it, but do not
+/// reuse its directories in a backup that should have everything.
+const RULE: &str = "filter rule";
 
 /// A backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +35,7 @@ pub struct Manifest {
     pub root: Entry,
     /// Bytes that it added to the repository.
     pub added: u64,
-    /// The entries that could not be read.
+    /// What the backup lacks: the [unreadable entries](Manifest::unreadable) and the [patterns](Manifest::patterns).
     pub unread: Vec<Unread>,
     /// Whether an admin made the backup. Other users cannot see `trusted.` extended attributes.
     pub has_all_xattrs: bool,
@@ -52,7 +59,28 @@ pub struct Unread {
     pub why: String,
 }
 
+impl Unread {
+    /// The stored form of a filter.
+    pub(crate) fn rules(filter: &Filter) -> impl Iterator<Item = Unread> {
+        filter.rules().map(|rule| Unread {
+            path: rule.to_vec(),
+            why: RULE.to_owned(),
+        })
+    }
+}
+
 impl Manifest {
+    /// The entries that could not be read.
+    pub fn unreadable(&self) -> impl Iterator<Item = &Unread> {
+        self.unread.iter().filter(|item| item.why != RULE)
+    }
+
+    /// The rules that left entries out, each `+ PATTERN` or `- PATTERN`.
+    pub fn patterns(&self) -> impl Iterator<Item = &[u8]> {
+        let rules = self.unread.iter().filter(|item| item.why == RULE);
+        rules.map(|item| &item.path[..])
+    }
+
     /// Decodes a manifest. Version 1 lacks the last field.
     ///
     /// # Errors

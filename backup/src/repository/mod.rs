@@ -18,6 +18,8 @@ pub mod chunker;
 pub mod drills;
 pub mod gc;
 pub(crate) mod lookup;
+#[doc(hidden)]
+pub mod password;
 pub mod reachability;
 pub mod run;
 pub mod stream;
@@ -140,38 +142,16 @@ impl Repository {
         store: Arc<dyn Store>,
         password: impl FnOnce() -> Result<Vec<u8>>,
     ) -> Result<Repository> {
-        let mut first = None;
-        for name in CONFIGURATIONS {
-            let read = match store.get(name, None).await {
-                Ok(bytes) => Configuration::parse(&bytes).map_err(|error| error.context(name)),
-                Err(error) => Err(error),
-            };
-            match read {
-                Ok(configuration) => {
-                    if let Some(error) = first {
-                        tracing::warn!("{error}; using the intact copy");
-                    }
-                    let keys = match configuration.is_encrypted() {
-                        true => configuration.unlock(&password()?)?,
-                        false => Keys::none(),
-                    };
-                    let id = configuration.id;
-                    return Ok(Repository { store, keys, id });
-                }
-                // The copy may be good.
-                Err(error) if error.code == Code::NotFound || is_damage(&error) => {
-                    first.get_or_insert(error);
-                }
-                Err(error) => return Err(error),
-            }
+        let (configuration, damage) = read_configuration(&*store).await?;
+        if let Some(error) = damage {
+            tracing::warn!("{error}; using the intact copy");
         }
-        Err(match first {
-            Some(error) if error.code != Code::NotFound => error,
-            _ => {
-                let text = "no repository found: create one with 'quarry backup init'";
-                Error::new(Code::NotFound, text)
-            }
-        })
+        let keys = match configuration.is_encrypted() {
+            true => configuration.unlock(&password()?)?,
+            false => Keys::none(),
+        };
+        let id = configuration.id;
+        Ok(Repository { store, keys, id })
     }
 
     /// Stores a record.
@@ -291,6 +271,32 @@ impl Repository {
         };
         self.write(&name, GARBAGE_VERSION, &garbage).await
     }
+}
+
+/// Reads the first intact copy of the configuration. If that is the second, also returns the error of the first.
+async fn read_configuration(store: &dyn Store) -> Result<(Configuration, Option<Error>)> {
+    let mut first = None;
+    for name in CONFIGURATIONS {
+        let read = match store.get(name, None).await {
+            Ok(bytes) => Configuration::parse(&bytes).map_err(|error| error.context(name)),
+            Err(error) => Err(error),
+        };
+        match read {
+            Ok(configuration) => return Ok((configuration, first)),
+            // The copy may be good.
+            Err(error) if error.code == Code::NotFound || is_damage(&error) => {
+                first.get_or_insert(error);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Err(match first {
+        Some(error) if error.code != Code::NotFound => error,
+        _ => {
+            let text = "no repository found: create one with 'quarry backup init'";
+            Error::new(Code::NotFound, text)
+        }
+    })
 }
 
 /// Whether an error of reading says that what was stored is damaged, and not that it cannot be had now.

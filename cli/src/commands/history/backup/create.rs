@@ -1,17 +1,19 @@
 //! `quarry backup create`: backs up a snapshot of a directory.
 
 use super::place::{Password, Target};
+use super::selection;
 use crate::context::Context;
 use crate::error::Incomplete;
 use crate::output::format::{counted, human, rfc3339};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::at::wanted;
+use crate::parse::exclude::Excludes;
 use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::Result;
-use quarry_backup::create::create;
+use quarry_backup::create::create_filtered;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::format::manifest::Manifest;
-use quarry_client::Progress;
+use quarry_client::{Client, Progress};
 use quarry_common::note;
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -25,12 +27,19 @@ use std::sync::Arc;
 /// A backup exists only once this command has completed. After an interruption, the next run reuses the data already
 /// stored. Files that cannot be read are reported and keep their version from the previous backup; the exit code is
 /// then 3.
+///
+/// Patterns are those of 'quarry sync', where / is the directory. They apply to this backup only.
 #[derive(Debug, clap::Args)]
 pub struct Create {
     /// Back up this snapshot, or the newest one taken at or before this time [default: take a new snapshot, which only
     /// the directory's owner may do]
     #[arg(long, value_name = "NAME|TIME")]
     at: Option<OsString>,
+    /// List the excluded entries and count the others, without taking a snapshot or storing anything
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    #[command(flatten)]
+    excludes: Excludes,
     #[command(flatten)]
     password: Password,
     /// Directory in the cluster
@@ -48,15 +57,35 @@ impl Create {
         let path = RemotePath::parse(&self.directory)?.trimmed().to_vec();
         let target = Target::parse(&self.target);
         target.whole()?;
+        let at = self.at.as_deref().map(wanted).transpose()?;
+        let filter = self.excludes.read()?;
+        if self.dry_run {
+            let preview = async |client: &Client| {
+                target.check_is_outside(context, client, &path).await?;
+                Box::pin(target.open(context, &self.password, async |_| Ok(()))).await?;
+                let client = match &at {
+                    Some(at) => client.in_snapshot(&client.snapshot(&path, at).await?, &path),
+                    None => client.clone(),
+                };
+                Box::pin(selection::print(context, &client, &path, &filter)).await
+            };
+            return context.with_client(preview).await;
+        }
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "backup");
-        let at = self.at.as_deref().map(wanted).transpose()?;
         let made = context
             .with_transfer_client(async |client| {
                 target.check_is_outside(context, client, &path).await?;
                 let make = async |repository| {
-                    let made = create(&repository, client, &path, at.as_ref(), &progress);
-                    Ok(Box::pin(made).await?)
+                    let made = create_filtered(
+                        &repository,
+                        client,
+                        &path,
+                        at.as_ref(),
+                        &filter,
+                        &progress,
+                    );
+                    Ok(made.await?)
                 };
                 Box::pin(target.open(context, &self.password, make)).await
             })
@@ -81,12 +110,17 @@ impl Create {
                 human(manifest.added)
             );
         }
+        if !filter.is_empty() && manifest.below().files == 0 {
+            note!(
+                "quarry: backup: warning: the backup has no files: check its patterns with --dry-run"
+            );
+        }
         // Printed last: 'quarry status' shows the last line of a scheduled backup's output.
-        for unread in &manifest.unread {
+        for unread in manifest.unreadable() {
             note!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
         }
         printed?;
-        match manifest.unread.is_empty() {
+        match manifest.unreadable().count() == 0 {
             true => Ok(()),
             false => Err(Incomplete.into()),
         }
@@ -96,7 +130,7 @@ impl Create {
 /// The JSON form of a backup.
 pub fn json(id: &BackupId, manifest: &Manifest) -> Value {
     let below = manifest.below();
-    let unread = manifest.unread.iter().map(|unread| {
+    let unread = manifest.unreadable().map(|unread| {
         let fields = json!({ "why": unread.why });
         json_object(&[("path", &unread.path)], fields)
     });
@@ -109,6 +143,7 @@ pub fn json(id: &BackupId, manifest: &Manifest) -> Value {
         "directories": below.directories,
         "bytes": below.bytes,
         "added": manifest.added,
+        "patterns": manifest.patterns().map(String::from_utf8_lossy).collect::<Value>(),
         "unread": unread.collect::<Value>(),
     });
     let names: [(_, &[u8]); 2] = [

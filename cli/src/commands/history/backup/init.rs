@@ -7,6 +7,7 @@ use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use quarry_backup::format::ids::to_hex;
 use quarry_backup::repository::Repository;
+use quarry_common::durable;
 use serde_json::json;
 use std::ffi::OsString;
 use std::fs::File;
@@ -46,7 +47,7 @@ impl Init {
             UsageError::new(text)
         })?;
         let password = match &self.new_key {
-            Some(file) => Some(new_key(file)?),
+            Some(file) => Some(new_key(file, "--encrypt --password-file")?),
             None if self.encrypt => Some(self.password.for_new(&self.target)?),
             None if self.password.is_given(&self.target)? => {
                 let text = "a password was given without --encrypt: add --encrypt to encrypt the repository";
@@ -73,20 +74,35 @@ impl Init {
     }
 }
 
-/// A password that nobody can guess, in a new file that only its owner can read.
-fn new_key(path: &Path) -> Result<Vec<u8>> {
+/// Makes the name of a new file durable, where its directory allows that.
+fn sync_name(path: &Path) -> std::io::Result<()> {
+    use ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match durable::sync_directory(&path.with_file_name(".")) {
+        Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {
+            Ok(())
+        }
+        synced => synced,
+    }
+}
+
+/// Writes a random password durably to a new file that only its owner can read.
+///
+/// # Errors
+/// The file cannot be written, or exists. The message then suggests the flags in `instead`.
+pub fn new_key(path: &Path, instead: &str) -> Result<Vec<u8>> {
     let key = to_hex(&rand::random::<[u8; 32]>());
     let mut options = File::options();
     options.write(true).create_new(true).mode(0o600);
     let written = options.open(path).and_then(|mut file| {
         let written = writeln!(file, "{key}").and_then(|()| file.sync_all());
+        let written = written.and_then(|()| sync_name(path));
         // A part of a key would be a weak one.
         written.or_else(|error| std::fs::remove_file(path).and(Err(error)))
     });
     match written {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             let text = format!(
-                "{}: already exists: to use the key in it, pass --encrypt --password-file",
+                "{}: already exists: to use the key in it, pass {instead}",
                 path.display()
             );
             Err(UsageError::new(text).into())

@@ -2,6 +2,7 @@
 
 use super::create::json;
 use super::place::{Password, Target};
+use super::restore::look_up;
 use crate::commands::files::inspect::ls::{JsonList, Line, show_long};
 use crate::context::Context;
 use crate::error::Reported;
@@ -12,7 +13,6 @@ use anyhow::Result;
 use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::repository::blobs::Blobs;
 use quarry_backup::repository::{ListedBackup, Repository};
-use quarry_backup::restore::find;
 use quarry_common::acl;
 use quarry_common::wire::meta::Attr;
 use serde_json::json;
@@ -66,7 +66,10 @@ fn text(backups: &[ListedBackup]) -> String {
                     backup.id.to_string(),
                     local(manifest.begun),
                     escaped(&manifest.path),
-                    match manifest.unread.len() as u64 {
+                    match manifest.unreadable().count() as u64 {
+                        0 if manifest.patterns().next().is_some() => {
+                            format!("{} (filtered)", grouped(below.files))
+                        }
                         0 => grouped(below.files),
                         unread => {
                             format!("{} ({} not read)", grouped(below.files), grouped(unread))
@@ -129,7 +132,10 @@ impl Show {
             human(below.bytes),
             human(manifest.added),
         );
-        for unread in &manifest.unread {
+        for rule in manifest.patterns() {
+            text.push_str(&format!("  pattern    {}\n", escaped(rule)));
+        }
+        for unread in manifest.unreadable() {
             let line = format!("  not read   {}: {}\n", escaped(&unread.path), unread.why);
             text.push_str(&line);
         }
@@ -157,7 +163,7 @@ impl Show {
 async fn lines(target: &Target, repository: &Arc<Repository>, path: &[u8]) -> Result<Vec<Line>> {
     let (_, manifest) = target.find(repository).await?;
     let blobs = Blobs::load(repository).await?;
-    let found = find(&blobs, &manifest.root, path).await?;
+    let found = look_up(&blobs, &manifest, path).await?;
     let Node::Directory { contents, .. } = &found.node else {
         return Ok(vec![line(path.to_vec(), path.to_vec(), &found)]);
     };

@@ -3,13 +3,16 @@
 mod create;
 mod drill;
 mod dry_run;
+mod find;
 mod init;
 mod list;
+mod passwd;
 pub mod password;
 pub mod place;
 mod prompt;
 mod prune;
 mod restore;
+mod selection;
 mod verify;
 
 use crate::context::Context;
@@ -41,11 +44,14 @@ enum Action {
     Create(create::Create),
     List(list::List),
     Show(list::Show),
+    Find(find::Find),
     Restore(restore::Restore),
     Verify(verify::Verify),
     Drill(drill::Drill),
     Forget(prune::Forget),
     Prune(prune::Prune),
+    #[command(aliases = ["password", "change-password"])]
+    Passwd(passwd::Passwd),
 }
 
 impl Backup {
@@ -62,11 +68,13 @@ impl Backup {
             Action::Create(create) => create.run(context).await,
             Action::List(list) => list.run(context).await,
             Action::Show(show) => show.run(context).await,
+            Action::Find(find) => find.run(context).await,
             Action::Restore(restore) => restore.run(context).await,
             Action::Verify(verify) => verify.run(context).await,
             Action::Drill(drill) => drill.run(context).await,
             Action::Forget(forget) => forget.run(context).await,
             Action::Prune(prune) => prune.run(context).await,
+            Action::Passwd(passwd) => passwd.run(context).await,
         }
     }
 }

@@ -21,6 +21,12 @@ const PASSWORD_VARIABLE: &str = "QUARRY_BACKUP_PASSWORD";
 /// Names a TOML file with the passwords of several targets: `"s3://bucket/backups" = "password"`.
 const PASSWORDS_VARIABLE: &str = "QUARRY_BACKUP_PASSWORDS";
 
+/// Remedies for a wrong password, which `quarry status` also shows for a schedule.
+const UPDATE_ENTRY: &str =
+    ": if it was changed, update the entry; for a schedule, do so on every metaserver";
+const UPDATE_VARIABLE: &str =
+    ": if it was changed, update the variable; for a schedule, restart every metaserver with it";
+
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The source of a repository's password.
@@ -42,6 +48,8 @@ struct Supplied {
     raw: Vec<u8>,
     /// Whether the file has text after its first line.
     has_more: bool,
+    /// What to append to the error if it is wrong.
+    remedy: &'static str,
 }
 
 impl Supplied {
@@ -52,6 +60,7 @@ impl Supplied {
             text: password.clone(),
             raw: password,
             has_more: false,
+            remedy: "",
         }
     }
 
@@ -69,7 +78,42 @@ impl Supplied {
             has_more: !decoded[line.len()..].trim_ascii().is_empty(),
             text: without_carriage_returns(&line).to_vec(),
             raw: first(bytes),
+            remedy: "",
         }
+    }
+
+    fn of_file(path: &Path) -> Result<Supplied> {
+        let source = format!("the first line of {}", path.display());
+        let supplied = Supplied::first_line(source, &read_start(path)?);
+        check_len(path, &supplied.raw)?;
+        Ok(supplied)
+    }
+
+    /// A password from the terminal. `confirm` asks for it twice.
+    fn asked(prompt: &str, confirm: bool) -> Result<Supplied> {
+        let password = ask(prompt)?;
+        if confirm && ask("Repeat the password: ")? != password {
+            let text = "the passwords do not match: nothing was changed";
+            return Err(refuse(text.into()));
+        }
+        Ok(Supplied::exact("typed at the prompt", password))
+    }
+
+    /// Checks a password that is about to be set.
+    fn into_new(self) -> Result<Vec<u8>> {
+        let source = &self.source;
+        if self.text.is_empty() {
+            return Err(self.empty());
+        }
+        if self.has_more {
+            note(&format!("only {source} is used as the password"));
+        }
+        if self.text.trim_ascii() != self.text {
+            note(&format!(
+                "the white space at the start or end of the password ({source}) is part of it"
+            ));
+        }
+        Ok(self.text)
     }
 
     /// The passwords that a repository may have been created with, the most likely first.
@@ -137,6 +181,22 @@ pub fn trimmed_first_line(path: &Path) -> Result<Vec<u8>> {
     Ok(supplied.text.trim_ascii().to_vec())
 }
 
+/// The password that replaces the current one: the first line of `file`, or else one from the terminal.
+///
+/// # Errors
+/// It is empty, the file cannot be read, or there is no terminal to ask on.
+pub fn replacement(file: Option<&Path>) -> Result<Vec<u8>> {
+    match file {
+        Some(path) => Supplied::of_file(path)?.into_new(),
+        None if std::io::stdin().is_terminal() => {
+            Supplied::asked("New password: ", true)?.into_new()
+        }
+        None => Err(refuse(
+            "a new password is needed: use --new-password-file or --new-key".into(),
+        )),
+    }
+}
+
 /// The entry for `place` in a TOML file of passwords.
 fn entry_in(path: &Path, place: &OsStr) -> Result<Option<String>> {
     let bytes = read_start(path)?;
@@ -166,16 +226,16 @@ impl Password {
     /// The password from a file or the environment.
     fn supplied(&self, place: &OsStr) -> Result<Option<Supplied>> {
         if let Some(path) = &self.password_file {
-            let source = format!("the first line of {}", path.display());
-            let supplied = Supplied::first_line(source, &read_start(path)?);
-            check_len(path, &supplied.raw)?;
-            return Ok(Some(supplied));
+            return Supplied::of_file(path).map(Some);
         }
         if let Some(path) = std::env::var_os(PASSWORDS_VARIABLE).map(PathBuf::from)
             && let Some(password) = entry_in(&path, place)?
         {
             let source = format!("the entry in {}", path.display());
-            return Ok(Some(Supplied::exact(source, password.into_bytes())));
+            return Ok(Some(Supplied {
+                remedy: UPDATE_ENTRY,
+                ..Supplied::exact(source, password.into_bytes())
+            }));
         }
         Ok(std::env::var_os(PASSWORD_VARIABLE).map(|value| {
             // The variable may have been set from a file with CRLF.
@@ -183,6 +243,7 @@ impl Password {
             let text = raw.strip_prefix(BYTE_ORDER_MARK).unwrap_or(raw);
             Supplied {
                 text: without_carriage_returns(text).to_vec(),
+                remedy: UPDATE_VARIABLE,
                 ..Supplied::exact(format!("${PASSWORD_VARIABLE}"), raw.to_vec())
             }
         }))
@@ -199,12 +260,7 @@ impl Password {
                  or use --password-file"
             )));
         }
-        let password = ask("Repository password: ")?;
-        if confirm && ask("Repeat the password: ")? != password {
-            let text = "the passwords do not match: no repository was created";
-            return Err(refuse(text.into()));
-        }
-        Ok(Supplied::exact("typed at the prompt", password))
+        Supplied::asked("Repository password: ", confirm)
     }
 
     /// Whether a file or the environment has a password for the repository at `place`.
@@ -220,20 +276,7 @@ impl Password {
     /// # Errors
     /// It is empty, a file cannot be read, or there is no terminal to ask on.
     pub fn for_new(&self, place: &OsStr) -> Result<Vec<u8>> {
-        let supplied = self.supplied_or_asked(place, true)?;
-        let source = &supplied.source;
-        if supplied.text.is_empty() {
-            return Err(supplied.empty());
-        }
-        if supplied.has_more {
-            note(&format!("only {source} is used as the password"));
-        }
-        if supplied.text.trim_ascii() != supplied.text {
-            note(&format!(
-                "the white space at the start or end of the password ({source}) is part of it"
-            ));
-        }
-        Ok(supplied.text)
+        self.supplied_or_asked(place, true)?.into_new()
     }
 
     /// Opens the repository in `store`, which the user named `place`. Asks for a password only if it is encrypted.
@@ -268,7 +311,7 @@ impl Password {
         }
         match opened {
             Err(mut error) if error.code == Code::AccessDenied => {
-                error.text = format!("{} ({})", error.text, supplied.source);
+                error.text = format!("{} ({}){}", error.text, supplied.source, supplied.remedy);
                 Err(error)
             }
             opened => opened,

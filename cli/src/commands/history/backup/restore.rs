@@ -4,9 +4,11 @@ use super::place::{Password, Target, other_cluster};
 use crate::context::Context;
 use crate::error::{Reported, UsageError, report_one};
 use crate::output::progress::ProgressDisplay;
+use crate::parse::exclude::listed;
 use crate::parse::path::{RemotePath, escaped, local};
 use anyhow::{Result, anyhow};
 use quarry_backup::format::entry::{Entry, Node};
+use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::Repository;
 use quarry_backup::repository::blobs::Blobs;
 use quarry_backup::restore::cluster::Cluster;
@@ -14,7 +16,7 @@ use quarry_backup::restore::local::{Disk, new_name};
 use quarry_backup::restore::{Destination, Failures, Warnings, find, restore, restore_one};
 use quarry_client::Progress;
 use quarry_client::local::{Onto, onto};
-use quarry_common::note;
+use quarry_common::{Code, note};
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::sync::Arc;
@@ -68,10 +70,12 @@ impl Restore {
         }
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "restore");
+        let mut omitted = None;
         let bring = async |repository: Arc<Repository>| {
             let (_, manifest) = target.find(&repository).await?;
             let blobs = Arc::new(Blobs::load(&repository).await?);
-            let entry = find(&blobs, &manifest.root, &path).await?;
+            let entry = look_up(&blobs, &manifest, &path).await?;
+            omitted = omissions(&manifest).filter(|_| matches!(entry.node, Node::Directory { .. }));
             match other_cluster(context, destination).await? {
                 Some((client, to)) => {
                     let there = Arc::new(Cluster::new(client.clone()).with_settings(&manifest));
@@ -88,7 +92,8 @@ impl Restore {
         };
         let done = target.open(context, &self.password, bring).await;
         shown.clear();
-        let (failures, warnings) = done?;
+        let (failures, mut warnings) = done?;
+        warnings.extend(omitted);
         for (path, error) in &failures {
             report_one(context.command, &anyhow!("{}: {error}", escaped(path)));
         }
@@ -108,6 +113,28 @@ impl Restore {
             false => Err(Reported.into()),
         }
     }
+}
+
+/// Names the patterns of a backup, if it has any.
+fn omissions(manifest: &Manifest) -> Option<String> {
+    let patterns = listed(manifest.patterns());
+    (!patterns.is_empty())
+        .then(|| format!("the backup lacks what its patterns exclude: {patterns}"))
+}
+
+/// Looks up a path in a backup.
+///
+/// # Errors
+/// As [`find`]. The error for a missing path names the backup's patterns.
+pub async fn look_up(blobs: &Blobs, manifest: &Manifest, path: &[u8]) -> Result<Entry> {
+    find(blobs, &manifest.root, path)
+        .await
+        .map_err(|mut error| {
+            if let (Code::NotFound, Some(omitted)) = (error.code, omissions(manifest)) {
+                error.text = format!("{}; {omitted}", error.text);
+            }
+            error.into()
+        })
 }
 
 fn warnings(destination: &impl Destination) -> Vec<String> {

@@ -52,3 +52,16 @@ fn repositories_work_on_ordinary_targets() -> Result<()> {
         "names_that_look_remote_are_not_created_but_still_open",
     ])
 }
+
+#[test]
+fn backups_exclude_what_sync_excludes() -> Result<()> {
+    run(&[
+        "incremental_backups_follow_patterns_renames_and_links",
+        "a_schedule_keeps_its_patterns",
+    ])
+}
+
+#[test]
+fn versions_are_found_with_the_new_password_only() -> Result<()> {
+    run(&["find_lists_versions_after_a_change_of_password"])
+}

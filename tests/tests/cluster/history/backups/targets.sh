@@ -257,3 +257,73 @@ names_that_look_remote_are_not_created_but_still_open() {
     fails 'not expanded' quarry backup drill --scratch '~/scratch' ann@nas:backups
     fails 'unsupported location' quarry schedule add "$R" --every 1d --backup sftp://nas/backups
 }
+
+# Checks that a backup with these flags has what a sync copies.
+matches_sync() {
+    rm -rf synced out
+    quarry backup create "$@" "$R/src" repo
+    quarry sync "$@" "quarry://$R/src" synced
+    quarry backup restore repo out
+    diff -r synced out
+}
+
+incremental_backups_follow_patterns_renames_and_links() {
+    mkdir -p src/{a,b}/deep/tmp src/cache/dir
+    for name in {a,b}/deep/{tmp/f,x.o,keep.o} cache/dir/f; do echo "$name" >"src/$name"; done
+    back_up
+    quarry ln "$R/src/cache/dir/f" "$R/src/a/deep/link"
+    printf '\xef\xbb\xbf/a/deep/tmp\r\n# comment\r\ncache/\r\n*.o\r\n' >patterns
+    local flags=(--include keep.o --exclude-from patterns)
+    quarry backup create --dry-run "${flags[@]}" "$R/src" repo >listed
+    test "$(grep -c ^exclude listed)" = 4
+    grep '4 files' listed
+    test "$(quarry backup list repo | wc -l)" = 2
+    matches_sync "${flags[@]}"
+    fails "'- cache/'" quarry backup restore repo /cache nothing
+    echo mine >out/mine.o
+    quarry backup restore repo out
+    test -f out/mine.o
+    echo more | quarry append "$R/src/cache/dir/f"
+    matches_sync "${flags[@]}"
+    for move in a:c b:a cache/dir:dir c:cache/c; do
+        quarry mv "$R/src/${move%:*}" "$R/src/${move#*:}"
+        matches_sync "${flags[@]}"
+    done
+    quarry backup drill --scratch . repo | grep 'compared with its snapshot'
+    matches_sync --exclude keep.o
+    matches_sync
+    quarry backup verify --deep repo
+}
+
+a_schedule_keeps_its_patterns() {
+    mkdir src
+    touch src/{keep.o,x.o}
+    quarry put -r src "$R/"
+    quarry backup init repo
+    local add=(quarry schedule add "$R/src" --every 365d)
+    fails 'need --backup' "${add[@]}" --exclude x
+    echo '*.o' | "${add[@]}" --backup "$PWD/repo" --include keep.o --exclude-from -
+    fails 'other patterns' "${add[@]}" --backup "$PWD/repo"
+    quarry schedule list "$R/src" | grep -F "'+ keep.o', '- *.o'"
+    quarry schedule run "$R/src"
+    until quarry backup show repo / >listed; do sleep 0.2; done
+    test "$(awk '/\.o$/ {print $NF}' listed)" = keep.o
+}
+
+find_lists_versions_after_a_change_of_password() {
+    quarry backup init --new-key old repo
+    for text in one three; do
+        echo $text | quarry put - "$R/Scan[1].pdf"
+        quarry backup create --password-file old "$R" repo
+    done
+    fails 'the same' quarry backup passwd --password-file old --new-password-file old repo
+    quarry backup passwd --password-file old --new-key new repo
+    quarry backup create --password-file new "$R" repo
+    fails 'password is wrong' quarry backup list --password-file old repo
+    rm repo/repository.toml
+    fails 'password is wrong' quarry backup list --password-file old repo
+    quarry backup find --password-file new -i repo 'scan[1].pdf' >found
+    test "$(awk '/Scan/ {printf "%s:%s ", $2, $(NF - 3)}' found)" = '4:1 6:2 '
+    quarry backup init plain
+    fails 'not encrypted' quarry backup passwd --new-password-file new plain
+}
