@@ -22,8 +22,10 @@ impl FeatureLevel {
     pub const V2: FeatureLevel = FeatureLevel(2);
     /// The level of release 0.3.0.
     pub const V3: FeatureLevel = FeatureLevel(3);
+    /// The level of release 0.4.0.
+    pub const V4: FeatureLevel = FeatureLevel(4);
     /// The highest level that this build supports.
-    pub const LATEST: FeatureLevel = FeatureLevel::V3;
+    pub const LATEST: FeatureLevel = FeatureLevel::V4;
 
     /// Checks that a cluster at this level offers `feature`, which `needed` introduced.
     ///
@@ -110,6 +112,7 @@ features! {
     Mirrors: V3, "mirrors in a second cluster";
     RequiredEncryption: V3, "requiring encrypted disks";
     AuthorityReplacement: V3, "replacing the certificate authority";
+    SchedulePatterns: V4, "excluding files from scheduled backups";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -14,12 +14,20 @@ impl Client {
     ///
     /// # Errors
     /// `Invalid` if the plan is invalid; `NotPermitted` unless the caller owns the directory; `NotSupported` for
-    /// `last=N` or a time zone before an upgrade from release 0.1.0 is finalized.
+    /// `last=N` or a time zone before an upgrade from release 0.1.0 is finalized, and for patterns below feature level 4.
     pub async fn add_schedule(&self, path: &[u8], mut plan: Plan) -> Result<Schedule> {
         let dir = self.stat(path).await?.inode;
         // Metaservers of the first release read only the printed form of a rule.
         for rule in std::iter::once(&mut plan.keep).chain(&mut plan.keep_backups) {
             *rule = rule.parse::<Retention>()?.to_string();
+        }
+        // The leader of an earlier release would take the patterns for a part of the target.
+        if !plan.backup_patterns().is_empty() {
+            let level = match self.servers().await {
+                Err(error) if error.code == Code::NotSupported => FeatureLevel::V1,
+                servers => servers?.level,
+            };
+            plan.check_level(level)?;
         }
         let at_first_level = plan.check_level(FeatureLevel::V1);
         match self.mutate(Op::AddSchedule { dir, plan }).await {

@@ -103,7 +103,7 @@ fn schedule(listed: &ListedSchedule) -> Value {
         "keep": plan.keep,
         "paused": schedule.paused,
         "ran_at": ran_at.map(unix_millis),
-        "backup": plan.backup,
+        "backup": plan.backup_target(),
         "keep_backups": plan.keep_backups,
         "backed_up_at": listed.backed_up.map(unix_millis),
         "failed": schedule.failed,

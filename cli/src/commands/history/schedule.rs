@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::error::UsageError;
 use crate::output::format::{exactly, local, rfc3339};
 use crate::output::table::Table;
+use crate::parse::exclude::{Excludes, listed};
 use crate::parse::path::{RemotePath, escaped, json_object};
 use crate::parse::{value, zone};
 use anyhow::{Result, anyhow, bail};
@@ -35,7 +36,9 @@ pub struct Schedule {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add a snapshot schedule to a directory
-    Add(Add),
+    ///
+    /// Patterns apply to the backups, and not to the snapshots. Files of patterns are read once, by this command.
+    Add(Box<Add>),
     /// List the schedules of a directory, or all schedules (admins only)
     List {
         /// Directory in the cluster
@@ -79,6 +82,8 @@ struct Add {
     /// until 'quarry backup prune']
     #[arg(long, value_name = "RULE", requires = "backup", value_parser = value::retention)]
     keep_backups: Option<Retention>,
+    #[command(flatten)]
+    excludes: Excludes,
 }
 
 /// Selects one schedule.
@@ -118,12 +123,14 @@ impl Add {
             TimeZone::UTC
         });
         let in_zone = |rule: Retention| rule.in_zone(&zone).to_string();
-        Ok(Plan {
+        let plan = Plan {
             when,
             keep: in_zone(self.keep),
             backup: self.backup,
             keep_backups: self.keep_backups.map(in_zone),
-        })
+        };
+        let plan = plan.excluding(&self.excludes.read()?);
+        Ok(plan.map_err(|error| UsageError::new(error.text))?)
     }
 
     async fn run(self, context: &Context) -> Result<()> {
@@ -250,10 +257,18 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
         if one.paused {
             notes.push("paused".to_owned());
         }
-        notes.extend(one.plan.backup.as_ref().map(|target| {
+        notes.extend(one.plan.backup_target().map(|target| {
+            let target = escaped(target.as_bytes());
             let kept = one.plan.keep_backups.as_deref().unwrap_or("all");
             format!("with backups in {target}, kept: {kept}")
         }));
+        let patterns = one.plan.backup_patterns();
+        if !patterns.is_empty() {
+            notes.push(format!(
+                "patterns: {}",
+                listed(patterns.into_iter().map(str::as_bytes))
+            ));
+        }
         notes.extend(one.failed.as_ref().map(|why| format!("FAILED: {why}")));
         table.row(vec![
             escaped(path),
@@ -300,7 +315,8 @@ fn value(path: &[u8], one: &Made) -> Value {
         "cron": cron,
         "timezone": one.plan.timezone(),
         "keep": one.plan.keep,
-        "backup": one.plan.backup,
+        "backup": one.plan.backup_target(),
+        "patterns": one.plan.backup_patterns(),
         "keep_backups": one.plan.keep_backups,
         "paused": one.paused,
         "ran_for": ran_for(one).map(rfc3339),

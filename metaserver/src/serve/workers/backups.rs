@@ -192,6 +192,8 @@ impl Backups {
         self.in_flight.insert(key, backup);
         self.last = Some(key);
         let (target, keep) = (target.to_owned(), schedule.plan.keep_backups.clone());
+        let patterns = schedule.plan.backup_patterns().into_iter();
+        let excludes = patterns.map(|rule| format!("--exclude={rule}")).collect();
         self.running.spawn(async move {
             let ended = match path {
                 Ok(path) => {
@@ -200,6 +202,7 @@ impl Backups {
                         client_file: Box::new(move || service.client_file()),
                         path,
                         target,
+                        excludes,
                     };
                     job.run(&snapshot.name, keep.as_deref()).await
                 }
@@ -219,6 +222,8 @@ struct Job {
     /// The directory.
     path: Vec<u8>,
     target: String,
+    /// The flags with the schedule's patterns.
+    excludes: Vec<String>,
 }
 
 impl Job {
@@ -228,10 +233,9 @@ impl Job {
         let mut at = OsString::from("--at=");
         at.push(OsStr::from_bytes(snapshot));
         let path = OsStr::from_bytes(&self.path);
-        let made = self
-            .process(&[OsStr::new("create"), at.as_os_str(), path])
-            .await;
-        let mut ended = Ended::of(made);
+        let mut words = vec![OsStr::new("create"), at.as_os_str(), path];
+        words.extend(self.excludes.iter().map(OsStr::new));
+        let mut ended = Ended::of(self.process(&words).await);
         if let (Ok(()), Some(keep)) = (&ended.backed_up, keep) {
             let words = ["prune", "--keep", keep, "--directory"].map(OsStr::new);
             let pruned = self.process(&[&words[..], &[path]].concat()).await;
@@ -359,6 +363,7 @@ exit 3
             client_file: Box::new(|| Ok(String::new())),
             path: b"/d".to_vec(),
             target: "/backups".to_owned(),
+            excludes: Vec::new(),
         };
         let mut backups = Backups::default();
         begun(&mut backups, 7, "/backups", Instant::now());

@@ -78,7 +78,7 @@ async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> 
                 // A shard that is down must not hold up the schedules of other directories.
                 Err(error) => failed = Some(error),
             }
-        } else if let Some(target) = &schedule.plan.backup {
+        } else if let Some(target) = schedule.plan.backup_target() {
             backups.begin(service, (dir, number), &schedule, target)?;
         }
     }
@@ -205,7 +205,7 @@ fn taken_at(at: Version, name: &[u8]) -> Nanos {
 impl ShardService {
     /// Validates the plan of a new schedule before it is proposed.
     pub(in crate::serve) fn check_plan(&self, op: &Op) -> Result<()> {
-        let Op::AddSchedule { plan, .. } = op else {
+        let Op::AddSchedule { dir, plan } = op else {
             return Ok(());
         };
         let refuse = |code, text: &str| Err(Error::new(code, text));
@@ -229,11 +229,20 @@ impl ShardService {
             return refuse(Code::Invalid, text);
         }
         check_when(&plan.when)?;
-        if let Some(target) = &plan.backup
+        if let Some(target) = plan.backup_target()
             && !target.starts_with('/')
             && !target.contains("://")
         {
             let text = "invalid target for scheduled backups: expected a URL, or an absolute path on the metaservers' hosts";
+            return refuse(Code::Invalid, text);
+        }
+        // A prune takes a directory's backups for one series, and could keep only those that lack files.
+        let differs = |other: &Plan| {
+            other.backup_target() == plan.backup_target() && other.backup != plan.backup
+        };
+        let others = schedules(&*self.kv, Some(*dir))?;
+        if others.iter().any(|(.., other)| differs(&other.plan)) {
+            let text = "another schedule backs up this directory to the same target with other patterns: remove it first, or choose another target";
             return refuse(Code::Invalid, text);
         }
         if plan.backup.is_some() && self.settings.program.is_none() {

@@ -37,7 +37,7 @@ pub async fn check(context: &Context, view: Option<&View>, named: &[OsString]) -
     let is_same = |one: &OsStr, other: &OsStr| Path::new(one) == Path::new(other);
     if let Some(view) = view {
         for (path, schedule) in view.schedules.iter().flatten() {
-            let Some(target) = &schedule.plan.backup else {
+            let Some(target) = schedule.plan.backup_target() else {
                 continue;
             };
             let (path, target) = (escaped(path), OsStr::new(target));
