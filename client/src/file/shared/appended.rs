@@ -16,7 +16,7 @@ const WAITING_MAX: u64 = 4 << 20;
 pub(super) struct Appended {
     waiting: BytesMut,
     /// Bytes that are being committed.
-    committing: u64,
+    pub(super) committing: u64,
     /// How often appended data was lost, and the most recent cause. Each writer is notified once. The file itself stays
     /// usable.
     losses: u64,

@@ -80,11 +80,13 @@ impl SharedFile {
             receipts,
             len,
         };
+        let _committing = self.committing.write().await;
         let OpReply::Appended { offset, attr } = self.context.commit(op).await? else {
             return Err(unexpected("the offset of an append"));
         };
         self.handle_changed_here(&attr);
         self.forget_extents();
+        self.change(|state| state.appended.committing = 0);
         Ok(offset.0)
     }
 

@@ -76,6 +76,9 @@ pub struct SharedFile {
     state: Mutex<State>,
     /// Serializes sending and committing.
     write_back: tokio::sync::Mutex<WriteBack>,
+    /// Held exclusively from sending a commit until its data leaves the buffer. The cluster may already have applied
+    /// the commit then, and other clients' changes after it.
+    committing: tokio::sync::RwLock<()>,
     budget: Arc<MemoryBudget>,
     /// Wakes the write-back task.
     due: Notify,
@@ -143,6 +146,7 @@ impl SharedFile {
             reader: Arc::new(reader),
             state: Mutex::default(),
             write_back: tokio::sync::Mutex::new(WriteBack::new(writer)),
+            committing: tokio::sync::RwLock::default(),
             budget,
             due: Notify::new(),
             fewer: Notify::new(),
@@ -193,7 +197,8 @@ impl SharedFile {
     }
 
     /// Makes the file unusable for all handles, and discards its uncommitted data.
-    pub(crate) async fn give_up(&self, why: Error) {
+    #[doc(hidden)]
+    pub async fn give_up(&self, why: Error) {
         tracing::error!(
             "{}: all open handles of this file are now invalid: {why}",
             self.name
@@ -241,6 +246,18 @@ impl SharedFile {
     }
 
     async fn read_placed(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
+        let mut no_commit = None;
+        loop {
+            match self.read_merged(offset, len).await? {
+                // There is no gap if the buffered data was committed and another client has since truncated the file.
+                (_, true) if no_commit.is_none() => no_commit = Some(self.committing.read().await),
+                (found, _) => return Ok(found),
+            }
+        }
+    }
+
+    /// Reads committed and buffered data. Also returns whether zeros fill a gap after the committed end.
+    async fn read_merged(&self, offset: u64, len: usize) -> Result<(Vec<Bytes>, bool)> {
         let range = offset..offset.saturating_add(len as u64);
         // Read the buffer first: data that is committed in the meantime is then found in the extents.
         let (pieces, end) = {
@@ -248,20 +265,24 @@ impl SharedFile {
             (dirty.read(&range), dirty.end())
         };
         if pieces.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() == len {
-            return Ok(pieces.into_iter().map(|(_, bytes)| bytes).collect());
+            return Ok((pieces.into_iter().map(|(_, bytes)| bytes).collect(), false));
         }
         let committed = self.reader.read_at(offset, len).await?;
         let here = end.min(range.end).saturating_sub(offset) as usize;
         if pieces.is_empty() && here <= committed.len() {
-            return Ok(vec![committed]);
+            return Ok((vec![committed], false));
         }
         let mut bytes = BytesMut::from(&committed[..]);
         bytes.resize(bytes.len().max(here), 0);
+        let mut covered = committed.len();
         for (at, piece) in pieces {
             let from = (at - offset) as usize;
+            if from <= covered {
+                covered = covered.max(from + piece.len());
+            }
             bytes[from..from + piece.len()].copy_from_slice(&piece);
         }
-        Ok(vec![bytes.freeze()])
+        Ok((vec![bytes.freeze()], covered < here))
     }
 
     /// Checks that `len` bytes at `offset` fit within the maximum file size.
@@ -470,12 +491,9 @@ impl SharedFile {
             return self.attr_placed().await;
         }
         // The appends may not be committed for a long time, so estimate the size.
+        let _no_commit = self.committing.read().await;
         let more = self.state().appended.len();
         let mut attr = self.attr_placed().await?;
-        if self.state().appended.len() < more {
-            // The appends were committed in the meantime.
-            return self.attr_placed().await;
-        }
         attr.size += more;
         attr.stored += more;
         Ok(attr)

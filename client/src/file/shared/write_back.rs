@@ -158,7 +158,13 @@ impl SharedFile {
             let mut repeats = 0;
             loop {
                 let mtime = self.time_of(&some, written_at);
-                match self.commit_checked(&some, mtime).await {
+                let committing = self.committing.write().await;
+                let committed = self.commit_checked(&some, mtime).await;
+                if committed.is_ok() {
+                    self.handle_committed(&some);
+                }
+                drop(committing);
+                match committed {
                     // The commit was not applied, and a retry may succeed.
                     Err(error) if is_transient(&error) && begun.elapsed() < timeout => {
                         tokio::time::sleep(PAUSE).await;
@@ -201,7 +207,6 @@ impl SharedFile {
                     }
                 }
             }
-            self.handle_committed(&some);
         }
         self.fewer.notify_waiters();
         Ok(())
@@ -253,6 +258,7 @@ impl SharedFile {
             let Ok((session, None)) = self.commit_session().await else {
                 return Ok(None);
             };
+            let _committing = self.committing.write().await;
             let replies = match context.mutate_in(Some(session), all).await {
                 Ok(OpReply::List(replies)) => replies,
                 Ok(_) => return Err(unexpected("the results of a batch")),
