@@ -199,6 +199,13 @@ impl Locks {
             .collect()
     }
 
+    /// Whether a request that depends on any file's locks is in progress.
+    pub fn is_any_in_use(&self) -> bool {
+        lock(&self.files)
+            .values()
+            .any(|locked| Arc::strong_count(locked) > 1)
+    }
+
     /// Registers a lock attempt.
     pub fn begin(&self, inode: InodeId, wanted: &Lock) -> InUse {
         let mut files = lock(&self.files);

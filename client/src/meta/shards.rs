@@ -5,6 +5,7 @@
 
 use crate::meta::cache::{InvalidationHandler, SharedCache};
 use crate::meta::session::Sessions;
+use crate::meta::session::handover::SessionObserver;
 use crate::meta::{MetaLink, invalidation};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::SHARDS_MAX;
@@ -38,9 +39,9 @@ pub struct Shard {
 }
 
 impl Shard {
-    fn new(meta: Arc<MetaLink>, lost: mpsc::Sender<ShardId>) -> Shard {
+    fn new(meta: Arc<MetaLink>, lost: mpsc::Sender<ShardId>, observer: SessionObserver) -> Shard {
         Shard {
-            sessions: Arc::new(Sessions::new(meta.clone(), lost)),
+            sessions: Arc::new(Sessions::new(meta.clone(), lost, observer)),
             meta,
             invalidation_task: OnceLock::new(),
         }
@@ -63,18 +64,22 @@ pub struct Shards {
     is_sharded: AtomicBool,
     handler: OnceLock<Arc<dyn InvalidationHandler>>,
     lost: mpsc::Sender<ShardId>,
+    /// Gets the new sessions of all shards.
+    pub session_observer: SessionObserver,
 }
 
 impl Shards {
     /// Starts with the link to the first shard. The receiver gets the shard of each session that is lost.
     pub fn new(first: Arc<MetaLink>) -> (Shards, mpsc::Receiver<ShardId>) {
         let (lost, losses) = mpsc::channel(2 * SHARD_COUNT_MAX);
+        let session_observer = SessionObserver::default();
         let shards = Shards {
-            first: Shard::new(first, lost.clone()),
+            first: Shard::new(first, lost.clone(), session_observer.clone()),
             others: (1..SHARD_COUNT_MAX).map(|_| OnceLock::new()).collect(),
             is_sharded: AtomicBool::new(false),
             handler: OnceLock::new(),
             lost,
+            session_observer,
         };
         (shards, losses)
     }
@@ -90,7 +95,11 @@ impl Shards {
         };
         other.get_or_init(|| {
             self.is_sharded.store(true, Ordering::Relaxed);
-            Shard::new(Arc::new(self.first.meta.to_shard(id)), self.lost.clone())
+            Shard::new(
+                Arc::new(self.first.meta.to_shard(id)),
+                self.lost.clone(),
+                self.session_observer.clone(),
+            )
         })
     }
 

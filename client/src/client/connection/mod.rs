@@ -2,4 +2,5 @@
 
 mod certificate;
 mod connect;
+pub mod handover;
 mod idle;

@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::context::attr_of;
 use crate::file::{Reader, SharedFile};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Version};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, OpReply, View};
 use std::sync::Arc;
@@ -109,24 +109,31 @@ impl Client {
     /// Same as [`Client::open_shared`].
     pub fn shared_file(&self, attr: &Attr) -> Result<Arc<SharedFile>> {
         let inode = attr.inode;
-        let name = format!("inode {inode}");
         match attr.kind {
             FileKind::File => {}
             FileKind::Directory => {
-                let text = format!("{name}: is a directory");
+                let text = format!("inode {inode}: is a directory");
                 return Err(Error::new(Code::IsDirectory, text));
             }
             _ => {
-                let text = format!("{name}: not a regular file");
+                let text = format!("inode {inode}: not a regular file");
                 return Err(Error::new(Code::Invalid, text));
             }
         }
-        self.files.get_or_open(&self.context, attr, || {
+        self.shared_file_at(inode, attr.data_version)
+    }
+
+    pub(crate) fn shared_file_at(
+        &self,
+        inode: InodeId,
+        version: Version,
+    ) -> Result<Arc<SharedFile>> {
+        self.files.get_or_open(&self.context, inode, version, || {
             Reader::open(
                 self.context.without_tokens(),
                 self.prefetcher.clone(),
                 inode,
-                name,
+                format!("inode {inode}"),
             )
         })
     }

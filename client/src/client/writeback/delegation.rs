@@ -8,6 +8,7 @@ use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::{DELEGATED_INODES_MAX, Grant, InodeRange};
 use quarry_common::wire::meta::{Attr, Caller};
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -40,7 +41,7 @@ pub enum Phase {
 }
 
 /// Which directory was delegated, and the ids of everything in it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// The root.
     pub root: InodeId,

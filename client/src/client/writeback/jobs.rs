@@ -240,7 +240,7 @@ impl State {
         if let Some(held) = self.delegation(scope.root) {
             held.phase = Phase::Returning;
         }
-        if self.losses.len() == LOSSES_MAX {
+        if self.losses.len() >= LOSSES_MAX {
             self.losses.pop_front();
         }
         self.loss_count += 1;

@@ -11,6 +11,7 @@
 
 mod delegation;
 mod flush;
+pub mod handover;
 mod jobs;
 mod queue;
 mod recall;
@@ -506,9 +507,8 @@ impl WritebackCache {
     /// `Io` if any change was lost since the cache was created, even if that was reported before.
     pub async fn close(&self, timeout: Duration) -> Result<()> {
         let returned = async {
-            let attempt = |state: &mut State, _| Ok(state.return_all::<()>());
             // The client's own deadline may be shorter.
-            while self.shared.answer(attempt).await.is_err() {
+            while self.return_all().await.is_err() {
                 tokio::task::yield_now().await;
             }
         };

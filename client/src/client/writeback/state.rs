@@ -102,7 +102,7 @@ pub struct Loss {
 }
 
 /// The kinds of calls that report a loss. Each reports it once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Reporter {
     /// fsync(2).
     Sync,

@@ -23,7 +23,8 @@ impl SharedFile {
     }
 
     /// Returns whether every accepted write is durable.
-    pub(crate) fn is_durable(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_durable(&self) -> bool {
         let state = self.state();
         state.is_settled() && state.failed.is_none()
     }

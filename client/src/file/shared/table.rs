@@ -6,9 +6,9 @@ use crate::context::locks::LockLossHandler;
 use crate::file::reader::Reader;
 use crate::transport::SyncFuture;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::{Attr, Caller, View};
+use quarry_common::wire::meta::{Caller, View};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -80,22 +80,23 @@ impl SharedFiles {
         entries.find_map(|entry| entry.shared_with(context))
     }
 
-    /// Like [`SharedFiles::get`] for freshly fetched attributes, and opens the file with `open` if necessary.
+    /// Like [`SharedFiles::get`] for a file whose data version was just fetched, and opens the file with `open` if necessary.
     pub(crate) fn get_or_open(
         self: &Arc<Self>,
         context: &RequestContext,
-        attr: &Attr,
+        inode: InodeId,
+        version: Version,
         open: impl FnOnce() -> Result<Reader>,
     ) -> Result<Arc<SharedFile>> {
         let mut files = self.lock();
-        let mut entries = files.get(&attr.inode).into_iter().flatten();
+        let mut entries = files.get(&inode).into_iter().flatten();
         if let Some(file) = entries.find_map(|entry| entry.shared_with(context)) {
-            file.reader.forget_others(attr.data_version);
+            file.reader.forget_others(version);
             return Ok(file);
         }
         let file = SharedFile::from_reader(open()?, Arc::clone(self), true);
         let entry = Entry::new(&file, true);
-        files.entry(attr.inode).or_default().push(entry);
+        files.entry(inode).or_default().push(entry);
         Ok(file)
     }
 

@@ -10,6 +10,8 @@ pub struct Core {
     session: Option<SessionId>,
     last: u64,
     open: BTreeSet<u64>,
+    /// Another process may be using the session, so this one must not.
+    pub is_frozen: bool,
 }
 
 /// Identifies one mutation.
@@ -31,15 +33,35 @@ impl Core {
     pub fn handle_opened(&mut self, session: SessionId) {
         *self = Core {
             session: Some(session),
+            is_frozen: self.is_frozen,
             ..Core::default()
         };
+    }
+
+    /// Continues the session of another process, frozen.
+    pub fn handle_adopted(&mut self, session: SessionId, last: u64) {
+        self.handle_opened(session);
+        (self.last, self.is_frozen) = (last, true);
+    }
+
+    /// The last request number, unless a request is unanswered.
+    pub fn last_if_all_answered(&self) -> Option<u64> {
+        self.open.is_empty().then_some(self.last)
+    }
+
+    /// The session to renew or close.
+    pub fn unfrozen_session(&self) -> Option<SessionId> {
+        self.session.filter(|_| !self.is_frozen)
     }
 
     /// Records that a session ended. Returns `false` if it was not the current one.
     pub fn handle_lost(&mut self, session: SessionId) -> bool {
         let current = self.session == Some(session);
         if current {
-            *self = Core::default();
+            *self = Core {
+                is_frozen: self.is_frozen,
+                ..Core::default()
+            };
         }
         current
     }
@@ -49,7 +71,7 @@ impl Core {
     pub fn begin(&mut self, span_max: u64) -> Option<Result<Ticket, Full>> {
         let session = self.session?;
         let oldest = self.open.first().copied().unwrap_or(self.last + 1);
-        if self.last + 1 - oldest >= span_max {
+        if self.is_frozen || self.last + 1 - oldest >= span_max {
             return Some(Err(Full));
         }
         self.last += 1;

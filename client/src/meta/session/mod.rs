@@ -2,10 +2,12 @@
 //! in the background, and closed with the client.
 
 pub mod core;
+pub mod handover;
 mod open_inodes;
 pub mod ranges;
 
 use self::core::{Core, Full, Ticket};
+use self::handover::SessionObserver;
 use self::open_inodes::OpenInodes;
 use self::ranges::{LeaderTime, OpenChunk, Ranges};
 use crate::meta::tokens::Credentials;
@@ -48,6 +50,7 @@ const _: () =
 pub struct Sessions {
     state: Arc<State>,
     opening: Semaphore,
+    observer: SessionObserver,
     keeper: Mutex<Option<Keeper>>,
 }
 
@@ -220,7 +223,11 @@ fn is_lost(error: &Error) -> bool {
 
 impl Sessions {
     /// Creates the state, without opening a session. `lost` gets the shard whenever a session is lost.
-    pub fn new(meta: Arc<MetaLink>, lost: mpsc::Sender<ShardId>) -> Sessions {
+    pub fn new(
+        meta: Arc<MetaLink>,
+        lost: mpsc::Sender<ShardId>,
+        observer: SessionObserver,
+    ) -> Sessions {
         let state = State {
             meta,
             core: Mutex::default(),
@@ -237,6 +244,7 @@ impl Sessions {
         Sessions {
             state: Arc::new(state),
             opening: Semaphore::new(1),
+            observer,
             keeper: Mutex::new(None),
         }
     }
@@ -315,13 +323,19 @@ impl Sessions {
             };
             let lease = Duration::from_millis(lease_ms.into());
             *self.state.renew_every() = (lease / 6).min(SESSION_RENEW_EVERY);
-            self.state.core().handle_opened(session);
-            let mut keeper = self.keeper.lock().expect("no holder of this lock panics");
-            if keeper.is_none() {
-                *keeper = Some(spawn_keeper(self.state.clone()));
-            }
+            self.begin_session(session, |core| core.handle_opened(session));
             Ok(session)
         })
+    }
+
+    /// Makes a session the current one with `enter`, and keeps it renewed.
+    fn begin_session(&self, session: SessionId, enter: impl FnOnce(&mut Core)) {
+        if let Some(observer) = self.observer.get() {
+            observer(session);
+        }
+        enter(&mut self.state.core());
+        let mut keeper = self.keeper.lock().expect("no holder of this lock panics");
+        keeper.get_or_insert_with(|| spawn_keeper(self.state.clone()));
     }
 
     async fn begin(&self, deadline: Instant) -> Result<Open<'_>> {
@@ -540,7 +554,7 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
                     tokio::time::sleep(MARKS_DELAY).await;
                 };
                 let _elapsed = tokio::time::timeout(interval, early).await;
-                let session = state.core().session();
+                let session = state.core().unfrozen_session();
                 if let Some(session) = session {
                     state.renew(session).await;
                 }
@@ -553,7 +567,7 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
             _ = stopped.changed() => {}
             () = renewing => {}
         }
-        let Some(session) = state.core().session() else {
+        let Some(session) = state.core().unfrozen_session() else {
             return;
         };
         state.core().handle_lost(session);

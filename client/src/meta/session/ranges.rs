@@ -135,6 +135,26 @@ impl Ranges {
         }
     }
 
+    /// The ends of all ranges that have not been reported as exhausted.
+    pub fn ends(&self) -> Vec<(PoolId, ChunkId)> {
+        let ends = self.pools.iter().flat_map(|(id, pool)| {
+            let ends = pool
+                .used_up
+                .iter()
+                .copied()
+                .chain(pool.live.iter().map(end));
+            ends.map(|end| (*id, end))
+        });
+        ends.collect()
+    }
+
+    /// Adds the [`Ranges::ends`] of a process that has passed its session on, to be reported as exhausted.
+    pub fn handle_inherited(&mut self, ends: Vec<(PoolId, ChunkId)>) {
+        for (pool, end) in ends {
+            self.pools.entry(pool).or_default().used_up.push(end);
+        }
+    }
+
     /// Returns whether the caller should request a new grant now.
     pub fn begin_refill(&mut self, pool: PoolId) -> bool {
         let pool = self.pools.entry(pool).or_default();

@@ -1,0 +1,74 @@
+//! Continuing a session in another process, which keeps its locks and unnamed files.
+
+use super::{Sessions, is_lost};
+use quarry_common::error::Result;
+use quarry_common::ids::{ChunkId, PoolId, SessionId};
+use quarry_common::wire::meta::MetaBody;
+use serde::{Deserialize, Serialize};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// Gets each new session before its first use.
+pub type SessionObserver = Arc<OnceLock<Box<dyn Fn(SessionId) + Send + Sync>>>;
+
+/// A session without requests in flight or uncommitted data.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedSession {
+    pub session: SessionId,
+    last_number: u64,
+    renew_every: Duration,
+    /// The ends of its ranges of chunk ids, which the successor reports as exhausted.
+    range_ends: Vec<(PoolId, ChunkId)>,
+}
+
+impl Sessions {
+    /// Stops mutations and renewals until [`Sessions::thaw`], and waits for the mutations in flight.
+    pub async fn freeze(&self) -> Option<SavedSession> {
+        self.state.core().is_frozen = true;
+        let (session, last_number) = loop {
+            let answered = self.state.answered.notified();
+            let (session, last) = {
+                let core = self.state.core();
+                (core.session()?, core.last_if_all_answered())
+            };
+            match last {
+                Some(last) => break (session, last),
+                None => answered.await,
+            }
+        };
+        Some(SavedSession {
+            session,
+            last_number,
+            renew_every: *self.state.renew_every(),
+            range_ends: self.state.ranges().ends(),
+        })
+    }
+
+    /// Takes over a session, which stays frozen.
+    pub fn adopt(&self, saved: SavedSession) {
+        *self.state.renew_every() = saved.renew_every;
+        self.state.ranges().handle_inherited(saved.range_ends);
+        self.begin_session(saved.session, |core| {
+            core.handle_adopted(saved.session, saved.last_number);
+        });
+    }
+
+    /// Allows mutations again, and renews the session soon.
+    pub fn thaw(&self) {
+        if std::mem::take(&mut self.state.core().is_frozen) {
+            self.state.answered.notify_waiters();
+            self.state.marks_due.notify_one();
+        }
+    }
+
+    /// Ends the session of a dead process, after which none of its mutations can be applied.
+    pub async fn end_other(&self, session: SessionId, deadline: Instant) -> Result<()> {
+        // A deleted file is purged as soon as no session has it open.
+        self.announce(deadline).await?;
+        let body = MetaBody::CloseSession(session);
+        match self.state.meta.call(None, body, deadline).await {
+            Err(error) if !is_lost(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
