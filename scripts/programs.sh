@@ -10,7 +10,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 programs="$PWD/scripts/programs"
-all=(git cargo sqlite postgres rsync tar fio editors python overlay)
+all=(git cargo sqlite postgres rsync tar fio editors python overlay takeovers)
 for name in "$@"; do
   [[ " ${all[*]} " == *" $name "* ]] || { echo "programs: '$name' is none of: ${all[*]}" >&2; exit 2; }
 done
@@ -27,6 +27,7 @@ for name in "$@"; do
   case $name in
     sqlite) quarry_install python3 ;;
     postgres) quarry_install postgresql ;;
+    takeovers) quarry_install postgresql && suites=$(scripts/setup/suites.sh) ;;
     rsync) quarry_install rsync attr acl ;;
     fio) quarry_install fio ;;
     editors) quarry_install vim ;;
@@ -188,6 +189,35 @@ check_postgres() {
   as "$bin/pg_dump" -h "$2" -p $port postgres | tail -5 | grep -q "dump complete"
   as "$bin/pg_ctl" stop -s -w -D "$data"
   as "$bin/pg_checksums" --check -D "$data" >/dev/null
+}
+
+# fsx and pgbench run through ten takeovers of the mount.
+check_takeovers() {
+  local bin fsx bench seed=0
+  bin=$(printf '%s\n' /usr/lib/postgresql/*/bin | sort -V | tail -1)
+  export PGHOST=$2 PGDATA=$1/data PGDATABASE=postgres
+  chown postgres "$1" "$2"
+  as() { (cd / && runuser -u postgres -- "$bin/$1" "${@:2}"); }
+  as initdb -k >/dev/null
+  as pg_ctl start -s -w -t 300 -l "$2/log" -o "-k $2 -c listen_addresses="
+  trap 'touch "$PGHOST/done"; as pg_ctl stop -s -m immediate 2>/dev/null || true' EXIT
+  as pgbench -i -q -s 2
+  until [ -e "$2/done" ]; do "$suites/fsx" -S $((++seed)) -N 2000 -P "$2" "$1/fsx"; done &
+  fsx=$!
+  until [ -e "$2/done" ]; do as pgbench -n -c 4 -T 10; done &
+  bench=$!
+  for _ in {1..10}; do
+    sleep 1
+    "$quarry" mount --takeover "$mount"
+  done
+  touch "$2/done"
+  wait "$fsx"
+  wait "$bench"
+  [ "$(as psql -X -A -t -c "SELECT sum(abalance) = (SELECT sum(delta) FROM pgbench_history) FROM pgbench_accounts")" = t ]
+  as pg_amcheck --install-missing --heapallindexed
+  as pg_ctl stop -s -w
+  as pg_checksums --check >/dev/null
+  ! grep -E 'ERROR|FATAL|PANIC' "$2/log"
 }
 
 check_rsync() {

@@ -71,7 +71,7 @@ fi >&2
 
 if [[ $tier =~ cluster|full ]]; then cargo test --locked --workspace --doc; fi
 if [[ $tier =~ long|full ]]; then
-  QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
+  QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar takeovers
   scripts/gate/api.sh
   scripts/test-package.sh
 fi

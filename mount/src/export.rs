@@ -45,6 +45,13 @@ impl Positions {
         position
     }
 
+    /// All remembered names, the oldest first.
+    pub fn names(&self) -> Vec<Vec<u8>> {
+        let generations = lock(&self.0);
+        let names = generations.iter().rev().flat_map(Names::values);
+        names.map(|name| name.to_vec()).collect()
+    }
+
     /// The name before a position. The directory is searched for one that is not remembered.
     ///
     /// # Errors

@@ -8,9 +8,10 @@
 //! - `permissions` decides who checks permissions, and as which user.
 //! - `state` holds what requests share, such as open handles and listings.
 //! - `writeback` answers for new directory trees without waiting, with `-o writeback`.
-//! - `fuse` converts attributes, errors and interrupts.
+//! - `fuse` reads requests, and converts attributes, errors and interrupts.
 //! - `metrics` counts requests for Prometheus.
 //! - `lifecycle` mounts and unmounts, as configured by `options`.
+//! - `restart` lets another process continue the mount, and `supervisor` starts that process.
 
 mod coherence;
 mod export;
@@ -21,8 +22,10 @@ mod lifecycle;
 mod metrics;
 mod options;
 mod permissions;
+mod restart;
 mod snapshots;
 mod state;
+mod supervisor;
 mod writeback;
 
 pub use lifecycle::mountpoint::check_mountpoint;
@@ -34,6 +37,8 @@ pub use options::settings::MountSettings;
 pub use options::source::Source;
 pub use options::{CacheDir, MountOptions, parse_memory};
 pub use quarry_client::local::origin;
+#[doc(hidden)]
+pub use supervisor::{Launch, Supervisor, Takeover, Worker};
 
 /// The type of our mounts in /proc/mounts, after `fuse.`.
 pub const SUBTYPE: &str = "quarry";

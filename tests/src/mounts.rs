@@ -39,9 +39,16 @@ impl Mount {
         self.place.join(name.as_ref())
     }
 
-    /// The process that answers.
+    /// The process that serves the mount: the command's child, or before 0.4.0 the command itself.
     pub fn pid(&self) -> Option<u32> {
-        self.process.as_ref().map(Child::id)
+        let parent = self.process.as_ref()?.id();
+        let is_child = |pid: &u32| {
+            let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+            status.is_ok_and(|status| status.contains(&format!("\nPPid:\t{parent}\n")))
+        };
+        let entries = std::fs::read_dir("/proc").ok()?.flatten();
+        let mut pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        Some(pids.find(is_child).unwrap_or(parent))
     }
 
     /// Kills the process and takes away what it leaves.
@@ -65,9 +72,10 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
+        let worker = self.pid();
         if let Some(mut process) = self.process.take() {
             // A test has failed: whatever it left open may stay so. It may have stopped the process, which others wait for.
-            if let Some(pid) = Pid::from_raw(process.id() as i32) {
+            if let Some(pid) = worker.and_then(|pid| Pid::from_raw(pid as i32)) {
                 kill_process(pid, Signal::CONT).ok();
             }
             tool("umount", [OsStr::new("-l"), self.place.as_os_str()]).ok();

@@ -57,6 +57,14 @@ pub fn start(command: &mut Command) -> Result<()> {
 pub struct Log(OwnedFd);
 
 impl Log {
+    /// Makes this the process's standard error.
+    ///
+    /// # Errors
+    /// The system call fails.
+    pub fn capture_stderr(self) -> Result<()> {
+        Ok(rustix::stdio::dup2_stderr(&self.0)?)
+    }
+
     /// Opens a file for appending, or the system log if `file` is `None`.
     ///
     /// # Errors
@@ -92,16 +100,18 @@ fn forward(lines: PipeReader) {
     }
 }
 
-/// Announces readiness, and detaches from the parent's terminal and working directory.
+/// Detaches from the parent's terminal and working directory, and optionally announces readiness.
 ///
 /// # Errors
 /// A system call fails.
-pub fn detach(log: Log) -> Result<()> {
+pub fn detach(log: Log, announces: bool) -> Result<()> {
     rustix::process::setsid().context("cannot detach from the terminal")?;
     std::env::set_current_dir("/")?;
-    rustix::stdio::dup2_stderr(&log.0)?;
+    log.capture_stderr()?;
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{READY}")?;
+    if announces {
+        writeln!(out, "{READY}")?;
+    }
     out.flush()?;
     let nothing = File::options().write(true).open("/dev/null")?;
     Ok(rustix::stdio::dup2_stdout(&nothing)?)

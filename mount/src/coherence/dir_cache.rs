@@ -94,6 +94,15 @@ impl DirCache {
         ))
     }
 
+    /// Continues the claim of an earlier process. The caller must invalidate the pages.
+    pub fn inherit(self: &Arc<Self>, dir: InodeId) -> Claim {
+        self.state()
+            .claimed
+            .insert(dir, ListingState::Filling(None));
+        let cache = self.clone();
+        Claim { cache, dir }
+    }
+
     /// Records that an inode changed. Returns whether its pages must be invalidated, because an
     /// open handle could rewind and read them.
     pub fn handle_changed(&self, inode: InodeId) -> bool {

@@ -4,11 +4,13 @@
 //! for each. Above a limit, the mount asks the kernel to evict some (Linux 6.18). It picks them
 //! with the clock algorithm, which spares recently opened files.
 
+use crate::restart::store::Record;
 use crate::state::MountState;
 use fuser::Notifier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -41,8 +43,8 @@ pub struct InodeCache<K, T> {
 #[derive(Debug)]
 struct Entry<T> {
     value: T,
-    /// The FUSE lookup count.
-    lookups: u64,
+    /// Its counter is the FUSE lookup count.
+    record: Record,
     /// The number of sweeps that this entry still survives.
     rounds: u8,
 }
@@ -61,27 +63,26 @@ impl<K, T> Default for InodeCache<K, T> {
 impl<K: Copy + Ord, T> InodeCache<K, T> {
     /// Increments an inode's lookup count and returns its value, inserting `new` on the first
     /// lookup.
-    pub fn add_lookup(&mut self, key: K, new: T) -> &mut T {
-        let new = || {
+    pub fn add_lookups(&mut self, key: K, count: u64, new: impl FnOnce() -> (T, Record)) -> &mut T {
+        let entry = self.entries.entry(key).or_insert_with(|| {
+            let (value, record) = new();
             Box::new(Entry {
-                value: new,
-                lookups: 0,
+                value,
+                record,
                 rounds: 0,
             })
-        };
-        let entry = self.entries.entry(key).or_insert_with(new);
-        entry.lookups += 1;
+        });
+        entry.record.counter().fetch_add(count, Ordering::Relaxed);
         &mut entry.value
     }
 
     /// Decrements an inode's lookup count and removes the entry at zero.
     pub fn forget(&mut self, key: &K, lookups: u64) {
-        if let Some(entry) = self.entries.get_mut(key) {
-            entry.lookups = entry.lookups.saturating_sub(lookups);
-            if entry.lookups == 0 {
-                self.requested.remove(key);
-                self.entries.remove(key);
-            }
+        if let Some(entry) = self.entries.get(key)
+            && entry.record.counter().fetch_sub(lookups, Ordering::Relaxed) <= lookups
+        {
+            self.requested.remove(key);
+            self.entries.remove(key);
         }
     }
 
@@ -96,8 +97,8 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
     }
 
     /// All cached inodes.
-    pub fn keys(&self) -> impl Iterator<Item = &K> {
-        self.entries.keys()
+    pub fn iter(&self) -> impl Iterator<Item = (K, &T)> {
+        self.entries.iter().map(|(key, entry)| (*key, &entry.value))
     }
 
     /// Records that a file was opened, so that others are evicted before it.
@@ -175,12 +176,13 @@ pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usiz
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::restart::store::any_record;
 
     #[test]
     fn what_is_in_use_keeps_nothing_else_and_what_was_opened_goes_last() {
         let mut all = InodeCache::default();
         for key in 0..6 {
-            all.add_lookup(key, ());
+            all.add_lookups(key, 1, || ((), any_record()));
         }
         all.handle_opened(&1);
         assert!(all.eviction_candidates(6).is_empty());
@@ -203,13 +205,13 @@ mod tests {
         let (mut all, most) = (InodeCache::default(), 100);
         // Every tenth inode is the directory of the nine that follow.
         for key in 0..100_000 {
-            all.add_lookup(key, ());
+            all.add_lookups(key, 1, || ((), any_record()));
             for requested in all.eviction_candidates(most) {
                 if requested % 10 != 0 || all.get(&(requested + 9)).is_none() {
                     all.forget(&requested, 1);
                 }
             }
         }
-        assert!(all.keys().count() < 2 * most);
+        assert!(all.iter().count() < 2 * most);
     }
 }

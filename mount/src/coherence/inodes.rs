@@ -2,6 +2,8 @@
 //! about each inode.
 
 use crate::coherence::eviction::InodeCache;
+use crate::restart::entry::{Entry, SavedInode};
+use crate::restart::store::Store;
 use fuser::INodeNo;
 use quarry_common::ids::{Gid, InodeId, Uid, Version};
 use quarry_common::sync::lock;
@@ -9,7 +11,7 @@ use quarry_common::wire::meta::Attr;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The time within which a caller has processed a reply, even on a busy machine.
@@ -29,6 +31,7 @@ const NAMES_MAX: usize = 16;
 #[derive(Debug)]
 pub struct InodeTable {
     root: InodeId,
+    store: Arc<Store>,
     cached: Mutex<InodeCache<InodeId, CachedInode>>,
     hasher: RandomState,
     /// How often dentries were evicted from the kernel to free space.
@@ -36,7 +39,7 @@ pub struct InodeTable {
 }
 
 /// What the kernel was sent about a cached inode.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CachedInode {
     /// The permission bits last reported to the kernel. `xattrs` is from the same reply.
     mode: u16,
@@ -55,8 +58,12 @@ struct CachedInode {
     names: Vec<(InodeId, Box<[u8]>)>,
     /// The state of the file's page cache.
     pages: PageState,
+    /// The largest size that the kernel was given since the last local truncation.
+    size_bound: u64,
     /// Whether the kernel has ever read pages of the file.
     was_read: bool,
+    /// Whether another client has changed the inode since the kernel cached it.
+    is_shared: bool,
     /// When the pages were last invalidated.
     invalidated_at: Option<Instant>,
 }
@@ -65,6 +72,7 @@ impl CachedInode {
     fn note(&mut self, attr: &Attr) {
         (self.mode, self.xattrs) = (attr.mode, HasXattrs::of(attr));
         self.reported_at = Some(Instant::now());
+        self.size_bound = self.size_bound.max(attr.size);
         self.owners
             .take_if(|(told, at)| (attr.uid, attr.gid) != *told && attr.modified_at > *at);
     }
@@ -87,7 +95,7 @@ pub enum PageState {
 }
 
 /// The kinds of extended attributes that an inode has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct HasXattrs {
     /// It has at least one extended attribute.
     pub any: bool,
@@ -117,9 +125,10 @@ pub struct ContentVersion {
 
 impl InodeTable {
     /// Creates an empty table for a mount of the directory `root`.
-    pub fn new(root: InodeId) -> InodeTable {
+    pub fn new(root: InodeId, store: Arc<Store>) -> InodeTable {
         InodeTable {
             root,
+            store,
             cached: Mutex::default(),
             hasher: RandomState::new(),
             dentry_evictions: AtomicU64::new(0),
@@ -156,25 +165,73 @@ impl InodeTable {
     /// Increments an inode's lookup count for a reply that names it. Returns whether the inode is
     /// new to the kernel.
     pub fn add_lookup(&self, attr: &Attr) -> bool {
-        let (mode, xattrs) = (attr.mode, HasXattrs::of(attr));
         let mut cached = self.cached();
         let new = CachedInode {
-            mode,
-            xattrs,
             contents: attr.data_version,
             owners: Some(((attr.uid, attr.gid), Version(0))),
-            reported_at: None,
-            cached_dentry: None,
-            names: Vec::new(),
-            pages: PageState::None,
-            was_read: false,
-            invalidated_at: None,
+            ..CachedInode::default()
         };
         let is_new = cached.get(&attr.inode).is_none();
-        let entry = cached.add_lookup(attr.inode, new);
+        let new = || (new, self.store.add(&Entry::Inode(attr.inode)));
+        let entry = cached.add_lookups(attr.inode, 1, new);
         entry.note(attr);
         entry.contents = entry.contents.min(attr.data_version);
         is_new
+    }
+
+    /// Adds an inode that the kernel got from an earlier process. Anything may be cached of it.
+    pub fn inherit(&self, inode: InodeId, lookups: u64) {
+        let unknown = CachedInode {
+            pages: PageState::Mixed,
+            size_bound: u64::MAX,
+            was_read: true,
+            ..CachedInode::default()
+        };
+        let new = || (unknown, self.store.add(&Entry::Inode(inode)));
+        self.cached().add_lookups(inode, lookups, new);
+    }
+
+    /// What the next process needs in order to keep the kernel's pages. `losses` is the client's count.
+    pub fn save(&self, losses: u64) -> Vec<SavedInode> {
+        let saved = |(inode, cached): (InodeId, &CachedInode)| SavedInode {
+            inode,
+            owners: cached.owners,
+            pages: match cached.pages {
+                PageState::Of(pages) if pages.losses == losses => Some(pages.version),
+                _ => None,
+            },
+            size_bound: cached.size_bound,
+            was_read: cached.was_read,
+            is_shared: cached.is_shared,
+        };
+        self.cached().iter().map(saved).collect()
+    }
+
+    /// Applies [`InodeTable::save`] to inherited inodes.
+    pub fn restore(&self, inodes: Vec<SavedInode>, losses: u64) {
+        let mut all = self.cached();
+        for saved in inodes {
+            if let Some(cached) = all.get_mut(&saved.inode) {
+                let pages = |version| PageState::Of(ContentVersion { version, losses });
+                cached.pages = saved.pages.map_or(PageState::Mixed, pages);
+                (cached.owners, cached.size_bound) = (saved.owners, saved.size_bound);
+                (cached.was_read, cached.is_shared) = (saved.was_read, saved.is_shared);
+            }
+        }
+    }
+
+    /// Records that another client has changed an inode.
+    pub fn record_shared(&self, inode: InodeId) {
+        if let Some(cached) = self.cached().get_mut(&inode) {
+            cached.is_shared = true;
+        }
+    }
+
+    /// Whether another client has changed an inode since the kernel cached it.
+    pub fn is_shared(&self, inode: InodeId) -> bool {
+        self.cached()
+            .get(&inode)
+            .is_some_and(|cached| cached.is_shared)
     }
 
     /// The key of a dentry. It changes with the invalidation stream and with each dentry eviction.
@@ -289,7 +346,7 @@ impl InodeTable {
 
     /// All cached inodes.
     pub fn all(&self) -> Vec<InodeId> {
-        self.cached().keys().copied().collect()
+        self.cached().iter().map(|(inode, _)| inode).collect()
     }
 
     /// The state of a file's page cache. Pages read before the last open are no newer than the
@@ -307,6 +364,26 @@ impl InodeTable {
         all.handle_opened(&inode);
         if let Some(cached) = all.get_mut(&inode) {
             cached.pages = pages;
+        }
+    }
+
+    /// The largest size that the kernel may have for a file, apart from growths in progress.
+    pub fn size_bound(&self, inode: InodeId) -> u64 {
+        let cached = self.cached();
+        cached.get(&inode).map_or(0, |cached| cached.size_bound)
+    }
+
+    /// Records that the kernel may raise its size of a file.
+    pub fn raise_size_bound(&self, inode: InodeId, size: u64) {
+        if let Some(cached) = self.cached().get_mut(&inode) {
+            cached.size_bound = cached.size_bound.max(size);
+        }
+    }
+
+    /// Records that the kernel replaces its size of a file.
+    pub fn set_size_bound(&self, inode: InodeId, size: u64) {
+        if let Some(cached) = self.cached().get_mut(&inode) {
+            cached.size_bound = size;
         }
     }
 
@@ -374,10 +451,10 @@ mod tests {
 
     #[test]
     fn the_root_of_a_mount_is_1_whatever_it_is() {
-        let whole = InodeTable::new(InodeId::ROOT);
+        let whole = InodeTable::new(InodeId::ROOT, Store::new().unwrap());
         assert_eq!(whole.number(InodeId::ROOT), INodeNo::ROOT);
         assert_eq!(whole.inode(INodeNo(7)), InodeId(7));
-        let part = InodeTable::new(InodeId(77));
+        let part = InodeTable::new(InodeId(77), Store::new().unwrap());
         assert_eq!(part.number(InodeId(77)), INodeNo::ROOT);
         assert_eq!(part.inode(INodeNo::ROOT), InodeId(77));
         assert_eq!(part.inode(part.number(InodeId::ROOT)), InodeId::ROOT);
@@ -386,7 +463,7 @@ mod tests {
 
     #[test]
     fn an_inode_is_known_until_it_was_forgotten_as_often_as_it_was_told() {
-        let inodes = InodeTable::new(InodeId::ROOT);
+        let inodes = InodeTable::new(InodeId::ROOT, Store::new().unwrap());
         let mut file = attr(9);
         file.mode = 0o640;
         inodes.note(&file);

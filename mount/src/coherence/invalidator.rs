@@ -328,6 +328,7 @@ impl InvalidationHandler for Invalidator {
                 return;
             };
             for inode in &changes.inodes {
+                state.inodes.record_shared(*inode);
                 // Pages go first, so that the kernel reads fresh data once it learns a new size.
                 self.invalidate_changed_pages(&state, *inode).await;
                 self.invalidate_attrs(&state, *inode).await;

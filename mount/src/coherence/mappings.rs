@@ -63,9 +63,9 @@ impl MountState {
         attr.stored == 0 && attr.size > 0 && self.may_have_dirty_pages(attr.inode)
     }
 
-    /// Records that the kernel is reading pages of a file.
-    pub async fn handle_pages_read(&self, inode: InodeId) {
-        if self.inodes.record_read(inode) && self.mappable.contains(inode) {
+    /// Handles the first time that the kernel reads pages of a file.
+    pub async fn handle_first_read(&self, inode: InodeId) {
+        if self.mappable.contains(inode) {
             // The kernel may have cached a block count of zero.
             self.invalidate_attrs_bounded(inode).await;
         }

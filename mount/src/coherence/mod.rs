@@ -62,9 +62,9 @@
 //!    invalidated at once, and these when the read ends.
 //! 6. **A write is in flight.** A reader can refill its pages with old data, after an invalidation
 //!    or during a direct write. The written range is invalidated again after the write.
-//! 7. **A file grows.** A cached last page would show zeros past the old end, and the kernel
-//!    ignores a size in a reply that the next change overtakes. So pages are invalidated first, and
-//!    the new size follows by notification before the change is acknowledged.
+//! 7. **A file grows or shrinks.** A cached last page would show zeros past the end of its data. So
+//!    the mount sets the kernel's size itself before the change is acknowledged, in order with the
+//!    reads in flight ([`sizes`]).
 //!
 //! An acknowledgement waits at most 300 ms for each directory lock or locked page range, because
 //! the holder may be waiting for another mount. The invalidation then completes in the background.
@@ -79,5 +79,8 @@ pub mod lookup_stats;
 pub mod mappings;
 pub mod page_invalidator;
 pub mod pages;
+pub mod resizes;
 pub mod search_permission;
+pub mod size_probe;
+pub mod sizes;
 pub mod ttl;

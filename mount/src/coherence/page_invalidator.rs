@@ -6,6 +6,8 @@
 //! read, and all others at once.
 
 use crate::coherence::inodes::InodeTable;
+use crate::coherence::resizes::Resize;
+use crate::coherence::sizes::RETRY_INTERVAL;
 use fuser::Notifier;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -216,24 +218,29 @@ impl PageInvalidator {
         is_known
     }
 
-    /// Extends the kernel's cached size of a file to at least `len`, which locks one page. Returns
-    /// false, having done nothing, if that page is being read.
-    pub async fn try_grow(self: &Arc<Self>, inode: InodeId, len: u64) -> bool {
+    /// Extends the kernel's size of a file to at least `len`, which locks one page. Returns false if
+    /// `growth` was cancelled.
+    pub async fn grow(&self, inode: InodeId, len: u64, growth: Resize) -> bool {
         let Some(notifier) = self.notifier.get().filter(|_| len > 0).cloned() else {
             return true;
         };
-        let (page_invalidator, at) = (self.clone(), len.saturating_sub(LOCKED_BEFORE_END));
+        let (inodes, at) = (self.inodes.clone(), len.saturating_sub(LOCKED_BEFORE_END));
+        while self.reads().cover(inode, at) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
         let growing = spawn_blocking(move || {
-            if page_invalidator.reads().cover(inode, at) {
+            growth.mark_sent();
+            if growth.is_cancelled() {
                 return false;
             }
-            if let Err(error) =
-                notifier.grow(page_invalidator.inodes.number(inode), at, (len - at) as u32)
-            {
+            inodes.raise_size_bound(inode, len);
+            if let Err(error) = notifier.grow(inodes.number(inode), at, (len - at) as u32) {
                 // Usually the kernel has evicted the file.
                 tracing::debug!("cannot extend the cached size of inode {inode}: {error}");
             }
-            true
+            // A local truncation may have lowered the bound meanwhile.
+            inodes.raise_size_bound(inode, len);
+            !growth.is_cancelled()
         });
         // The task fails only when the mount is ending.
         growing.await.unwrap_or(true)

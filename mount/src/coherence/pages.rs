@@ -11,15 +11,12 @@
 //! - after a write that bypassed the page cache, or that raced with an invalidation;
 //! - when polling finds a change while the stream is down.
 //!
-//! When an open file grows, the new size is sent by notification right after the invalidation, not
-//! in a reply (`fuse_change_attributes_i` in fs/fuse/inode.c, Linux 7.2). The kernel ignores a
-//! reply that the next change overtakes, so the caller would read only to the old end. Also, a
-//! caller that receives a new size zeroes the last page beyond it once that page is unlocked, and
-//! by then the file may have grown again.
+//! The kernel's size of an open file changes right after such an invalidation ([`super::sizes`]).
 
 use crate::coherence::inodes::{ContentVersion, PageState};
 use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
+use crate::coherence::sizes::{RETRY_INTERVAL, Shrink};
 use crate::state::MountState;
 use quarry_common::error::Code;
 use quarry_common::ids::{InodeId, ShardId};
@@ -54,9 +51,6 @@ impl MountState {
     /// The kernel ignores attributes that it requested before an invalidation, because they may be
     /// older, and requests them again.
     pub async fn revalidate_pages(&self, attr: &Attr) {
-        if self.invalidator.get().is_none() {
-            return;
-        }
         let (inode, contents) = (attr.inode, self.contents(attr));
         let fits = match self.inodes.pages(inode) {
             PageState::None => self.inodes.has_seen_only(inode, contents.version),
@@ -65,41 +59,43 @@ impl MountState {
         if !fits {
             // If a slow read holds the pages, they are invalidated after it, and the next
             // revalidation does the rest.
-            timeout(PAGES_TIMEOUT, self.refresh_pages(attr)).await.ok();
+            let refreshing = Box::pin(self.refresh_pages(attr));
+            timeout(PAGES_TIMEOUT, refreshing).await.ok();
         }
     }
 
-    /// Invalidates a file's pages, waiting for reads in flight, and extends its cached size to
-    /// `attr.size`. Later reads are at least as new as `attr`. Returns false if the kernel rejects
-    /// the invalidation.
+    /// Invalidates a file's pages, waiting for reads in flight, and sets its cached size. Later
+    /// reads are at least as new as `attr`. Returns false if the kernel rejects the invalidation.
     pub async fn refresh_pages(&self, attr: &Attr) -> bool {
-        let (inode, contents) = (attr.inode, self.contents(attr));
-        if !self
-            .page_invalidator
-            .invalidate_pages(inode, ALL, true)
-            .await
-        {
-            return false;
-        }
-        let is_truncated = || {
-            let cached = self.client.metadata_cache_of(inode);
-            let now = cached.attr(inode, Instant::now());
-            now.is_some_and(|now| now.data_version > attr.data_version && now.size < attr.size)
-        };
-        while !is_truncated() && !self.page_invalidator.try_grow(inode, attr.size).await {
-            sleep(REPLY_DELAY).await;
-        }
-        if is_truncated() {
-            // The new last page may have been read meanwhile, and would appear to continue with
-            // zeros.
+        let (inode, pages) = (attr.inode, &self.page_invalidator);
+        let (mut size, mut contents) = (attr.size, self.contents(attr));
+        loop {
+            let growth = self.resizes.growth(inode, size);
+            if !pages.invalidate_pages(inode, ALL, true).await {
+                return false;
+            }
+            let file = self.client.shared_if_open(inode);
+            let mut state = PageState::Of(contents);
+            if let Some(file) = file.as_ref().filter(|_| self.size_bound(inode) > size)
+                && let Ok(Shrink::Ignored) | Err(_) = self.shrink(file, u64::MAX).await
+            {
+                // The next revalidation or short read tries again.
+                state = PageState::Mixed;
+            }
+            if pages.grow(inode, size, growth).await {
+                self.inodes.set_page_state(inode, state);
+                return true;
+            }
             self.inodes.set_page_state(inode, PageState::Mixed);
-            return self
-                .page_invalidator
-                .invalidate_pages(inode, ALL, true)
-                .await;
+            sleep(RETRY_INTERVAL).await;
+            if let Some(file) = file
+                && let Ok(attr) = file.attr_placed().await
+            {
+                (size, contents) = (attr.size, self.contents(&attr));
+            } else {
+                return pages.invalidate_pages(inode, ALL, true).await;
+            }
         }
-        self.inodes.set_page_state(inode, PageState::Of(contents));
-        true
     }
 
     /// Invalidates the pages of a file whose contents may have changed under them.
@@ -182,7 +178,7 @@ pub async fn poll_open_files(state: Arc<MountState>) {
             continue;
         }
         let mut missed = HashSet::new();
-        for open in state.files.all() {
+        for (_, open) in state.files.all() {
             let inode = open.file.inode();
             if open.in_snapshot
                 || !due.contains(&inode.shard())
@@ -192,11 +188,8 @@ pub async fn poll_open_files(state: Arc<MountState>) {
             }
             let mut is_seen = true;
             match timeout(POLL_TIMEOUT, open.file.attr()).await {
-                // The kernel cuts asynchronous direct reads (libaio, io_uring) at its cached size
-                // without revalidating it.
-                Ok(Ok(attr)) if !state.uses_invalidations => {
-                    is_seen = state.page_invalidator.try_grow(attr.inode, attr.size).await
-                }
+                // The kernel cuts some reads (splice, libaio, io_uring) at its cached size without
+                // revalidating it.
                 Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
                 // The file is no longer readable.
                 Ok(Err(_)) if open.file.check().is_err() => {}

@@ -71,7 +71,7 @@ impl MountState {
         {
             return Ttl::of(SNAPSHOT_TTL);
         }
-        if self.activity.is_suspended() {
+        if self.activity.is_suspended() || self.restart.is_draining() {
             return Ttl::NONE;
         }
         let now = Instant::now();
@@ -110,8 +110,9 @@ impl MountState {
         ttl
     }
 
-    /// Remembers a cached dentry, so that it can be expired when its inode changes.
+    /// Remembers a cached dentry, so that it can be expired when its inode changes or the process ends.
     pub fn note_dentry(&self, inode: InodeId, Dentry { parent, name }: Dentry<'_>) {
+        self.restart.names.add(parent, name);
         if self.permissions.kernel_checks() {
             self.inodes.add_name(inode, parent, name);
         }
@@ -126,6 +127,7 @@ impl MountState {
         self.caches_dentries_in(cached, parent)
             && cached.name(parent, name, Instant::now()) == Some(None)
             && !self.is_delegated(parent)
+            && !self.restart.is_draining()
     }
 
     /// Records at `FUSE_INIT` whether the kernel can expire dentries.

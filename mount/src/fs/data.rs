@@ -26,8 +26,8 @@ const MEMORY_HOLD_MAX: Duration = Duration::from_secs(5);
 pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 
 impl MountState {
-    pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> FsResult<BytesRead> {
-        self.hand_over_open(&open, false).await?;
+    pub async fn read(&self, open: &OpenFile, offset: u64, len: u32) -> FsResult<BytesRead> {
+        self.hand_over_open(open, false).await?;
         if !open.in_snapshot && self.is_direct.load(Ordering::Relaxed) {
             // The kernel does not revalidate before a direct read, and cached extents could be
             // stale.
@@ -46,7 +46,6 @@ impl MountState {
                 pieces
             }
         };
-        self.note_read(&open).await;
         Ok((pieces, permit))
     }
 
@@ -63,12 +62,15 @@ impl MountState {
         let appends = open_flags & libc::O_APPEND != 0;
         // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let (inode, end) = (open.file.inode(), offset + u64::from(len));
+        self.yield_to_probe(inode).await;
         if let Some(cache) = &self.writeback {
             open.file.check()?;
             // The cache takes only data at the end of a file that has no set-id bits and was never
             // read, so no cached page goes stale.
             let at = (!appends || is_page).then_some(offset);
-            if cache.write(open.file.inode(), at, &bytes).await? {
+            if cache.write(inode, at, &bytes).await? {
+                self.inodes.raise_size_bound(inode, end);
                 return Ok(len);
             }
         }
@@ -81,7 +83,6 @@ impl MountState {
         }
         match appends && !is_page {
             true => {
-                let inode = open.file.inode();
                 if self.inodes.pages(inode) != PageState::None {
                     self.inodes.set_page_state(inode, PageState::Mixed);
                 }
@@ -89,13 +90,11 @@ impl MountState {
                 open.file.append_deferred(bytes).await?;
                 // The kernel did not update its pages, because it does not know the append's
                 // offset.
-                if self.inodes.pages(inode) != PageState::None {
-                    self.invalidate_pages(inode).await;
-                }
+                Box::pin(self.after_append(&open.file, end)).await;
             }
             false => {
                 open.file.write_at(offset, bytes).await?;
-                let inode = open.file.inode();
+                self.inodes.raise_size_bound(inode, end);
                 match open.bypasses_page_cache(open_flags) {
                     // The kernel keeps these pages while it writes them back.
                     _ if is_page => {}
@@ -140,6 +139,9 @@ impl MountState {
             libc::FALLOC_FL_ZERO_RANGE => open.file.punch(offset..end, keeps_size).await?,
             _ => return Err(Errno::EOPNOTSUPP.into()),
         }
+        if !keeps_size {
+            self.inodes.raise_size_bound(open.file.inode(), end);
+        }
         Ok(())
     }
 
@@ -172,6 +174,8 @@ impl MountState {
             .file
             .clone_range_from(to_offset, &from.file, from_offset, len)
             .await?;
+        let end = to_offset + copied;
+        self.inodes.raise_size_bound(to.file.inode(), end);
         self.note_read(&from).await;
         Ok(copied as u32)
     }

@@ -6,6 +6,8 @@ use crate::coherence::ttl::{LEASED, SNAPSHOT_TTL};
 use crate::fuse::attributes::{file_type, no_attr};
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
+use crate::restart::entry::{self, SavedDir, SavedListing};
+use crate::state::handles::Reopenable;
 use crate::state::listing::{Entries, Listing, PAGE_ENTRIES, page_len};
 use crate::state::{Dentry, MountState};
 use fuser::{
@@ -18,6 +20,7 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 /// The number of positions taken by `.` and `..`, which come first.
@@ -38,6 +41,45 @@ pub struct OpenDir {
     claim: Option<Claim>,
     /// The flags for the `opendir` reply.
     pub flags: FopenFlags,
+    /// The caller's position is from a process that crashed. It is valid only if the directory has not changed.
+    is_renumbered: AtomicBool,
+}
+
+impl Reopenable for OpenDir {
+    fn entry(&self, handle: u64) -> entry::Entry {
+        entry::Entry::Dir(SavedDir {
+            handle,
+            inode: self.dir.inode,
+            version: self.dir.modified_at,
+            is_cached: self.claim.is_some(),
+        })
+    }
+}
+
+impl OpenDir {
+    /// The listing for the next process, unless its positions are in doubt.
+    pub async fn save_listing(&self) -> Option<SavedListing> {
+        let listing = self.listing.save().await;
+        (!self.is_renumbered.load(Ordering::Relaxed)).then_some(listing)
+    }
+
+    /// Continues the listing of the previous process.
+    pub async fn restore_listing(&self, saved: SavedListing) {
+        self.listing.restore(saved).await;
+        self.is_renumbered.store(false, Ordering::Relaxed);
+    }
+
+    /// Fails rather than skip or repeat entries. Call this after fetching the entries at `position`.
+    async fn check_position(&self, position: u64) -> FsResult<()> {
+        if self.is_renumbered.load(Ordering::Relaxed)
+            && position > DOTS
+            && self.client.stat_inode(self.dir.inode).await?.modified_at != self.dir.modified_at
+        {
+            return Err(Errno::EIO.into());
+        }
+        self.is_renumbered.store(false, Ordering::Relaxed);
+        Ok(())
+    }
 }
 
 /// The entries after a position in a directory, possibly more than fit in one reply.
@@ -215,21 +257,7 @@ impl MountState {
         if dir.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
-        let parent = match inode == self.inodes.root() {
-            true => inode,
-            false => dir.parent,
-        };
-        let with_attrs = self.uses_readdirplus();
-        let mut open = OpenDir {
-            reading: client.begin_read(&dir),
-            client,
-            dir,
-            parent,
-            listing: Listing::new(inode, with_attrs),
-            claim: None,
-            // The pages belong to another handle.
-            flags: FopenFlags::FOPEN_KEEP_CACHE,
-        };
+        let mut open = self.new_open_dir(client, dir);
         // A cached listing ends at a position that it does not contain, such as that of a deleted name.
         if !is_delegated
             && self.export.is_none()
@@ -238,6 +266,35 @@ impl MountState {
             self.claim_pages(&mut open);
         }
         Ok(open)
+    }
+
+    fn new_open_dir(&self, client: Client, dir: Attr) -> OpenDir {
+        let inode = dir.inode;
+        let parent = match inode == self.inodes.root() {
+            true => inode,
+            false => dir.parent,
+        };
+        let with_attrs = self.uses_readdirplus();
+        OpenDir {
+            reading: client.begin_read(&dir),
+            client,
+            dir,
+            parent,
+            listing: Listing::new(inode, with_attrs),
+            claim: None,
+            // The pages belong to another handle.
+            flags: FopenFlags::FOPEN_KEEP_CACHE,
+            is_renumbered: AtomicBool::new(false),
+        }
+    }
+
+    /// Opens a directory that an earlier process had open.
+    pub fn reopen_dir(&self, saved: &SavedDir, dir: &Attr) -> OpenDir {
+        let mut open = self.new_open_dir(self.client.clone(), dir.clone());
+        open.dir.modified_at = saved.version;
+        open.is_renumbered = AtomicBool::new(self.export.is_none());
+        open.claim = saved.is_cached.then(|| self.dir_cache.inherit(dir.inode));
+        open
     }
 
     /// Lets the kernel cache the listing, or use its cached one.
@@ -319,6 +376,7 @@ impl MountState {
             _ => position.saturating_sub(DOTS),
         };
         let found = open.listing.entries(&open.client, number).await?;
+        open.check_position(position).await?;
         let (entries, are_new) = found.unzip();
         if entries.is_none() && position >= DOTS {
             let whole = open.listing.whole().await;

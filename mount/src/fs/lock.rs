@@ -3,6 +3,7 @@
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
 use crate::fuse::errno::FsResult;
+use crate::restart::entry::Risk;
 use crate::state::MountState;
 use fuser::{Errno, FileHandle, LockOwner};
 use quarry_client::SharedFile;
@@ -123,7 +124,10 @@ impl MountState {
         self.hand_over_open(&open, false).await?;
         let Some(lock) = wanted.lock()? else {
             let range = wanted.start..wanted.end;
-            return Ok(open.file.unlock(wanted.kind, wanted.owner, range).await?);
+            open.file.unlock(wanted.kind, wanted.owner, range).await?;
+            self.settle(&open);
+            // The caller must learn if the lock was lost before.
+            return Ok(open.file.check()?);
         };
         let (got, refused) = match signalled {
             None => (open.file.try_lock(lock).await?, Errno::EAGAIN),
@@ -137,6 +141,7 @@ impl MountState {
             }
         };
         let attr = got.ok_or(refused)?;
+        self.mark_risk(&open, Risk::Locks);
         if lock.kind == LockKind::Ranges {
             open.lockers().insert(lock.owner);
         }
@@ -189,8 +194,9 @@ impl MountState {
         let owner = ids::LockOwner(owner.0);
         open.lockers().remove(&owner);
         let unlocked = open.file.close_locks(LockKind::Ranges, owner);
-        let synced = self.sync(open).await;
+        let synced = self.sync(open.clone()).await;
         unlocked.await?;
+        self.settle(&open);
         synced
     }
 

@@ -2,7 +2,7 @@
 //! it has to wait.
 
 mod attr;
-mod data;
+pub mod data;
 pub mod dir;
 mod init;
 mod lock;
@@ -21,7 +21,6 @@ use crate::coherence::inodes::PageState;
 use crate::coherence::ttl::{LEASED, Ttl};
 use crate::fuse::attributes::no_attr;
 use crate::fuse::errno::FsResult;
-use crate::fuse::interrupts::Interrupts;
 use crate::idle::activity::StreamUse;
 use crate::permissions::requester::Requester;
 use crate::state::{Dentry, MountState};
@@ -49,7 +48,6 @@ const PIECES_MAX: usize = 1_000;
 pub struct FileSystem {
     state: Arc<MountState>,
     runtime: Handle,
-    interrupts: Arc<Interrupts>,
 }
 
 /// A reply that can carry an error.
@@ -151,11 +149,7 @@ impl Operation {
 impl FileSystem {
     /// Creates a handler that runs waiting requests on `runtime`.
     pub fn new(state: Arc<MountState>, runtime: Handle) -> FileSystem {
-        FileSystem {
-            state,
-            runtime,
-            interrupts: Arc::default(),
-        }
+        FileSystem { state, runtime }
     }
 
     /// Runs a request on this thread until it has to wait. Most never wait, and take less time than
@@ -169,11 +163,15 @@ impl FileSystem {
         let _within = self.runtime.enter();
         if poll_once(Pin::new(&mut request)).is_pending() {
             let waiting = self.state.metrics.begin_wait();
-            self.runtime.spawn(async move {
+            self.spawn(async move {
                 request.await;
                 drop(waiting);
             });
         }
+    }
+
+    fn spawn(&self, request: impl Future<Output = ()> + Send + 'static) {
+        self.state.tasks.spawn(&self.runtime, Box::pin(request));
     }
 
     /// Runs a request and replies to it. If the caller is killed, the reply is `EINTR` and the work
@@ -198,7 +196,7 @@ impl FileSystem {
             stream,
         } = operation.into();
         let began_at = Instant::now();
-        let mut asked = self.interrupts.begin(request.unique(), request.pid());
+        let mut asked = self.state.interrupts.begin(request.unique(), request.pid());
         let state = self.state.clone();
         let work = work(self.state.clone());
         let active = self.state.activity.begin(stream);
@@ -213,6 +211,7 @@ impl FileSystem {
                 biased;
                 done = &mut work => match done {
                     Ok(done) => {
+                        state.record_trees();
                         finish(&state, reply, done);
                         state.metrics.record(what, began_at, None);
                     }
@@ -257,10 +256,10 @@ impl FileSystem {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let mut asked = self.interrupts.begin(request.unique(), request.pid());
+        let mut asked = self.state.interrupts.begin(request.unique(), request.pid());
         let (tell, signalled) = oneshot::channel();
         let state = self.state.clone();
-        self.runtime.spawn(async move {
+        self.spawn(async move {
             let work = state.lock(handle, wanted, waits.then_some(signalled));
             tokio::pin!(work);
             let given_up = async {
@@ -336,9 +335,18 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
     }
     match state.caches_negative(&cached, named) {
-        true => reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0)),
+        true => {
+            state.restart.names.add(named.parent, named.name);
+            reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0));
+        }
         false => reply.error(Errno::ENOENT),
     }
+}
+
+/// Replies to the lookup of a size probe.
+fn probed(state: &MountState, reply: ReplyEntry, attr: Attr) {
+    state.inodes.add_lookup(&attr);
+    reply.entry(&Duration::ZERO, &state.file_attr(&attr), Generation(0));
 }
 
 fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
@@ -367,10 +375,13 @@ fn nothing(_core: &MountState, reply: ReplyEmpty, (): ()) {
 /// Replies to a rename. The kernel carries the old dentries' TTLs over to the new names, so those
 /// that the metadata cache does not cover are expired.
 fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)>) {
-    reply.ok();
     if !state.caches_dentries() {
-        return;
+        return reply.ok();
     }
+    for (parent, name) in &places {
+        state.restart.names.add(state.inodes.inode(*parent), name);
+    }
+    reply.ok();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
         let cached = state.client.metadata_cache_of(dir);

@@ -5,14 +5,17 @@ use crate::coherence::mappings::Mappable;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
+use crate::restart::entry::{Entry, SavedFile};
+use crate::restart::risks::key_of;
 use crate::state::MountState;
+use crate::state::handles::Reopenable;
 use crate::state::temporary::{NewFile, UnnamedFile};
 use crate::writeback::QueuedFile;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
-use quarry_common::ids::LockOwner;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode};
+use quarry_common::ids::{LockOwner, Version};
+use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -32,6 +35,10 @@ pub struct OpenFile {
     keeps_pages: bool,
     /// The file is in a snapshot: it never changes and has no locks.
     pub in_snapshot: bool,
+    /// The snapshot, or the live tree.
+    view: View,
+    /// The flags of open(2).
+    open_flags: i32,
     /// The content version at open.
     pub version: ContentVersion,
     /// The file's times at open, if reads update its atime.
@@ -63,6 +70,8 @@ impl OpenFile {
             is_written: flags & libc::O_ACCMODE != libc::O_RDONLY,
             keeps_pages,
             in_snapshot: false,
+            view: View::Live,
+            open_flags: flags,
             version,
             reading: None,
             lockers: Mutex::default(),
@@ -88,7 +97,43 @@ impl OpenFile {
     }
 }
 
+impl Reopenable for OpenFile {
+    fn entry(&self, handle: u64) -> Entry {
+        Entry::File(SavedFile {
+            handle,
+            inode: self.file.inode(),
+            view: self.view,
+            flags: self.open_flags,
+            key: key_of(&self.file),
+            is_lost: self.file.check().is_err(),
+            tokens: self.file.tokens(),
+        })
+    }
+}
+
 impl MountState {
+    /// Opens a file that an earlier process had open. `attr` is `None` if the live file is gone.
+    pub fn reopen(
+        &self,
+        saved: &SavedFile,
+        file: Arc<SharedFile>,
+        attr: Option<&Attr>,
+    ) -> OpenFile {
+        let unknown = ContentVersion {
+            version: Version::default(),
+            losses: 0,
+        };
+        let open = OpenFile {
+            in_snapshot: saved.view != View::Live,
+            view: saved.view,
+            ..OpenFile::new(file, saved.flags, unknown, false)
+        };
+        match attr.filter(|_| !open.in_snapshot) {
+            Some(attr) => self.with_options(open, attr, saved.flags),
+            None => open,
+        }
+    }
+
     /// Applies the mount's direct IO and atime options, and registers an open that can be mapped.
     fn with_options(&self, open: OpenFile, attr: &Attr, flags: i32) -> OpenFile {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
@@ -119,6 +164,7 @@ impl MountState {
             let (file, attr) = snap.open(AccessMask::of_open(flags).bits()).await?;
             return Ok(OpenFile {
                 in_snapshot: true,
+                view: snap.view(),
                 ..OpenFile::new(file, flags, self.contents(&attr), true)
             });
         }
@@ -247,12 +293,17 @@ impl MountState {
     }
 
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {
-        open.file.sync().await?;
-        // A read-only handle must not consume a writer's error.
-        if open.is_written {
-            open.file.check_appended(&open.reported_losses)?;
+        if let Err(error) = open.file.sync().await {
+            self.take_unreported(open.file.inode());
+            return Err(error.into());
         }
-        Ok(())
+        // A read-only handle must not consume a writer's error.
+        let appended = match open.is_written {
+            true => open.file.check_appended(&open.reported_losses),
+            false => Ok(()),
+        };
+        self.settle(&open);
+        Ok(appended?)
     }
 
     /// Like [`MountState::sync`], but also waits for the changes that `-o writeback` has queued.
@@ -261,7 +312,12 @@ impl MountState {
             true => Ok(()),
             false => self.sync_delegated(open.file.inode()).await,
         };
-        self.sync(open).await.and(queued)
+        let has_lost = !open.in_snapshot && self.take_unreported(open.file.inode());
+        self.sync(open).await.and(queued)?;
+        match has_lost {
+            true => Err(Errno::EIO.into()),
+            false => Ok(()),
+        }
     }
 
     /// Prepares an open file for an operation that `-o writeback` does not queue.

@@ -7,10 +7,11 @@ use super::lock::LockRequest;
 use super::names::new_mode;
 use super::{
     Dentry, FileSystem, MountState, Operation, Requester, attributes, attributes_set, created,
-    found, made, nothing, read, renamed, under, written, xattr,
+    found, made, nothing, probed, read, renamed, under, written, xattr,
 };
 use crate::coherence::inodes::PageState;
 use crate::fuse::interrupts::has_ended;
+use crate::restart::entry::Risk;
 use crate::snapshots;
 use bytes::Bytes;
 use fuser::{
@@ -65,11 +66,16 @@ impl Filesystem for FileSystem {
     }
 
     fn interrupt(&self, _request: &Request, unique: RequestId) {
-        self.interrupts.signal(unique);
+        self.state.pending.handle_signal(unique);
+        self.state.interrupts.signal(unique);
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if self.state.is_snapshot_path(parent, name.as_bytes()) {
+            if let Some(probe) = self.state.probes.find(name.as_bytes()) {
+                let work = |state: Arc<MountState>| async move { state.answer_probe(&probe).await };
+                return self.answer(request, "lookup", reply, work, probed);
+            }
             let name = owned(name);
             let work =
                 |state: Arc<MountState>| async move { state.snapshot_lookup(parent, &name).await };
@@ -150,7 +156,18 @@ impl Filesystem for FileSystem {
             Some(_) => Operation::bypassing_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(request, operation, reply, work, attributes_set);
+        self.answer(
+            request,
+            operation,
+            reply,
+            work,
+            move |state, reply, attr| {
+                if size.is_some() {
+                    state.handle_truncated(attr.inode, attr.size);
+                }
+                attributes_set(state, reply, attr);
+            },
+        );
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {
@@ -377,21 +394,29 @@ impl Filesystem for FileSystem {
         let under_way = has_pages.then(begin);
         let reader = request.pid();
         let work = move |state: Arc<MountState>| async move {
-            if has_pages {
-                state.handle_pages_read(open.file.inode()).await;
+            if !has_pages {
+                let found = state.read(&open, offset, len).await?;
+                state.note_read(&open).await;
+                return Ok((found, None));
             }
             tokio::select! {
                 biased;
-                found = state.read(open, offset, len) => found,
+                found = state.read_pages(&open, offset, len) => found,
                 // Readahead is never interrupted and keeps its pages locked, so it ends when its
                 // process exits. Other waiters read the pages again.
-                () = has_ended(reader), if has_pages => Err(Errno::EINTR.into()),
+                () = has_ended(reader) => Err(Errno::EINTR.into()),
             }
         };
-        self.answer(request, "read", reply, work, move |state, reply, found| {
-            read(state, reply, found);
-            drop(under_way);
-        });
+        self.answer(
+            request,
+            "read",
+            reply,
+            work,
+            move |state, reply, (found, _limit)| {
+                read(state, reply, found);
+                drop(under_way);
+            },
+        );
     }
 
     fn write(
@@ -412,6 +437,11 @@ impl Filesystem for FileSystem {
             let open_flags = open_flags.0;
             let written = state.write(requester, open.clone(), offset, bytes, (flags, open_flags));
             let written = written.await?;
+            state.mark_risk(&open, Risk::Writes);
+            if state.restart.is_draining() {
+                // This keeps the pause of a takeover short.
+                open.file.sync().await?;
+            }
             // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
             // (libaio, io_uring) or appends.
             if open.bypasses_page_cache(open_flags) && open_flags & libc::O_DSYNC != 0 {

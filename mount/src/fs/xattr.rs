@@ -124,6 +124,10 @@ impl MountState {
         if name == PROCESS && number == INodeNo::ROOT {
             return Ok(std::process::id().to_string().into_bytes());
         }
+        if name == crate::supervisor::ADDRESS && number == INodeNo::ROOT {
+            let address = self.restart.supervisor.get().ok_or(Errno::EOPNOTSUPP)?;
+            return Ok(address.clone().into_bytes());
+        }
         if name == PROGRESS && number == INodeNo::ROOT {
             return Ok(self.writeback_progress().ok_or(Errno::EOPNOTSUPP)?);
         }

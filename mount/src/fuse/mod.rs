@@ -1,5 +1,7 @@
 //! Adapters for the FUSE protocol: attributes, error numbers and interrupts.
 
 pub mod attributes;
+pub mod device;
 pub mod errno;
 pub mod interrupts;
+pub mod pending;

@@ -64,7 +64,10 @@ async fn until_idle(state: &MountState) -> u64 {
         let has_delegations = (state.writeback.as_ref()).is_some_and(|cache| !cache.is_empty());
         let sample = Sample {
             requests: counts.requests,
-            is_busy: counts.in_flight > 0 || has_delegations || has_readers(),
+            is_busy: counts.in_flight > 0
+                || state.restart.is_draining()
+                || has_delegations
+                || has_readers(),
             cached_inodes: state
                 .client
                 .metadata_caches()
@@ -98,7 +101,7 @@ async fn stay_suspended(state: &MountState) {
             () = waiting => {}
         }
         // Repeated, because background work such as a certificate renewal connects again.
-        if state.activity.counts().probes == probes {
+        if state.activity.counts().probes == probes && !state.restart.is_draining() {
             state.client.disconnect_if_unused().await;
         }
     }

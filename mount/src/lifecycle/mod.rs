@@ -2,5 +2,6 @@
 
 pub mod mountpoint;
 pub mod serve;
+pub mod setup;
 pub mod syncfs;
 pub mod umount;

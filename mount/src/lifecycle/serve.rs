@@ -2,45 +2,38 @@
 //! writes.
 
 use crate::coherence::eviction::evict_inodes;
-use crate::coherence::inodes::InodeTable;
 use crate::coherence::invalidator::Invalidator;
-use crate::coherence::lookup_stats::LookupStats;
-use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::pages::poll_open_files;
-use crate::export::Positions;
 use crate::fs::FileSystem;
+use crate::fuse::device::Device;
 use crate::idle::suspend_when_idle;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
+use crate::lifecycle::setup::{FOR_EVER, MountIdentity, new_state};
 use crate::lifecycle::syncfs::{self, SyncGuard};
+use crate::lifecycle::umount::unmount_own;
 use crate::metrics::Publication;
 use crate::options::MountOptions;
 use crate::options::settings::MountSettings;
-use crate::permissions::PermissionMode;
-use crate::snapshots::SnapshotView;
-use crate::state::handles::Handles;
-use crate::state::space::SpaceCache;
-use crate::state::temporary::TemporaryFiles;
-use crate::state::{Atimes, MountState};
-use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
-use quarry_client::{Client, ClientFile, Options, WritebackCache};
+use crate::restart::keep_current;
+use crate::state::MountState;
+use fuser::{Config, Dispatcher, MountOption, Session, SessionACL};
+use quarry_client::ClientFile;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::{self, BoxFuture};
-use quarry_common::wire::meta::FileKind;
 use quarry_monitor::Exporter;
 use rustix::io::Errno;
+use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
-/// Effectively no timeout: without `-o timeout`, operations wait until the cluster is back.
-const FOR_EVER: Duration = Duration::from_secs(50 * 365 * 86_400);
-
-/// The number of threads that read requests from the kernel. They handle requests that need not
-/// wait, and spawn tasks for the rest.
-const THREADS: usize = 2;
+/// How long a process that continues a mount waits for the previous one to release the metrics port, and for its own
+/// invalidation stream.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The kernel's readahead for sequential reads, in KiB: four maximum-size requests.
 const READ_AHEAD_KB: &str = "4096";
@@ -54,39 +47,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A mounted file system that is serving requests.
 pub struct Mounted {
-    state: Arc<MountState>,
+    pub(crate) state: Arc<MountState>,
+    pub(crate) device: Device,
+    pub(crate) identity: MountIdentity,
     place: PathBuf,
-    unmounter: SessionUnmounter,
     syncs: Option<SyncGuard>,
-    answering: JoinHandle<std::io::Result<()>>,
     publication: Publication,
     exporter: Option<Exporter>,
-}
-
-/// Connects to a cluster with a mount's settings.
-///
-/// # Errors
-/// As [`Client::connect_with`]. Waits indefinitely for a slow cluster.
-async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
-    let stall_timeout = options.timeout.unwrap_or(FOR_EVER);
-    let disk_cache = options.cache_dir.as_ref().map(|cache| {
-        let size = cache.size().map_err(|error| {
-            let text = format!(
-                "cannot use the cache directory {}: {error}",
-                cache.dir.display()
-            );
-            Error::new(Code::Configuration, text)
-        });
-        Ok::<_, Error>((cache.dir.clone(), size?))
-    });
-    let options = Options {
-        memory_max: options.bytes_max(),
-        disk_cache: disk_cache.transpose()?,
-        meta_deadline: stall_timeout,
-        data_deadline: stall_timeout,
-        ..Options::default()
-    };
-    Client::connect_with(file, options).await
 }
 
 /// Mounts a directory of a cluster at a path that passed [`crate::check_mountpoint`]. `source` is
@@ -127,74 +94,8 @@ fn mount_with_boxed<'a>(
     Box::pin(async move {
         let options = &settings.options;
         let exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
-        let client = connect(file, options).await?;
-        let local = (
-            rustix::process::geteuid().as_raw(),
-            rustix::process::getegid().as_raw(),
-        );
-        let mut permissions = PermissionMode::find(&client, local).await?;
-        let subdir = options.subdir.as_deref().unwrap_or(b"/");
-        let root = client.stat(subdir).await?;
-        if options.containers {
-            permissions = permissions.for_containers(&client, root.inode).await?;
-        }
-        if settings.writeback.is_some() && (settings.export || permissions.is_subtree()) {
-            let text = "-o writeback cannot be used with -o export, or with -o containers and a subtree superuser's client file";
-            return Err(Error::new(Code::Configuration, text));
-        }
-        if options.allow_other && !permissions.kernel_checks() {
-            let text = format!(
-                "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
-             or with another client file (--cluster FILE); -o containers also accepts a superuser of the mounted directory",
-                client.file().user
-            );
-            return Err(Error::new(Code::NotPermitted, text));
-        }
-        if root.kind != FileKind::Directory {
-            let text = format!(
-                "cannot mount cluster path {}: not a directory",
-                String::from_utf8_lossy(subdir)
-            );
-            return Err(Error::new(Code::NotDirectory, text));
-        }
-        let reads_count = !options.no_atime && options.read_only != Some(true);
-        let inodes = Arc::new(InodeTable::new(root.inode));
-        // The kernel has the root inode without a lookup.
-        inodes.add_lookup(&root);
-        let writeback = match settings.writeback {
-            Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
-            None => None,
-        };
-        let state = Arc::new(MountState {
-            writeback,
-            temporary: TemporaryFiles::new(client.clone(), root.inode),
-            client,
-            permissions,
-            page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
-            inodes,
-            files: Handles::default(),
-            mappable: Arc::default(),
-            dirs: Handles::default(),
-            export: settings.export.then(Positions::default),
-            dir_cache: Arc::default(),
-            snapshots: SnapshotView::default(),
-            ttl: options.ttl.unwrap_or_default(),
-            uses_invalidations: options.ttl.is_none(),
-            activity: Arc::default(),
-            caches_dentries: AtomicBool::default(),
-            is_direct: AtomicBool::default(),
-            lookup_stats: LookupStats::default(),
-            busy_dirs: Arc::default(),
-            stale_dirs: Arc::default(),
-            invalidator: OnceLock::new(),
-            space: SpaceCache::default(),
-            atimes: Atimes {
-                files: reads_count,
-                directories: reads_count && !options.no_dir_atime,
-            },
-            notifier: OnceLock::new(),
-            metrics: Arc::default(),
-        });
+        let place = &resolved(place).map_err(|error| refused(place, &error))?;
+        let state = new_state(file, place, settings, None).await?;
         let syncs = listen_to_sync(&state, options).await;
         let system = FileSystem::new(state.clone(), Handle::current());
         let config = config(&state, source, options);
@@ -202,42 +103,33 @@ fn mount_with_boxed<'a>(
         // This blocks until the kernel's first request.
         let session = task::spawn_blocking(move || Session::new(system, &at, &config)).await;
         let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
-        let mut session = session.map_err(|error| refused(place, &error))?;
-        state.notifier.get_or_init(|| session.notifier());
-        state.page_invalidator.begin(session.notifier());
-        read_ahead(place);
-        if state.uses_invalidations {
-            let invalidator = Invalidator::new(
-                Arc::downgrade(&state),
-                session.notifier(),
-                Handle::current(),
-            );
-            state
-                .client
-                .subscribe_invalidations(Arc::new(invalidator.clone()));
-            state.invalidator.get_or_init(|| invalidator.clone());
-            task::spawn(suspend_when_idle(state.clone(), invalidator));
-        }
-        if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
-            task::spawn(poll_open_files(state.clone()));
-        }
-        task::spawn(evict_inodes(
-            state.clone(),
-            session.notifier(),
-            options.inodes_max(),
-        ));
-        Ok(Mounted {
-            publication: state
-                .metrics
-                .publish(place.display().to_string(), state.client.clone()),
-            exporter,
-            syncs,
-            state,
-            place: place.to_owned(),
-            unmounter: session.unmount_callable(),
-            answering: task::spawn_blocking(move || session.run()),
-        })
+        let session = session.map_err(|error| refused(place, &error))?;
+        let dispatcher = Dispatcher::new(session, state.pending.clone());
+        let number = mounted_at(place).ok().flatten().map(|there| there.device);
+        let identity = MountIdentity::of(&state, settings, number.unwrap_or_default());
+        read_ahead(&identity.device);
+        let mut mounted = Mounted::new(state, dispatcher, identity, place, syncs);
+        mounted.begin(settings, exporter).await;
+        Ok(mounted)
     })
+}
+
+/// Serves the metrics once the previous process has released their port.
+async fn export_metrics(address: SocketAddr) -> Option<Exporter> {
+    let begun = Instant::now();
+    loop {
+        match Exporter::start(address) {
+            Err(_) if begun.elapsed() < ATTACH_TIMEOUT => sleep(RETRY_INTERVAL).await,
+            started => return started.inspect_err(|error| tracing::error!("{error}")).ok(),
+        }
+    }
+}
+
+fn acl(options: &MountOptions) -> SessionACL {
+    match options.allow_other {
+        true => SessionACL::All,
+        false => SessionACL::Owner,
+    }
 }
 
 /// Makes sync(2) wait for this mount, if the system supports it.
@@ -257,12 +149,7 @@ async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<Sy
 
 fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
     let mut config = Config::default();
-    config.acl = match options.allow_other {
-        true => SessionACL::All,
-        false => SessionACL::Owner,
-    };
-    config.n_threads = Some(THREADS);
-    config.clone_fd = true;
+    config.acl = acl(options);
     config.mount_options = vec![
         MountOption::FSName(source.to_owned()),
         // Pass the kernel's own option, so that the type is shown as fuse.quarry and the source is
@@ -296,6 +183,96 @@ fn refused(place: &Path, error: &std::io::Error) -> Error {
 }
 
 impl Mounted {
+    /// Connects the state to the kernel, and opens the invalidation stream.
+    fn new(
+        state: Arc<MountState>,
+        dispatcher: Dispatcher<FileSystem>,
+        identity: MountIdentity,
+        place: &Path,
+        syncs: Option<SyncGuard>,
+    ) -> Mounted {
+        state.notifier.get_or_init(|| dispatcher.notifier());
+        state.page_invalidator.begin(dispatcher.notifier());
+        if state.uses_invalidations {
+            let new = || {
+                Invalidator::new(
+                    Arc::downgrade(&state),
+                    dispatcher.notifier(),
+                    Handle::current(),
+                )
+            };
+            let invalidator = state.invalidator.get_or_init(new).clone();
+            state.client.subscribe_invalidations(Arc::new(invalidator));
+        }
+        Mounted {
+            publication: state
+                .metrics
+                .publish(place.display().to_string(), state.client.clone()),
+            exporter: None,
+            syncs,
+            device: Device::new(dispatcher, state.clone()),
+            state,
+            identity,
+            place: place.to_owned(),
+        }
+    }
+
+    /// Prepares to continue a mount that another process has made. It reads no request yet.
+    pub(crate) async fn attach(
+        file: ClientFile,
+        place: &Path,
+        settings: &MountSettings,
+        identity: MountIdentity,
+        device: OwnedFd,
+    ) -> Result<Mounted> {
+        let state = identity.new_state(file, place, settings).await?;
+        let syncs = listen_to_sync(&state, &settings.options).await;
+        let system = FileSystem::new(state.clone(), Handle::current());
+        let dispatcher = Dispatcher::resume(
+            system,
+            device,
+            acl(&settings.options),
+            state.pending.clone(),
+        );
+        let mounted = Mounted::new(state.clone(), dispatcher, identity, place, syncs);
+        let has_stream = || {
+            state
+                .client
+                .metadata_cache()
+                .stream_id(Instant::now())
+                .is_some()
+        };
+        let begun = Instant::now();
+        while state.uses_invalidations && !has_stream() && begun.elapsed() < ATTACH_TIMEOUT {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(mounted)
+    }
+
+    /// Starts to read requests, and the background tasks.
+    pub(crate) async fn begin(&mut self, settings: &MountSettings, exporter: Option<Exporter>) {
+        let state = &self.state;
+        state.resume(&self.device).await;
+        if let Some(invalidator) = state.invalidator.get() {
+            task::spawn(suspend_when_idle(state.clone(), invalidator.clone()));
+        }
+        if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
+            task::spawn(poll_open_files(state.clone()));
+        }
+        if let Some(notifier) = state.notifier.get().cloned() {
+            task::spawn(evict_inodes(
+                state.clone(),
+                notifier,
+                settings.options.inodes_max(),
+            ));
+        }
+        task::spawn(keep_current(state.clone()));
+        self.exporter = match settings.metrics_listen {
+            Some(address) if exporter.is_none() => export_metrics(address).await,
+            _ => exporter,
+        };
+    }
+
     /// Serves requests until the file system is unmounted. When `stop` completes, unmounts it as
     /// soon as it is no longer in use.
     ///
@@ -305,21 +282,21 @@ impl Mounted {
         let Mounted {
             state,
             place,
-            mut unmounter,
+            device,
             syncs: _syncs,
-            mut answering,
+            identity,
             publication,
             exporter,
         } = self;
         let ended = tokio::select! {
-            ended = &mut answering => ended,
+            ended = device.ended() => ended,
             () = stop => {
-                let at = place.clone();
-                let leaving = task::spawn_blocking(move || unmount_or_detach(&mut unmounter, &at)).await;
+                let (own, at) = (device.clone(), place.clone());
+                let leaving = task::spawn_blocking(move || unmount_own(own, &at, &identity.device)).await;
                 if let Ok(Err(error)) = leaving {
                     tracing::warn!("cannot unmount {}: {error}", place.display());
                 }
-                answering.await
+                device.ended().await
             }
         };
         // A new mount may want the port while this one still flushes.
@@ -327,8 +304,6 @@ impl Mounted {
         let written = write_out(&state).await;
         state.client.close().await?;
         written.map_err(|error| error.context(place.display()))?;
-        let ended =
-            ended.map_err(|error| Error::bug("the FUSE session task failed").with_source(error))?;
         ended.map_err(|error| {
             let text = format!("{}: the FUSE connection failed: {error}", place.display());
             Error::new(Code::Io, text).with_source(error)
@@ -382,28 +357,10 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
 
 /// Raises the kernel's readahead so that it uses maximum-size requests. Only root may do this;
 /// reads are slower without it.
-fn read_ahead(place: &Path) {
-    let Ok(Some(there)) = mounted_at(place) else {
-        return;
-    };
-    let setting = format!("/sys/class/bdi/{}/read_ahead_kb", there.device);
+fn read_ahead(device: &str) {
+    let setting = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(error) = std::fs::write(&setting, READ_AHEAD_KB) {
         tracing::debug!("{setting}: {error}");
-    }
-}
-
-/// Unmounts. A busy mount is detached at once and ends with its last user.
-fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io::Result<()> {
-    match unmounter.unmount() {
-        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            tracing::warn!(
-                "{} is in use: detached it; the mount ends when its last file is closed",
-                place.display()
-            );
-            let detach = rustix::mount::UnmountFlags::DETACH;
-            Ok(rustix::mount::unmount(place, detach)?)
-        }
-        other => other,
     }
 }
 

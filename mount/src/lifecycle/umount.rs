@@ -1,10 +1,12 @@
 //! Unmounts a file system, even if the mount or its cluster is not responding.
 
 use crate::fs::PROCESS;
+use crate::fuse::device::is_connected;
 use crate::lifecycle::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
 use crate::writeback::PROGRESS;
 use quarry_common::error::{Code, Error, Result};
 use rustix::mount::UnmountFlags;
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
@@ -98,6 +100,31 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     Ok(left)
 }
 
+/// Unmounts the file system of a FUSE device, unless another has taken its place. A busy mount is
+/// detached at once and ends with its last user.
+pub fn unmount_own(device: impl AsFd, place: &Path, number: &str) -> std::io::Result<()> {
+    if !is_connected(device) || mounted_at(place)?.is_none_or(|there| there.device != number) {
+        return Ok(());
+    }
+    match rustix::mount::unmount(place, UnmountFlags::empty()) {
+        Err(rustix::io::Errno::PERM) => {
+            let how = Unmount {
+                lazy: true,
+                force: false,
+            };
+            unmount_by_helper(place, how).map_err(std::io::Error::other)
+        }
+        Err(rustix::io::Errno::BUSY) => {
+            tracing::warn!(
+                "{} is in use: detached it; the mount ends when its last file is closed",
+                place.display()
+            );
+            Ok(rustix::mount::unmount(place, UnmountFlags::DETACH)?)
+        }
+        other => Ok(other?),
+    }
+}
+
 /// Checks that a mount with `-o writeback` has lost no changes. With `waits`, first waits for those
 /// that it has queued so far.
 fn commit_queue(place: &Path, waits: bool) -> Result<()> {
@@ -136,10 +163,19 @@ fn commit_queue(place: &Path, waits: bool) -> Result<()> {
 }
 
 /// The mount or its cluster is not responding.
-struct Unresponsive;
+pub struct Unresponsive;
 
 /// The value of one of the attributes that a mount answers without the cluster, if available.
 fn query(place: &Path, name: &'static [u8]) -> std::result::Result<Option<String>, Unresponsive> {
+    query_within(place, name, QUERY_TIMEOUT)
+}
+
+/// Like [`query`], with another timeout.
+pub fn query_within(
+    place: &Path,
+    name: &'static [u8],
+    limit: Duration,
+) -> std::result::Result<Option<String>, Unresponsive> {
     let (send, answer) = std::sync::mpsc::channel();
     let place = place.to_owned();
     std::thread::spawn(move || {
@@ -147,9 +183,7 @@ fn query(place: &Path, name: &'static [u8]) -> std::result::Result<Option<String
         // The receiver may have timed out.
         send.send(xattr::get(place, name)).ok();
     });
-    let answer = answer
-        .recv_timeout(QUERY_TIMEOUT)
-        .map_err(|_| Unresponsive)?;
+    let answer = answer.recv_timeout(limit).map_err(|_| Unresponsive)?;
     // A dead mount has no attributes.
     let value = answer.ok().flatten();
     Ok(value.and_then(|value| String::from_utf8(value).ok()))
@@ -168,7 +202,7 @@ fn ends(process: u32) -> bool {
 }
 
 /// Whether a process exists and is not a zombie.
-fn is_running(process: u32) -> bool {
+pub fn is_running(process: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"));
     let state = stat.ok().and_then(|stat| {
         let (_, after) = stat.rsplit_once(") ")?;

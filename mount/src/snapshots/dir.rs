@@ -5,7 +5,9 @@ use crate::fs::dir::{DOTS, DirReply};
 use crate::fuse::attributes::file_type;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
+use crate::restart::entry::Entry;
 use crate::state::MountState;
+use crate::state::handles::Reopenable;
 use crate::state::listing::{Entries, PAGE_ENTRIES, PageIndex, Place, page_len};
 use fuser::{FileHandle, FileType, FopenFlags, INodeNo, ReplyOpen};
 use quarry_common::error::Result;
@@ -19,6 +21,13 @@ pub struct OpenDir {
     number: INodeNo,
     snap: SnapshotInode,
     places: Mutex<PageIndex>,
+}
+
+impl Reopenable for OpenDir {
+    fn entry(&self, handle: u64) -> Entry {
+        let number = self.number.0;
+        Entry::SnapshotDir { handle, number }
+    }
 }
 
 /// The entries after a position in a directory, possibly more than fit in one reply.
@@ -70,6 +79,21 @@ impl MountState {
             snap,
             places: Mutex::new(PageIndex::new()),
         })
+    }
+
+    /// Opens a directory that an earlier process had open. It cannot have changed, so its positions are the same.
+    pub fn reopen_snapshot_dir(&self, handle: u64, number: INodeNo) {
+        if let Some(snap) = self.snapshots.inodes.get(number) {
+            let places = Mutex::new(PageIndex::new());
+            self.snapshots.dirs.insert(
+                handle,
+                OpenDir {
+                    number,
+                    snap,
+                    places,
+                },
+            );
+        }
     }
 
     /// Lists a directory from a position.

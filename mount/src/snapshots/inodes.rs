@@ -1,6 +1,7 @@
 //! Assigns kernel inode numbers to inodes in snapshots.
 
 use crate::coherence::eviction::InodeCache;
+use crate::restart::store::Record;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::sync::lock;
@@ -46,14 +47,35 @@ impl<T: Clone> SnapshotInodeTable<T> {
 
     /// Increments an inode's lookup count, inserting `value` on the first lookup. Returns its
     /// number.
-    pub fn add_lookup(&self, place: SnapshotKey, value: T) -> INodeNo {
+    pub fn add_lookup(
+        &self,
+        place: SnapshotKey,
+        value: T,
+        record: impl FnOnce(INodeNo, &T) -> Record,
+    ) -> INodeNo {
         let mut known = self.known();
         let mut number = usual(place);
         while known.get(&number).is_some_and(|other| other.place != place) {
             number = INodeNo((number.0 + 1) | MARK);
         }
-        known.add_lookup(number, Entry { place, value });
+        known.add_lookups(number, 1, || {
+            let record = record(number, &value);
+            (Entry { place, value }, record)
+        });
         number
+    }
+
+    /// Adds an inode under the number that an earlier process gave it.
+    pub fn inherit(
+        &self,
+        number: INodeNo,
+        lookups: u64,
+        place: SnapshotKey,
+        value: T,
+        record: Record,
+    ) {
+        self.known()
+            .add_lookups(number, lookups, || (Entry { place, value }, record));
     }
 
     /// Whether a number belongs to a snapshot inode.
@@ -86,15 +108,20 @@ impl<T: Clone> SnapshotInodeTable<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::restart::store::any_record;
+
+    fn record(_: INodeNo, _: &&str) -> Record {
+        any_record()
+    }
 
     const PLACE: SnapshotKey = (Version(1_700_000_000_000_000), InodeId(77));
 
     #[test]
     fn a_number_stands_for_one_place_until_it_was_forgotten_as_often_as_it_was_told() {
         let numbers = SnapshotInodeTable::default();
-        let number = numbers.add_lookup(PLACE, "a");
-        assert_eq!(numbers.add_lookup(PLACE, "a"), number);
-        let older = numbers.add_lookup((Version(1), PLACE.1), "b");
+        let number = numbers.add_lookup(PLACE, "a", record);
+        assert_eq!(numbers.add_lookup(PLACE, "a", record), number);
+        let older = numbers.add_lookup((Version(1), PLACE.1), "b", record);
         assert!(older != number && number != INodeNo(77));
         assert_eq!(numbers.get(number), Some("a"));
         assert_eq!(numbers.get(older), Some("b"));
@@ -103,20 +130,26 @@ mod tests {
         assert_eq!(numbers.get(number), Some("a"));
         numbers.forget(number, 1);
         assert_eq!(numbers.get(number), None);
-        assert_eq!(numbers.add_lookup(PLACE, "a"), number, "the same again");
+        assert_eq!(
+            numbers.add_lookup(PLACE, "a", record),
+            number,
+            "the same again"
+        );
     }
 
     #[test]
     fn two_places_never_share_a_number() {
         let numbers = SnapshotInodeTable::default();
-        let other = Entry {
-            place: (Version(5), InodeId(5)),
-            value: "other",
-        };
-        numbers.known().add_lookup(usual(PLACE), other);
-        let number = numbers.add_lookup(PLACE, "a");
+        numbers.inherit(
+            usual(PLACE),
+            1,
+            (Version(5), InodeId(5)),
+            "other",
+            any_record(),
+        );
+        let number = numbers.add_lookup(PLACE, "a", record);
         assert_eq!(numbers.get(number), Some("a"));
         assert_eq!(numbers.get(usual(PLACE)), Some("other"));
-        assert_eq!(numbers.add_lookup(PLACE, "a"), number);
+        assert_eq!(numbers.add_lookup(PLACE, "a", record), number);
     }
 }

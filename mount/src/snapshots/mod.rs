@@ -14,6 +14,8 @@ use crate::coherence::inodes::HasXattrs;
 use crate::coherence::ttl::SNAPSHOT_TTL;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
+use crate::restart::entry::{Entry, SavedSnapshotInode};
+use crate::restart::store::{Record, Store};
 use crate::state::MountState;
 use crate::state::handles::Handles;
 use fuser::{Errno, Generation, INodeNo, ReplyEntry};
@@ -26,7 +28,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The mount's state for everything under `.snapshot`.
-#[derive(Default)]
 pub struct SnapshotView {
     /// The snapshot inodes that the kernel has cached.
     pub inodes: SnapshotInodeTable<SnapshotInode>,
@@ -35,6 +36,17 @@ pub struct SnapshotView {
     /// Recently resolved snapshots, by directory and name. Every path through a snapshot looks it
     /// up again.
     found: Mutex<HashMap<(InodeId, Vec<u8>), Found>>,
+}
+
+impl SnapshotView {
+    /// Creates an empty view.
+    pub fn new(store: &Arc<Store>) -> SnapshotView {
+        SnapshotView {
+            inodes: SnapshotInodeTable::default(),
+            dirs: Handles::new(store),
+            found: Mutex::default(),
+        }
+    }
 }
 
 /// The cache generation when a snapshot was requested, the snapshot, and its directory's
@@ -65,6 +77,21 @@ impl SnapshotInode {
             parent,
             xattrs: HasXattrs::of(attr),
         }
+    }
+
+    fn record(&self, store: &Arc<Store>, number: INodeNo) -> Record {
+        store.add(&Entry::SnapshotInode(SavedSnapshotInode {
+            number: number.0,
+            view: self.view(),
+            inode: self.inode,
+            parent: self.parent.0,
+            xattrs: self.xattrs,
+        }))
+    }
+
+    /// The snapshot. For `.snapshot` itself, the live tree.
+    pub fn view(&self) -> View {
+        self.client.view()
     }
 
     fn place(&self) -> SnapshotKey {
@@ -223,9 +250,23 @@ impl MountState {
         Ok((snap, attr))
     }
 
+    /// Adds a snapshot inode that the kernel got from an earlier process.
+    pub fn inherit_snapshot_inode(&self, saved: &SavedSnapshotInode, lookups: u64) {
+        let snap = SnapshotInode {
+            client: self.client.with_view(saved.view),
+            inode: saved.inode,
+            parent: INodeNo(saved.parent),
+            xattrs: saved.xattrs,
+        };
+        let (inodes, number) = (&self.snapshots.inodes, INodeNo(saved.number));
+        let record = snap.record(&self.restart.store, number);
+        inodes.inherit(number, lookups, snap.place(), snap, record);
+    }
+
     /// Counts a lookup of a snapshot inode. Returns its attributes with the kernel's inode number.
     fn register(&self, snap: SnapshotInode, attr: &Attr) -> Attr {
-        let number = self.snapshots.inodes.add_lookup(snap.place(), snap);
+        let record = |number, snap: &SnapshotInode| snap.record(&self.restart.store, number);
+        let number = self.snapshots.inodes.add_lookup(snap.place(), snap, record);
         Attr {
             inode: InodeId(number.0),
             ..attr.clone()

@@ -4,6 +4,7 @@
 //! returned, and each page is remembered by the name before it. The latest pages are kept. A caller
 //! that seeks back further gets the entries that currently follow that name, renumbered.
 
+use crate::restart::entry::SavedListing;
 use quarry_client::Client;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
@@ -224,6 +225,43 @@ impl Listing {
         *state = State::new();
         state.places.next = (0, Some(name));
         0
+    }
+
+    /// The kept pages, with which another process can continue the listing at the same positions.
+    pub async fn save(&self) -> SavedListing {
+        let places = &self.state.lock().await.places;
+        let first_kept = places.pages.get(places.pages.len() - places.kept.len());
+        let entries = places.kept.iter().flat_map(|page| page.all());
+        SavedListing {
+            start: first_kept.unwrap_or(&places.next).clone(),
+            entries: entries
+                .map(|entry| (entry.name.clone(), entry.inode, entry.kind))
+                .collect(),
+            more: places.more,
+        }
+    }
+
+    /// Continues from [`Listing::save`].
+    pub async fn restore(&self, saved: SavedListing) {
+        let places = &mut self.state.lock().await.places;
+        places
+            .pages
+            .extend((saved.start.0 > 0).then_some((0, None)));
+        places.next = saved.start;
+        for page in saved.entries.chunks(PAGE_ENTRIES.0 as usize) {
+            let entry = |(name, inode, kind)| DirEntry {
+                name,
+                inode,
+                kind,
+                attr: None,
+            };
+            let entries = page.iter().cloned().map(entry).collect();
+            places.take(Page {
+                entries,
+                more: true,
+            });
+        }
+        places.more = saved.more;
     }
 
     /// Whether nothing was fetched yet.

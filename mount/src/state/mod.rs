@@ -12,14 +12,20 @@ use crate::coherence::invalidator::Invalidator;
 use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::mappings::MappableFiles;
 use crate::coherence::page_invalidator::PageInvalidator;
+use crate::coherence::resizes::Resizes;
+use crate::coherence::size_probe::SizeProbes;
 use crate::coherence::ttl::Ttl;
 use crate::export::Positions;
 use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
 use crate::fuse::attributes;
+use crate::fuse::device::RequestTasks;
+use crate::fuse::interrupts::Interrupts;
+use crate::fuse::pending::PendingRequests;
 use crate::idle::activity::Activity;
 use crate::metrics::Metrics;
 use crate::permissions::PermissionMode;
+use crate::restart::Restart;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
@@ -52,6 +58,10 @@ pub struct MountState {
     pub inodes: Arc<InodeTable>,
     /// Invalidates the kernel's page cache.
     pub page_invalidator: Arc<PageInvalidator>,
+    /// The changes to the kernel's file sizes that are in progress.
+    pub resizes: Arc<Resizes>,
+    /// Reads and lowers the kernel's file sizes.
+    pub probes: SizeProbes,
     /// Open files.
     pub files: Handles<OpenFile>,
     /// The files that may be mapped for writing.
@@ -91,6 +101,14 @@ pub struct MountState {
     pub atimes: Atimes,
     /// Sends notifications to the kernel. Set once mounted.
     pub notifier: OnceLock<Notifier>,
+    /// The unanswered requests.
+    pub pending: Arc<PendingRequests>,
+    /// The signals that their callers receive.
+    pub interrupts: Arc<Interrupts>,
+    /// The tasks of those that wait.
+    pub tasks: RequestTasks,
+    /// What the next process needs.
+    pub restart: Restart,
     /// Counts requests and data.
     pub metrics: Arc<Metrics>,
 }

@@ -42,7 +42,8 @@ impl Capacity {
 }
 
 impl SpaceCache {
-    /// The cluster's capacity and free space.
+    /// The cluster's capacity and free space. While no disk reports, these are the last known figures: writes then wait
+    /// for the dataservers, and do not fail for lack of space.
     ///
     /// # Errors
     /// Those of any metaserver request.
@@ -53,8 +54,11 @@ impl SpaceCache {
         {
             return Ok(space);
         }
-        let space = client.space().await?;
-        *known = Some((Instant::now(), space));
+        let mut space = client.space().await?;
+        if let (0, Some((_, last))) = (space.total, *known) {
+            (space.total, space.free) = (last.total, last.free);
+        }
+        *known = (space.total > 0).then(|| (Instant::now(), space));
         Ok(space)
     }
 

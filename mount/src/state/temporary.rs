@@ -5,6 +5,8 @@
 //! - mkstemp(3) and unlink(2) make a temporary file that undelete would keep, with everything that is written to it
 //!   later. A new file that is unlinked while it is open and still empty is therefore purged from undelete.
 
+use crate::restart::entry::Entry;
+use crate::restart::store::{Record, Store};
 use quarry_client::Client;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -29,6 +31,7 @@ type Name = (InodeId, Vec<u8>);
 
 /// The temporary files of a mount.
 pub struct TemporaryFiles {
+    store: Arc<Store>,
     releaser: Arc<Releaser>,
     /// One permit for each unnamed file that the session may hold.
     slots: Arc<Semaphore>,
@@ -53,6 +56,7 @@ pub struct UnnamedFile {
     inode: InodeId,
     /// `None` once the file has a name.
     slot: Option<OwnedSemaphorePermit>,
+    _record: Record,
 }
 
 /// Registers a file as new until it is dropped.
@@ -64,8 +68,9 @@ pub struct NewFile {
 
 impl TemporaryFiles {
     /// Creates the state for a mount of the directory `root`. Call this within the runtime.
-    pub fn new(client: Client, root: InodeId) -> TemporaryFiles {
+    pub fn new(client: Client, root: InodeId, store: Arc<Store>) -> TemporaryFiles {
         TemporaryFiles {
+            store,
             releaser: Arc::new(Releaser {
                 client,
                 runtime: Handle::current(),
@@ -111,6 +116,7 @@ impl TemporaryFiles {
             parent,
             inode,
             slot: Some(slot),
+            _record: self.store.add(&Entry::Unnamed { parent, inode }),
         }
     }
 

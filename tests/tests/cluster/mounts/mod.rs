@@ -11,6 +11,7 @@ mod model;
 mod mountpoints;
 mod permissions;
 mod rules;
+mod scripted;
 mod shards;
 mod snapshots;
 mod suites;

@@ -1,27 +1,19 @@
-//! `quarry mount`: resolves the mount options and serves a FUSE mount, by default in a background
-//! process.
+//! `quarry mount`: resolves the mount options, and starts the processes that serve the mount.
+
+mod processes;
 
 use crate::context::Context;
-use crate::context::runtime::SHUTDOWN_TIMEOUT;
-use crate::context::runtime::readiness::announce;
 use crate::error::UsageError;
-use crate::os::daemon::{self, Log};
-use anyhow::{Result, bail};
-use quarry_admin::no_leader::require_quorum;
+use crate::os::daemon;
+use anyhow::Result;
 use quarry_client::ClientFile;
 use quarry_common::note;
 use quarry_monitor::http::parse_listen;
-use quarry_mount::{CacheDir, MountSettings, Source, check_mountpoint, mount_with, remount};
+use quarry_mount::{CacheDir, Launch, MountSettings, Source, check_mountpoint, remount};
 use std::ffi::{OsStr, OsString};
 use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
-
-/// How long to wait for a cluster that has a quorum but does not complete the mount.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
+use std::path::{Path, PathBuf, absolute};
 
 /// Mount the cluster, or one of its directories, on this machine
 ///
@@ -83,6 +75,14 @@ pub struct Mount {
     /// Stay in the foreground; Ctrl-C unmounts
     #[arg(short, long)]
     foreground: bool,
+    /// Continue the running mount with this binary, without disturbing its programs
+    ///
+    /// Open files, locks and mappings stay valid. If the takeover fails, the
+    /// old process goes on. The mount keeps its options; those for caches,
+    /// logs, metrics and timeouts can be changed. It stays in its service or
+    /// container, unless --foreground moves it to this process.
+    #[arg(long, verbatim_doc_comment)]
+    takeover: bool,
     /// Mount options, separated by commas as for mount(8)
     ///
     /// ro                  same as --read-only
@@ -119,6 +119,12 @@ pub struct Mount {
     /// Internal: marks the background process
     #[arg(long, hide = true)]
     detached: bool,
+    /// Internal: marks the process that serves the mount
+    #[arg(long, hide = true)]
+    worker: bool,
+    /// Internal: marks the supervisor after a takeover
+    #[arg(long, hide = true)]
+    supervisor: bool,
     /// Existing local directory to mount on
     mountpoint: PathBuf,
 }
@@ -141,6 +147,13 @@ impl Mount {
     /// # Errors
     /// The options or the mountpoint are invalid, or the mount fails.
     pub fn run(self, context: &Context) -> Result<()> {
+        if self.worker {
+            return self.work(context);
+        } else if self.supervisor {
+            return self.supervise_again();
+        } else if self.takeover {
+            return self.take_over(context);
+        }
         let plan = self.plan(context)?;
         if plan.settings.options.remount {
             return Ok(remount(&self.mountpoint, &plan.settings.options)?);
@@ -153,24 +166,26 @@ impl Mount {
         if !self.detached && named.any(|option| option == "strictatime") {
             note!("quarry: mount: 'strictatime' is not supported: using 'relatime'");
         }
-        if !self.foreground && !self.detached {
-            return daemon::start(&mut self.detached(&plan, &place)?);
+        let file = processes::readable_again(&plan.found, &place)?;
+        let mut options = self.options_for(&plan.settings, Some(&file))?;
+        options.push(flag("--source=", &plan.source));
+        if self.detached || !self.foreground {
+            options.push(processes::DETACHED.into());
         }
-        let usual = tracing::level_filters::LevelFilter::WARN;
-        quarry_common::telemetry::init_from(false, usual);
-        let log = match self.detached {
-            true => Some(Log::open(plan.settings.options.log.as_deref())?),
-            false => None,
-        };
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .enable_all()
-            .build()?;
-        let done = runtime.block_on(self.serve(context, plan, &place, log));
-        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-        done
+        if !self.foreground && !self.detached {
+            let mut command = daemon::current_exe_command()?;
+            return daemon::start(command.arg("mount").args(options).arg("--").arg(place));
+        }
+        self.supervise(
+            context,
+            Launch {
+                options,
+                place: place.into(),
+            },
+        )
     }
 
-    fn plan(&self, context: &Context) -> Result<Plan> {
+    fn settings(&self) -> Result<MountSettings> {
         let mut settings = MountSettings::default();
         for list in &self.options {
             settings.add(list).map_err(UsageError::new)?;
@@ -187,13 +202,19 @@ impl Mount {
         options.cache_dir = cache_dir.or(options.cache_dir.take());
         if let Some(cache) = &mut options.cache_dir {
             // The background process does not keep the working directory.
-            cache.dir = std::path::absolute(&cache.dir)?;
+            cache.dir = absolute(&cache.dir)?;
         }
         if let Some(dir) = &self.subdir {
             options
                 .set_subdir(dir.as_bytes())
                 .map_err(UsageError::new)?;
         }
+        Ok(settings)
+    }
+
+    fn plan(&self, context: &Context) -> Result<Plan> {
+        let mut settings = self.settings()?;
+        let options = &mut settings.options;
         let named = self.source.as_deref().map(Source::parse);
         let (named_file, named_dir) = match named {
             Some(source) => (source.file, source.subdir),
@@ -205,7 +226,7 @@ impl Mount {
         let found = ClientFile::find(file.as_deref())?;
         let source = match &self.source {
             Some(source) => source.clone(),
-            None => shown(&std::path::absolute(&found.0)?, options.subdir.as_deref()),
+            None => shown(&absolute(&found.0)?, options.subdir.as_deref()),
         };
         Ok(Plan {
             found,
@@ -214,91 +235,34 @@ impl Mount {
         })
     }
 
-    /// Builds the background process's command line, which must not depend on the working directory
-    /// or the environment.
-    fn detached(&self, plan: &Plan, place: &Path) -> Result<Command> {
-        let mut command = daemon::current_exe_command()?;
-        command.args(["mount", "--detached", "--cluster"]);
-        command.arg(std::path::absolute(&plan.found.0)?);
-        command.arg("--source").arg(&plan.source);
-        if let Some(dir) = &plan.settings.options.subdir {
-            command.arg("--subdir").arg(OsStr::from_bytes(dir));
+    /// The options for another process, which must not depend on the working directory or the
+    /// environment. Each is one word.
+    fn options_for(&self, settings: &MountSettings, file: Option<&Path>) -> Result<Vec<OsString>> {
+        let options = &settings.options;
+        let mut words: Vec<_> = self.options.iter().map(|list| flag("-o=", list)).collect();
+        for (name, path) in [("--cluster=", file), ("-o=log=", options.log.as_deref())] {
+            words.extend(path.map(absolute).transpose()?.map(|path| flag(name, path)));
         }
-        for list in &self.options {
-            command.arg("-o").arg(list);
-        }
-        if let Some(log) = &plan.settings.options.log {
-            let mut option = OsString::from("log=");
-            option.push(std::path::absolute(log)?);
-            command.arg("-o").arg(option);
-        }
-        if let Some(address) = plan.settings.metrics_listen {
-            command.arg("--metrics-listen").arg(address.to_string());
-        }
-        if let Some(size) = plan.settings.options.cache {
-            command.arg("--cache").arg(size.to_string());
-        }
-        if let Some(cache) = &plan.settings.options.cache_dir {
-            let mut value = cache.dir.clone().into_os_string();
-            if let Some(size) = cache.size {
-                value.push(format!(":{size}"));
-            }
-            command.arg("--cache-dir").arg(value);
-        }
-        for (flag, is_set) in [
-            ("--read-only", self.read_only),
-            ("--allow-other", self.allow_other),
-        ] {
-            if is_set {
-                command.arg(flag);
-            }
-        }
-        command.arg("--").arg(place);
-        Ok(command)
-    }
-
-    async fn serve(
-        &self,
-        context: &Context,
-        plan: Plan,
-        place: &Path,
-        log: Option<Log>,
-    ) -> Result<()> {
-        let (path, file) = plan.found;
-        let source = plan.source.to_string_lossy();
-        let mounting = mount_with(file.clone(), &source, place, &plan.settings);
-        let mounting = async {
-            match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {
-                Ok(mounted) => Ok::<_, anyhow::Error>(mounted?),
-                Err(_) => bail!(
-                    "the cluster in {} did not respond within {} s: check it with 'quarry status'",
-                    path.display(),
-                    MOUNT_TIMEOUT.as_secs()
-                ),
-            }
-        };
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut stopped = std::pin::pin!(async {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
+        let cache_dir = options.cache_dir.as_ref().map(|cache| {
+            let mut word = flag("--cache-dir=", &cache.dir);
+            word.extend(cache.size.map(|size| OsString::from(format!(":{size}"))));
+            word
         });
-        let mounted = tokio::select! {
-            mounted = require_quorum(&file, mounting) => mounted?,
-            () = &mut stopped => return Err(crate::error::Interrupted.into()),
-        };
-        match log {
-            Some(log) => daemon::detach(log)?,
-            None if context.json => announce(""),
-            None => announce(&format!(
-                "{} is ready; press Ctrl-C to unmount\n",
-                place.display()
-            )),
-        }
-        Ok(mounted.serve(stopped).await?)
+        let others = [
+            cache_dir,
+            (options.subdir.as_ref()).map(|dir| flag("--subdir=", OsStr::from_bytes(dir))),
+            (settings.metrics_listen).map(|address| flag("--metrics-listen=", address.to_string())),
+            options.cache.map(|size| flag("--cache=", size.to_string())),
+            self.read_only.then(|| "--read-only".into()),
+            self.allow_other.then(|| "--allow-other".into()),
+        ];
+        words.extend(others.into_iter().flatten());
+        Ok(words)
     }
+}
+
+fn flag(name: &str, value: impl AsRef<OsStr>) -> OsString {
+    [name.as_ref(), value.as_ref()].into_iter().collect()
 }
 
 /// Formats the mount source as `CLIENT_FILE[:DIR]`.

@@ -1,0 +1,190 @@
+//! Keeps the kernel from showing the zeros with which it pads a page.
+//!
+//! The kernel fills the rest of a short read with zeros, and shows a page up to its own size of the file. The rule is:
+//! **while a padded page is cached, the kernel's size does not exceed the end of its data.**
+//!
+//! - A short read is answered only once the kernel's size is low enough. The kernel would lower the size by itself,
+//!   but not if a write or an invalidation has overtaken the read (`fuse_read_update_size` in fs/fuse/file.c).
+//! - The size is raised only after the pages were invalidated.
+//! - Another client's change of size is not left to a program's own `getattr`. The kernel may ignore that reply, or
+//!   zero the last page for it when the file has long grown again (`fuse_change_attributes_i` in fs/fuse/inode.c).
+
+use crate::coherence::inodes::{PageState, REPLY_GRACE};
+use crate::coherence::invalidator::PAGES_TIMEOUT;
+use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
+use crate::coherence::resizes::Resize;
+use crate::fs::data::BytesRead;
+use crate::fs::open::OpenFile;
+use crate::fuse::errno::FsResult;
+use crate::state::MountState;
+use fuser::Errno;
+use quarry_client::SharedFile;
+use quarry_common::error::Result;
+use quarry_common::ids::InodeId;
+use quarry_common::task;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+/// The time within which a growth that was sent takes effect. A notification may wait longer, for a locked page.
+const GROWTH_DELAY: Duration = Duration::from_millis(50);
+
+/// The pause before another attempt to change a size.
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The longest time for which a write yields to a probe.
+const WRITE_DELAY_MAX: Duration = Duration::from_millis(5);
+
+/// The attempts to lower the size for a read of one page, and for readahead, which the kernel repeats page by page.
+const ATTEMPTS_MAX: (u32, u32) = (40, 3);
+
+/// The result of lowering the kernel's size of a file to the current one.
+pub enum Shrink {
+    /// The size stays low enough while the limit is held.
+    Done(Option<Resize>),
+    /// The file is longer than the caller assumed.
+    Outdated,
+    /// The kernel has kept its size, as it does during a local call that changes it.
+    Ignored,
+    /// The mount cannot probe the size.
+    Unavailable,
+}
+
+impl MountState {
+    /// A size that the kernel's size of a file does not exceed.
+    pub fn size_bound(&self, inode: InodeId) -> u64 {
+        // In this order, because a growth raises the recorded bound before it ends.
+        let growth = self.resizes.largest_growth(inode);
+        growth.max(self.inodes.size_bound(inode))
+    }
+
+    /// Lowers the kernel's size of a file to the current one, if that is at most `at_most`.
+    pub async fn shrink(&self, file: &Arc<SharedFile>, at_most: u64) -> Result<Shrink> {
+        let inode = file.inode();
+        // Files share turns, so an outage is waited for first.
+        file.attr_placed().await?;
+        let _turn = self.probes.turn(inode).lock().await;
+        let bound = self.size_bound(inode);
+        let size = file.attr_placed().await?.size;
+        if size > at_most {
+            return Ok(Shrink::Outdated);
+        }
+        if size >= bound {
+            return Ok(Shrink::Done(None));
+        }
+        let (limit, begun) = (self.resizes.limit(inode, size), Instant::now());
+        while self.resizes.largest_sent(inode) > size && begun.elapsed() < GROWTH_DELAY {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(match self.probe_size(file.clone(), size).await {
+            Ok(true) => Shrink::Done(Some(limit)),
+            Ok(false) => Shrink::Ignored,
+            Err(error) => {
+                tracing::debug!("cannot probe the cached size of inode {inode}: {error}");
+                Shrink::Unavailable
+            }
+        })
+    }
+
+    /// Reads for the page cache. Keep the limit until the reply is sent.
+    pub async fn read_pages(
+        &self,
+        open: &OpenFile,
+        offset: u64,
+        len: u32,
+    ) -> FsResult<(BytesRead, Option<Resize>)> {
+        let (inode, mut attempts) = (open.file.inode(), 0);
+        let is_first = self.inodes.record_read(inode);
+        let attempts_max = match u64::from(len) <= PAGE_LEN {
+            true => ATTEMPTS_MAX.0,
+            false => ATTEMPTS_MAX.1,
+        };
+        let found = loop {
+            let found = self.read(open, offset, len).await?;
+            let found_len: u64 = found.0.iter().map(|piece| piece.len() as u64).sum();
+            let end = offset + found_len;
+            if found_len == u64::from(len) || self.size_bound(inode) <= end {
+                break (found, None);
+            }
+            match Box::pin(self.shrink(&open.file, end)).await? {
+                Shrink::Done(limit) => break (found, limit),
+                // The short read itself must lower the size, so nothing may be invalidated.
+                Shrink::Unavailable => return Ok((found, None)),
+                Shrink::Outdated => {}
+                // A local truncation sets the size when it returns.
+                Shrink::Ignored if self.busy_dirs.contains(inode) => {
+                    self.busy_dirs.cleared(inode).await;
+                }
+                // A write that extends the file is waiting for these pages.
+                Shrink::Ignored if attempts == attempts_max => return Err(Errno::EINTR.into()),
+                Shrink::Ignored => {
+                    attempts += 1;
+                    sleep(RETRY_INTERVAL * attempts).await;
+                }
+            }
+        };
+        if is_first {
+            self.handle_first_read(inode).await;
+        }
+        self.note_read(open).await;
+        Ok(found)
+    }
+
+    /// Lets a probe of the file finish before a write.
+    pub async fn yield_to_probe(&self, inode: InodeId) {
+        let turn = self.probes.turn(inode);
+        if turn.try_lock().is_err() {
+            timeout(WRITE_DELAY_MAX, turn.lock()).await.ok();
+        }
+    }
+
+    /// Invalidates the pages before the reply to an append, which makes the kernel raise its size to `end`. That is
+    /// too far if another client has just truncated the file.
+    pub async fn after_append(&self, file: &Arc<SharedFile>, end: u64) {
+        let inode = file.inode();
+        self.inodes.raise_size_bound(inode, end);
+        if !self.inodes.was_read(inode) {
+            return self.invalidate_stale_pages(inode).await;
+        }
+        self.inodes.set_page_state(inode, PageState::Mixed);
+        let growth = self.resizes.growth(inode, end);
+        let pages = self.page_invalidator.clone();
+        // If others append too, `end` may lie within their records. The true end must then reach the kernel first.
+        let is_shared = !self.uses_invalidations || self.inodes.is_shared(inode);
+        if is_shared && let Ok(attr) = file.attr().await {
+            timeout(PAGES_TIMEOUT, self.refresh_pages(&attr)).await.ok();
+        } else {
+            timeout(PAGES_TIMEOUT, pages.invalidate_pages(inode, ALL, true))
+                .await
+                .ok();
+        }
+        growth.mark_sent();
+        if growth.is_cancelled() {
+            self.inodes.set_page_state(inode, PageState::Mixed);
+            let invalidating = pages.invalidate_pages(inode, ALL, true);
+            timeout(PAGES_TIMEOUT, invalidating).await.ok();
+        }
+        task::spawn(async move {
+            sleep(GROWTH_DELAY).await;
+            let is_cancelled = growth.is_cancelled();
+            drop(growth);
+            if is_cancelled {
+                pages.invalidate_pages(inode, ALL, true).await;
+            }
+        });
+    }
+
+    /// Lowers the bound before the reply to a local truncation, whose size the kernel always takes.
+    pub fn handle_truncated(&self, inode: InodeId, size: u64) {
+        let before = self.inodes.size_bound(inode);
+        if before > size {
+            // The old size holds until the caller has processed the reply.
+            let old = self.resizes.growth(inode, before);
+            self.inodes.set_size_bound(inode, size);
+            task::spawn(async move {
+                sleep(REPLY_GRACE).await;
+                drop(old);
+            });
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The entries that one process of a mount leaves for the next.
+//!
+//! A later release reads what an earlier one wrote. So variants are only added, at the end, and never changed.
+
+use crate::coherence::inodes::HasXattrs;
+use quarry_client::{SavedPart, TreeAtRisk};
+use quarry_common::ids::{Gid, InodeId, LockOwner, SessionId, Uid, Version};
+use quarry_common::token::OpenFileToken;
+use quarry_common::wire::meta::{FileKind, View};
+use serde::{Deserialize, Serialize};
+
+/// One fact about a mount. Handles and numbers are the kernel's.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Entry {
+    /// The start of an unanswered request. [`crate::fuse::pending`] defines the counter.
+    Request(Vec<u8>),
+    /// An inode that the kernel has. The counter is its lookup count.
+    Inode(InodeId),
+    /// The same for an inode in a snapshot.
+    SnapshotInode(SavedSnapshotInode),
+    /// A name in a directory that the kernel may have cached, or whose absence it may have.
+    Name(InodeId, Vec<u8>),
+    /// An open file.
+    File(SavedFile),
+    /// An open directory.
+    Dir(SavedDir),
+    /// An open directory in a snapshot.
+    SnapshotDir { handle: u64, number: u64 },
+    /// What a crash would take from a file.
+    Risk(FileKey, Risk),
+    /// A file that has lost writes, which no call has reported yet.
+    Unreported(InodeId),
+    /// A tree of `-o writeback` with changes that are queued or lost.
+    Tree(Box<TreeAtRisk>),
+    /// An `O_TMPFILE` file.
+    Unnamed { parent: InodeId, inode: InodeId },
+    /// The latest session with a shard.
+    Session(SessionId),
+    /// State that is valid only while its process is paused.
+    Paused(Box<Paused>),
+}
+
+/// State that is saved for a takeover only.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Paused {
+    /// A session or the locks of a file.
+    Client(SavedPart),
+    /// What the kernel has cached of some inodes.
+    Inodes(Vec<SavedInode>),
+    /// The owners that have locked ranges through a handle.
+    Lockers(u64, Vec<LockOwner>),
+    /// The rest of the listing of a handle, from the first page that it keeps.
+    Listing(u64, SavedListing),
+    /// The name before a position of `-o export`.
+    Position(Vec<u8>),
+}
+
+/// Identifies a write buffer within one process. All handles of an inode share one, until it fails.
+pub type FileKey = u64;
+
+/// What a file can lose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Risk {
+    /// Writes that were acknowledged and are not durable.
+    Writes,
+    Locks,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedFile {
+    pub handle: u64,
+    pub inode: InodeId,
+    pub view: View,
+    /// The flags of open(2).
+    pub flags: i32,
+    pub key: FileKey,
+    pub is_lost: bool,
+    pub tokens: Vec<OpenFileToken>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedDir {
+    pub handle: u64,
+    pub inode: InodeId,
+    /// The directory's version when it was opened.
+    pub version: Version,
+    /// Whether the kernel caches the listing that it reads through this handle.
+    pub is_cached: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedSnapshotInode {
+    pub number: u64,
+    pub view: View,
+    pub inode: InodeId,
+    pub parent: u64,
+    pub xattrs: HasXattrs,
+}
+
+/// See the fields of the inode table.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedInode {
+    pub inode: InodeId,
+    pub owners: Option<((Uid, Gid), Version)>,
+    /// The version of all cached pages, if they have one.
+    pub pages: Option<Version>,
+    pub size_bound: u64,
+    pub was_read: bool,
+    pub is_shared: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedListing {
+    /// The number of the first entry, and the name before it.
+    pub start: (u64, Option<Vec<u8>>),
+    pub entries: Vec<(Vec<u8>, InodeId, FileKind)>,
+    pub more: bool,
+}

@@ -1,0 +1,84 @@
+//! Lets another process continue a mount, after a takeover or a crash.
+//!
+//! The kernel's connection lives as long as any process has the FUSE device open. What the kernel expects of the mount
+//! is kept in shared memory ([`store`], in the format of [`entry`]): unanswered requests, inodes, dentries
+//! ([`names`]), handles, and what a crash would lose ([`risks`]).
+//!
+//! For a takeover, the old process first commits everything and adds its sessions and locks ([`pause`]). In both cases
+//! the new process then builds its own state from the entries ([`restore`]).
+
+pub mod entry;
+pub mod names;
+pub mod pause;
+pub mod restore;
+pub mod risks;
+pub mod store;
+
+use self::entry::Entry;
+use self::names::CachedNames;
+use self::risks::Risks;
+use self::store::Store;
+use crate::state::MountState;
+use quarry_client::Client;
+use quarry_common::sync::lock;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+/// How often entries that no longer apply are removed.
+const UPKEEP_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often the entries of open files get their renewed tokens.
+const REWRITE_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// What a mount keeps for its next process.
+pub struct Restart {
+    /// The shared memory.
+    pub store: Arc<Store>,
+    /// The dentries that the kernel may have cached.
+    pub names: CachedNames,
+    /// The name of the supervisor's socket, if there is one.
+    pub supervisor: OnceLock<String>,
+    risks: Risks,
+    is_draining: AtomicBool,
+}
+
+impl Restart {
+    /// Creates the state, and records the client's sessions from now on.
+    pub fn new(store: &Arc<Store>, client: &Client) -> Restart {
+        let (sessions, shared) = (Mutex::new(HashMap::new()), store.clone());
+        client.observe_sessions(move |session| {
+            lock(&sessions).insert(session.shard(), shared.add(&Entry::Session(session)));
+        });
+        Restart {
+            store: store.clone(),
+            names: CachedNames::new(store.clone()),
+            supervisor: OnceLock::new(),
+            risks: Risks::default(),
+            is_draining: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether a takeover is about to begin, so that neither the kernel nor the client may cache more.
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::SeqCst)
+    }
+}
+
+/// Keeps the entries current. Never returns.
+pub async fn keep_current(state: Arc<MountState>) {
+    let mut rewritten_at = Instant::now();
+    loop {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        if state.restart.is_draining() {
+            continue;
+        }
+        state.settle_all();
+        state.restart.names.sweep(&state.client);
+        if rewritten_at.elapsed() >= REWRITE_INTERVAL {
+            rewritten_at = Instant::now();
+            state.files.record_again();
+        }
+    }
+}

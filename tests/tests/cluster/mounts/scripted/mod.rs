@@ -1,0 +1,39 @@
+//! Scenarios in Python, which make their own mounts.
+
+use anyhow::Result;
+use quarry_tests::cluster::Dev;
+use quarry_tests::run::{ok, quarry};
+use std::path::Path;
+use std::process::Command;
+
+fn run(script: &str, scenario: &str) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut dev = Dev::start(&scratch.path().join("cluster"), 1)?;
+    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/mounts/scripted");
+    let mut python = Command::new("python3");
+    python.arg("-B").arg(scripts.join(script)).arg(scenario);
+    python.env("QUARRY", quarry());
+    python.env("QUARRY_CLUSTER", dev.client_file());
+    ok(python.current_dir(scratch.path()))?;
+    dev.stop()
+}
+
+macro_rules! scripted {
+    ($script:literal: $($name:ident)*) => {$(
+        #[test]
+        fn $name() -> Result<()> {
+            run($script, stringify!($name))
+        }
+    )*};
+}
+
+scripted! { "sizes.py": a_remote_truncation_leaves_no_zeros }
+
+scripted! { "restarts.py":
+    a_takeover_keeps_everything
+    a_crash_fails_only_what_it_lost
+    a_crash_reports_queued_changes
+    no_call_hangs_or_is_applied_twice
+    a_failed_takeover_changes_nothing
+    a_users_mount_moves_to_another_supervisor
+}

@@ -1,0 +1,255 @@
+"""A mount outlives its process."""
+
+import fcntl
+import mmap
+import os
+import shutil
+import signal
+import struct
+import subprocess
+import threading
+from pathlib import Path
+
+from rig import (
+    QUARRY,
+    background,
+    cleanup,
+    crash,
+    gets_eio,
+    is_locked,
+    kill,
+    mount,
+    mountpoint,
+    opened,
+    quarry,
+    refused,
+    run,
+    status,
+    take_over,
+    until,
+    worker,
+)
+
+
+def long_listing(path):
+    """A directory that takes several requests, the names in it, and a listing that has returned the first."""
+    names = [f"{number:03}" + "x" * 240 for number in range(200)]
+    path.mkdir()
+    for name in names:
+        (path / name).touch()
+    listing = os.scandir(path)
+    assert next(listing).name == names[0]
+    return names, listing
+
+
+def check_what_survives(here, there, restart):
+    """What a crash keeps as well as a takeover."""
+    (here / "dir/below").mkdir(parents=True)
+    for name in ("dir/old", "read", "unlinked", "removed", "stat"):
+        (here / name).write_bytes(b"first")
+    quarry("snapshot", "create", "/dir", "s")
+    subprocess.run(["mount", "-t", "tmpfs", "none", here / "dir/below"], check=True)
+    os.chdir(here / "dir")
+    read, unlinked, synced = (opened(here / name) for name in ("read", "unlinked", "synced"))
+    in_snapshot, snapshot = os.open(".snapshot/s/old", os.O_RDONLY), os.open(".snapshot/s", os.O_RDONLY)
+    (here / "unlinked").unlink()
+    fcntl.flock(synced, fcntl.LOCK_EX)
+    os.write(synced, b"12345")
+    fcntl.flock(synced, fcntl.LOCK_UN)
+    mapping = mmap.mmap(synced, 5)
+    names, listing = long_listing(here / "unchanged")
+    fcntl.flock(holder := opened(there / "awaited"), fcntl.LOCK_EX)
+    waiter = background(fcntl.flock, opened(here / "awaited"), fcntl.LOCK_EX)
+    for _ in range(3):
+        assert os.pread(read, 9, 0) == b"first" and (here / "stat").stat().st_size == 5
+        assert (here / "removed").exists() and not (here / "created").exists()
+
+    restart(here)
+    restart(here)
+
+    (there / "read").write_bytes(b"2nd")
+    (there / "stat").write_bytes(b"2nd")
+    (there / "removed").rename(there / "created")
+    assert os.pread(read, 9, 0) == b"2nd" and (here / "stat").stat().st_size == 3
+    assert (here / "created").exists() and not (here / "removed").exists()
+    assert Path.cwd() == here / "dir" and os.path.ismount("below")
+    assert os.pread(unlinked, 9, 0) == os.pread(in_snapshot, 9, 0) == b"first"
+    assert sorted(os.listdir(snapshot)) == ["below", "old"]
+    assert [entry.name for entry in listing] == names[1:]
+    mapping[:2] = b"ab"
+    mapping.flush()
+    assert (there / "synced").read_bytes() == b"ab345"
+    assert not waiter.done()
+    fcntl.flock(holder, fcntl.LOCK_UN)
+    waiter.result(60)
+
+
+def a_takeover_keeps_everything():
+    here, there = mount("here", "writeback=60"), mount("there")
+    whole, ranges, described = (opened(here / name) for name in ("whole", "ranges", "described"))
+    fcntl.flock(whole, fcntl.LOCK_EX)
+    fcntl.lockf(ranges, fcntl.LOCK_EX)
+    fcntl.fcntl(described, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+    unnamed = os.open(here, os.O_TMPFILE | os.O_RDWR)
+    os.write(unnamed, b"unnamed")
+    names, listing = long_listing(here / "changing")
+    (here / "changing" / names[0]).unlink()
+    check_what_survives(here, there, take_over)
+    assert [entry.name for entry in listing] == names[1:]
+
+    program = shutil.copy(QUARRY, here.parent / "new binary")
+    (here / "tree").mkdir()
+    queued = opened(here / "tree/queued")
+    # A child would flush the descriptors that it inherits.
+    later = subprocess.Popen(["sh", "-c", 'read _; exec "$0" mount --takeover "$1"', program, here], stdin=subprocess.PIPE)
+    for file in (queued, whole):
+        os.write(file, b"x" * 100_000)
+    later.communicate()
+    assert later.returncode == 0
+    for pid in (worker(here), status(worker(here))[1]):
+        until(lambda pid=pid: os.path.samefile(f"/proc/{pid}/exe", program))
+    for file, name in ((queued, "tree/queued"), (whole, "whole")):
+        os.write(file, b"y" * 100_000)
+        os.fsync(file)
+        assert (there / name).read_bytes() == b"x" * 100_000 + b"y" * 100_000
+    os.link(f"/proc/self/fd/{unnamed}", here / "named", src_dir_fd=0, follow_symlinks=True)
+    assert (there / "named").read_bytes() == b"unnamed"
+    for file, name, lock in ((whole, "whole", fcntl.flock), (ranges, "ranges", fcntl.lockf), (described, "described", fcntl.lockf)):
+        assert is_locked(there / name, lock)
+        os.close(file)
+        until(lambda name=name, lock=lock: not is_locked(there / name, lock))
+
+
+def a_crash_fails_only_what_it_lost():
+    here, there = mount("here", "containers"), mount("there")
+    check_what_survives(here, there, crash)
+    names, listing = long_listing(here / "changing")
+    (there / "changing" / names[0]).unlink()
+    locked, written, pid = opened(here / "locked"), opened(here / "written"), worker(here)
+    reader, unnamed = os.open(here / "written", os.O_RDONLY), os.open(here, os.O_TMPFILE | os.O_RDWR)
+    fcntl.flock(locked, fcntl.LOCK_EX)
+    os.write(written, b"x" * 8192)
+    kill(pid)
+    # The losses survive further restarts.
+    crash(here)
+    # On a slow machine the write may have been committed in the background.
+    if not (there / "written").read_bytes():
+        again = opened(here / "written")
+        assert gets_eio(os.fsync, again) and not gets_eio(os.fsync, again)
+        assert gets_eio(os.write, written, b"y") and gets_eio(os.fsync, written) and gets_eio(os.close, written)
+        assert os.pread(reader, 9, 0) == b""
+    take_over(here)
+    assert gets_eio(os.write, locked, b"y") and gets_eio(fcntl.flock, locked, fcntl.LOCK_UN)
+    assert not is_locked(there / "locked") and not is_locked(here / "locked")
+    assert gets_eio(os.write, unnamed, b"y") and gets_eio(list, listing)
+
+
+def a_crash_reports_queued_changes():
+    here = mount("here", "writeback=60")
+    (here / "tree").mkdir()
+    (here / "tree/queued").write_bytes(b"lost")
+    crash(here)
+    take_over(here)
+    assert gets_eio(os.rename, here / "tree", here / "published")
+    assert gets_eio(os.fsync, root := os.open(here, os.O_RDONLY))
+    os.close(root)
+    assert "not committed" in refused("umount", here)
+
+
+def no_call_hangs_or_is_applied_twice():
+    here, there = mount("here"), mount("there")
+    (here / "read").write_bytes(data := os.urandom(1 << 20))
+    stop, done, failed = threading.Event(), {}, []
+    cleanup.callback(stop.set)
+
+    def append(number):
+        with open(here / "log", "ab", buffering=0) as log:
+            log.write(b"%d\n" % number)
+
+    def read(_):
+        # The mount is notified while it has reads in flight.
+        os.pwrite(changer, data[:1], 0)
+        os.fsync(changer)
+        assert (here / "read").read_bytes() == data
+
+    def mkdir(number):
+        (here / str(number)).mkdir()
+
+    def repeat(call):
+        number = 0
+        while not stop.is_set():
+            (failed if gets_eio(call, number) else done[call]).append(number)
+            number += 1
+
+    changer = opened(there / "read")
+    done.update({call: [] for call in (append, read, mkdir)})
+    threads = [background(repeat, call) for call in done]
+    for restart in [take_over] * 3 + [crash] * 5:
+        restart(here)
+        for numbers, thread in zip(done.values(), threads):
+            count = len(numbers)
+            until(lambda numbers=numbers, count=count, thread=thread: len(numbers) > count or thread.done())
+        assert restart is crash or not failed
+    stop.set()
+    for thread in threads:
+        thread.result(60)
+    logged = [int(line) for line in (there / "log").read_text().split()]
+    assert logged == sorted(set(logged)) and set(done[append]) <= set(logged)
+    assert done[read] == list(range(len(done[read])))
+    assert set(map(str, done[mkdir])) <= set(os.listdir(there))
+
+
+def a_failed_takeover_changes_nothing():
+    os.environ["QUARRY_TEST_FAULT_POINTS"] = os.getcwd()
+    here, there = mount("here"), mount("there")
+    fcntl.flock(file := opened(here / "file"), fcntl.LOCK_EX)
+    fcntl.flock(holder := opened(there / "awaited"), fcntl.LOCK_EX)
+    waiter = background(fcntl.flock, opened(here / "awaited"), fcntl.LOCK_EX)
+    os.write(file, b"x" * 100_000)
+    old = worker(here)
+    assert "no cluster is mounted" in refused("mount", "--takeover", ".")
+    assert "'strict' or 'ttl' cannot change" in refused("mount", "--takeover", "-o", "strict", here)
+    assert "no client file" in refused("mount", "--takeover", "--cluster", "missing", here)
+    held = Path("mount-restored.held")
+    for flags in ([], ["--foreground"]):
+        Path("mount-restored").touch()
+        takeover = background(refused, "mount", "--takeover", *flags, here)
+        until(lambda: held.exists() and held.read_text())
+        kill(int(held.read_text()))
+        held.unlink()
+        assert "goes on as before" in takeover.result(60)
+        assert worker(here) == old and is_locked(there / "file")
+    os.write(file, b"y" * 100_000)
+    fcntl.flock(holder, fcntl.LOCK_UN)
+    waiter.result(60)
+    take_over(here)
+    assert (there / "file").read_bytes() == b"x" * 100_000 + b"y" * 100_000
+
+
+def a_users_mount_moves_to_another_supervisor():
+    Path("ann.toml").write_bytes(quarry("user", "add", "ann"))
+    Path("ann.toml").chmod(0o600)
+    quarry("mkdir", "-m", "777", "/dir")
+    here = mountpoint("here")
+
+    def start(*flags):
+        process = subprocess.Popen([QUARRY, "mount", "--foreground", *flags, here], stdout=subprocess.PIPE)
+        assert b"ready" in process.stdout.readline()
+        return process
+
+    first = start("--cluster", "ann.toml", "--subdir", "/dir")
+    file = os.open(here / "file", os.O_WRONLY | os.O_CREAT, 0)
+    quarry("mv", "/dir", "/renamed")
+    take_over(here)
+    assert first.poll() is None
+    second = start("--takeover")
+    assert first.wait(60) == 0
+    crash(here)
+    os.write(file, b"the descriptor keeps its access")
+    os.close(file)
+    assert quarry("cat", "/renamed/file") == b"the descriptor keeps its access"
+    second.send_signal(signal.SIGTERM)
+    assert second.wait(60) == 0 and not os.listdir(here)
+
+
+run(globals())

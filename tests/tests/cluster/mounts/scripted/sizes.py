@@ -1,0 +1,66 @@
+"""A descriptor that stays open shows only sizes and bytes that the file had."""
+
+import fcntl
+import mmap
+import os
+import signal
+
+from rig import mount, opened, quarry, run
+
+
+def spliced(file, length, offset):
+    out, into = os.pipe()
+    os.sendfile(into, file, offset, length)
+    os.close(into)
+    with open(out, "rb") as pipe:
+        return pipe.read()
+
+
+def rewrite(file, change):
+    fcntl.flock(file, fcntl.LOCK_EX)
+    os.lseek(file, 0, os.SEEK_SET)
+    old = b"".join(iter(lambda: os.read(file, 4096), b""))
+    os.ftruncate(file, 0)
+    os.pwrite(file, change(old), 0)
+    fcntl.flock(file, fcntl.LOCK_UN)
+
+
+def a_remote_truncation_leaves_no_zeros():
+    one, other = mount("one"), mount("other")
+    for place in (one, mount("ttl", "ttl=60"), mount("strict", "strict")):
+        here, there = opened(place / place.name), opened(other / place.name)
+        rewrite(here, lambda _: b"job\n" * 5000)
+        rewrite(there, lambda old: old[:4])
+        rewrite(here, lambda old: old + b"new\n")
+        assert quarry("cat", f"/{place.name}") == b"job\nnew\n"
+
+    def shortened(name, size):
+        file = opened(one / name)
+        os.write(file, b"x" * 50_000)
+        os.fsync(file)
+        mapping = mmap.mmap(file, 50_000)
+        os.truncate(other / name, size)
+        return file, mapping
+
+    for size in (0, 5, 4096, 9000):
+        for offset in (0, 8999, 20_000):
+            for read in (os.pread, spliced):
+                file, _ = shortened(f"{size}-{offset}-{read.__name__}", size)
+                assert read(file, 4096, offset) == (b"x" * size)[offset:][:4096], (size, offset, read)
+                assert os.lseek(file, 0, os.SEEK_END) == size
+
+    _, mapping = shortened("mapped", 5)
+    if (child := os.fork()) == 0:
+        os._exit(mapping[20_000])
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGBUS
+
+    # A detached mount cannot reach itself by its path.
+    file = opened(one / "detached")
+    os.write(file, b"x" * 50_000)
+    os.fsync(file)
+    quarry("umount", "--lazy", one)
+    os.truncate(other / "detached", 5)
+    assert os.pread(file, 4096, 0) == b"xxxxx"
+
+
+run(globals())
