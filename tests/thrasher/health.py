@@ -1,4 +1,4 @@
-"""Checks that `quarry status` never says "ok" while data is unreadable. It is started and asked like worker.py."""
+"""Checks that `quarry status` never says "ok" while data is unreadable. It is asked like worker.py."""
 
 import json
 import os

@@ -265,7 +265,8 @@ class S3(Interface):
 
     @staticmethod
     def name(path):
-        return {"Bucket": "tree", "Key": path.removeprefix("/tree/")}
+        _, bucket, key = path.split("/", 2)
+        return {"Bucket": bucket, "Key": key}
 
     def read(self, path):
         return self.client.get_object(**self.name(path))["Body"].read()

@@ -30,6 +30,7 @@ TOLERATED = {
     "PowerCut": UNAVAILABLE,
     "Outage": UNAVAILABLE,
     "Restore": UNAVAILABLE,
+    "MountCrash": "Input/output error",
     "Frontends": ".",
 }
 

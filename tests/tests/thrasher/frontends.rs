@@ -2,11 +2,20 @@
 
 use crate::admin;
 use crate::shape::USERS;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use quarry_tests::cluster::start_and_wait;
 use quarry_tests::drill::Drill;
 use quarry_tests::mounts::Mount;
+use quarry_tests::run::wait_until;
+use rustix::process::{Pid, Signal, kill_process};
 use std::process::Child;
+
+/// The directory and the option of each mount.
+pub const MOUNTS: [(&str, &str); 3] = [
+    ("mount", "nowriteback"),
+    ("writeback", "writeback"),
+    ("strict", "strict"),
+];
 
 /// The processes, which are killed when this is dropped.
 #[derive(Default)]
@@ -40,13 +49,46 @@ impl Frontends {
         for gateway in &mut gateways {
             started.gateways.push(start_and_wait(gateway)?);
         }
-        for (name, option) in [("mount", "nowriteback"), ("writeback", "writeback")] {
+        for (name, option) in MOUNTS {
             let mount = command(name, "root", &format!("mount --allow-other -o {option}"))?;
             started
                 .mounts
                 .push(Mount::new(mount, &drill.local().join(name))?);
         }
         Ok(started)
+    }
+
+    /// Hands each mount to a new process.
+    pub fn take_over_mounts(drill: &Drill) -> Result<()> {
+        MOUNTS
+            .iter()
+            .try_for_each(|(name, _)| admin::run(drill, &format!("mount --takeover {name}")))
+    }
+
+    /// Kills the process that serves a mount, and waits until its successor answers.
+    pub fn crash(&self, drill: &Drill, name: &str) -> Result<()> {
+        drill.say(&format!("SIGKILL of the process that serves {name}"));
+        let killed = self.signal(name, Signal::KILL)?;
+        wait_until("the mount works again", || {
+            Ok(self.server(name).is_ok_and(|server| server != killed)
+                && rustix::fs::statvfs(drill.local().join(name)).is_ok())
+        })
+    }
+
+    /// Signals the process that serves a mount, and returns its id.
+    pub fn signal(&self, name: &str, signal: Signal) -> Result<Pid> {
+        let server = self.server(name)?;
+        kill_process(server, signal)?;
+        Ok(server)
+    }
+
+    fn server(&self, name: &str) -> Result<Pid> {
+        let mount = self
+            .mounts
+            .iter()
+            .find(|mount| mount.path().ends_with(name));
+        let pid = mount.and_then(Mount::pid).context("no such mount")?;
+        Pid::from_raw(pid.try_into()?).context("no process")
     }
 }
 

@@ -9,6 +9,7 @@ mod admin;
 mod faults;
 mod frontends;
 mod mirror;
+mod racing;
 mod restore;
 mod rounds;
 mod shape;
@@ -41,8 +42,13 @@ fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
     let seconds = std::env::var("QUARRY_THRASH_SECONDS").map_or(Ok(120), |text| text.parse());
     let duration = Duration::from_secs(seconds.context("QUARRY_THRASH_SECONDS is not a number")?);
     let shape = Shape::choose(drill::seed()?);
+    run(shape, |drill| thrash(drill, shape, duration))
+}
+
+/// Runs a test on a new cluster, and saves the logs.
+fn run(shape: Shape, test: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> {
     drill::run_with(quarry(), shape.disks, shape.setup(), |drill| {
-        let result = thrash(drill, shape, duration);
+        let result = shape.prepare(drill).and_then(|()| test(drill));
         if let Err(error) = &result {
             drill.say(&format!("failed: {error:#}"));
         }
@@ -55,7 +61,6 @@ fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
 }
 
 fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
-    shape.prepare(drill)?;
     let baseline = verdict::Stored::measure(drill)?;
     let mut thrasher = Thrasher {
         frontends: Frontends::start(drill)?,

@@ -1,7 +1,7 @@
 //! The rounds of faults. A round starts without waiting for the repairs after the previous one.
 
 use crate::faults::{self, DriveFault};
-use crate::frontends::Frontends;
+use crate::frontends::{Frontends, MOUNTS};
 use crate::{Thrasher, admin};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::Fault;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Round {
-    /// A metaserver and a dataserver are killed, paused or partitioned.
+    /// A metaserver and a dataserver are killed, paused or partitioned, and the mounts are taken over.
     Servers,
     /// A drive hangs while a metaserver fails.
     HungDrive,
@@ -26,13 +26,15 @@ pub enum Round {
     Outage,
     /// All gateways and mounts are killed.
     Frontends,
+    /// The processes that serve the mounts are killed, and their supervisors replace them.
+    MountCrash,
     /// All metaservers are destroyed, and restored from the archive.
     Restore,
 }
 
 impl Round {
     /// These are played in random order, again and again.
-    const DECK: [Round; 9] = [
+    const DECK: [Round; 10] = [
         Round::Servers,
         Round::Servers,
         Round::HungDrive,
@@ -41,6 +43,7 @@ impl Round {
         Round::PowerCut,
         Round::Outage,
         Round::Frontends,
+        Round::MountCrash,
         Round::Restore,
     ];
 
@@ -78,7 +81,10 @@ impl Thrasher<'_> {
         match round {
             Round::Servers => {
                 let fault = faults::of_a_dataserver(self.drill);
-                self.during(&fault, Self::fail_a_metaserver)?;
+                self.during(&fault, |this| {
+                    Frontends::take_over_mounts(this.drill)?;
+                    this.fail_a_metaserver()
+                })?;
             }
             Round::HungDrive => {
                 let drives = faults::drives(self.drill)?;
@@ -95,6 +101,12 @@ impl Thrasher<'_> {
                 self.sleep(0.5..3.0);
                 self.frontends = Frontends::default();
                 self.frontends = Frontends::start(self.drill)?;
+            }
+            Round::MountCrash => {
+                for (mount, _) in MOUNTS {
+                    self.sleep(0.0..1.0);
+                    self.frontends.crash(self.drill, mount)?;
+                }
             }
             Round::Restore => self.restore()?,
         }

@@ -59,6 +59,7 @@ impl Thrasher<'_> {
 
         self.workers.ask("clear")?;
         admin::run(drill, "undelete purge /tree")?;
+        admin::run(drill, "undelete purge /race")?;
         let slack = SLACK_PER_DISK * faults::drives(drill)?.len() as u64;
         admin::eventually(|| {
             let now = Stored::measure(drill)?;

@@ -1,6 +1,7 @@
 //! The Python processes that use the cluster. `tests/thrasher/worker.py` lists the requests that they answer.
 
 use crate::admin::{self, PATIENCE};
+use crate::frontends::MOUNTS;
 use crate::shape::{Shape, USERS};
 use anyhow::{Context, Result};
 use quarry_tests::drill::{self, Drill};
@@ -13,7 +14,13 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc;
 
 /// The lines of a failed worker's log that are shown.
-const LOG_SHOWN: usize = 60;
+const LOG_SHOWN: usize = 70;
+
+/// The directory of the Python library.
+const PACKAGES: &str = "packages";
+
+/// The part of the time in which the racers run beside the other workers, which need the processors too.
+const RACING_DUTY: f64 = 0.1;
 
 struct Worker {
     name: &'static str,
@@ -22,53 +29,26 @@ struct Worker {
     log: PathBuf,
 }
 
-/// One worker for each user's part of the tree, and one that watches the cluster's health.
+/// One worker for each user's part of the tree, one that runs the racers, and one that watches the cluster's health.
 pub struct Workers(Vec<Worker>);
 
 impl Workers {
     pub fn start(drill: &Drill, shape: Shape) -> Result<Workers> {
-        let packages = drill.local().join("packages");
-        let interpreter = python::stage(&packages)?;
-        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("thrasher");
-        let owners = USERS.into_iter().map(|(user, _)| ("worker.py", user));
-        let mut workers = Vec::new();
-        for (script, name) in owners.chain([("health.py", "health")]) {
-            let mut process = drill
-                .hosts
-                .on(CLIENTS, &interpreter)
-                .arg(scripts.join(script))
-                .args([name, &drill::seed()?.to_string(), &shape.shards.to_string()])
-                .args(shape.erasure)
-                .current_dir(drill.local())
-                // The user's own credentials, profiles and proxies must not reach the clients.
-                .env_clear()
-                .env("AWS_EC2_METADATA_DISABLED", "true")
-                .env("HOME", drill.local())
-                .env("PATH", "/usr/sbin:/usr/bin")
-                .env("QUARRY_BINARY", quarry())
-                .env("PYTHONPATH", &packages)
-                .env("PYTHONDONTWRITEBYTECODE", "1")
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .stderr(admin::log(drill, name)?)
-                .spawn()?;
-            let output = BufReader::new(process.stdout.take().context("no pipe")?);
-            let (send, replies) = mpsc::channel();
-            std::thread::spawn(move || {
-                output
-                    .lines()
-                    .map_while(Result::ok)
-                    .try_for_each(|line| send.send(line))
-            });
-            let log = drill.local().join("logs").join(name);
-            workers.push(Worker {
-                name,
-                process,
-                replies,
-                log,
-            });
+        let python = python::stage(&drill.local().join(PACKAGES))?;
+        let (seed, erasure) = (drill::seed()?, shape.erasure.unwrap_or_default());
+        let mut workers = vec![Worker::racers(drill, &python, RACING_DUTY)?];
+        for (user, _) in USERS {
+            let line = format!("worker.py {user} {seed} {} {erasure}", shape.shards);
+            workers.push(Worker::start(drill, &python, user, &line)?);
         }
+        workers.push(Worker::start(drill, &python, "health", "health.py")?);
         Ok(Workers(workers))
+    }
+
+    /// Starts only the racers, at full speed.
+    pub fn racers(drill: &Drill) -> Result<Workers> {
+        let python = python::stage(&drill.local().join(PACKAGES))?;
+        Ok(Workers(vec![Worker::racers(drill, &python, 1.0)?]))
     }
 
     /// Sends a request to all workers, and returns the replies that are not empty. Fails if one has found a defect.
@@ -93,6 +73,53 @@ impl Workers {
 }
 
 impl Worker {
+    fn racers(drill: &Drill, interpreter: &Path, duty: f64) -> Result<Worker> {
+        let (mounts, seed) = (MOUNTS.map(|(name, _)| name).join(" "), drill::seed()?);
+        let line = format!(
+            "race {mounts} --strict strict --seed {seed} --duty {duty} --interfaces CommandLine Python S3 Hdfs"
+        );
+        Worker::start(drill, interpreter, "racers", &line)
+    }
+
+    /// `line` has a script and its arguments.
+    fn start(drill: &Drill, interpreter: &Path, name: &'static str, line: &str) -> Result<Worker> {
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("thrasher");
+        let mut words = line.split_whitespace();
+        let mut process = drill
+            .hosts
+            .on(CLIENTS, interpreter)
+            .arg(scripts.join(words.next().context("no script")?))
+            .args(words)
+            .current_dir(drill.local())
+            // The user's own credentials, profiles and proxies must not reach the clients.
+            .env_clear()
+            .env("AWS_EC2_METADATA_DISABLED", "true")
+            .env("HOME", drill.local())
+            .env("PATH", "/usr/sbin:/usr/bin")
+            .env("QUARRY_BINARY", quarry())
+            .env("PYTHONPATH", drill.local().join(PACKAGES))
+            .env("PYTHONDONTWRITEBYTECODE", "1")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(admin::log(drill, name)?)
+            .spawn()?;
+        let output = BufReader::new(process.stdout.take().context("no pipe")?);
+        let (send, replies) = mpsc::channel();
+        std::thread::spawn(move || {
+            output
+                .lines()
+                .map_while(Result::ok)
+                .try_for_each(|line| send.send(line))
+        });
+        let log = drill.local().join("logs").join(name);
+        Ok(Worker {
+            name,
+            process,
+            replies,
+            log,
+        })
+    }
+
     fn failure(&self, request: &str) -> String {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
