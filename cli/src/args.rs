@@ -2,7 +2,7 @@
 
 use crate::commands;
 use crate::context::Context;
-use crate::context::runtime::run_client;
+use crate::context::runtime::{run_client, run_pipe_reader};
 use crate::{error, help};
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
@@ -72,6 +72,7 @@ macro_rules! subcommands {
                 match self {$(
                     $(#[$condition])?
                     Command::$arguments(arguments) => {
+                        quarry_common::wire::origin::set_program(concat!("quarry ", stringify!($module)));
                         let context = Context::new(cluster, json, stringify!($module));
                         finish(&context, $($complete)::+(arguments.run(&context)))
                     }
@@ -82,7 +83,7 @@ macro_rules! subcommands {
 }
 
 subcommands! {
-    put::Put in files::transfer => run_client,
+    put::Put in files::transfer => run_pipe_reader,
     get::Get in files::transfer => run_client,
     sync::Sync in files::transfer => run_client,
     check::Check in files::transfer => run_client,
@@ -102,7 +103,7 @@ subcommands! {
     ln::Ln in files::edit => run_client,
     readlink::Readlink in files::inspect => run_client,
     cp::Cp in files::transfer => run_client,
-    append::Append in files::transfer => run_client,
+    append::Append in files::transfer => run_pipe_reader,
     truncate::Truncate in files::edit => run_client,
     chmod::Chmod in files::attributes => run_client,
     chown::Chown in files::attributes => run_client,
@@ -112,7 +113,7 @@ subcommands! {
     locate::Locate in files::inspect => run_client,
     du::Du in files::inspect => run_client,
     df::Df in files::inspect => run_client,
-    txn::Txn in files::coordination => run_client,
+    txn::Txn in files::coordination => run_pipe_reader,
     counter::Counter in files::coordination => run_client,
     lock::Lock in files::coordination => std::convert::identity,
     snapshot::Snapshot in history => run_client,
@@ -150,6 +151,7 @@ subcommands! {
     user::User in admin::access => run_client,
     group::Group in admin::access => run_client,
     whoami::Whoami in admin::access => run_client,
+    sessions::Sessions in admin::access => run_client,
     cert::Cert in admin::access => run_client,
     server::Server in admin::access => run_client,
     shard::Shard in admin::storage => run_client,

@@ -1,6 +1,7 @@
 //! Code shared by the file commands: destination lookup, tree traversal and transfer reporting.
 
 pub mod attributes;
+pub mod batches;
 pub mod canonical;
 pub mod excerpt;
 pub mod glob;

@@ -5,6 +5,7 @@ pub mod confirm;
 pub mod daemon;
 #[cfg(feature = "mount")]
 pub mod mount_helper;
+pub mod pipeline;
 pub mod stdin;
 pub mod umask;
 

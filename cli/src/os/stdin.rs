@@ -1,5 +1,6 @@
 //! Async access to standard input, pipes and devices through a dedicated reader thread.
 
+use super::pipeline::{UntilStopped, Whole};
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -27,25 +28,21 @@ pub struct Input {
     held: Bytes,
 }
 
-/// Starts reading standard input.
-pub fn standard_input() -> Input {
-    let (sender, pieces) = mpsc::channel(AHEAD);
-    std::thread::spawn(move || read_all(io::stdin().lock(), &sender));
-    Input {
-        pieces,
-        held: Bytes::new(),
-    }
+/// Starts reading standard input, or the file, pipe or device at `path`, as a [`Whole`].
+pub fn named_input(path: PathBuf) -> Input {
+    start(move || Whole::open(&path))
 }
 
-/// Starts reading the file, pipe or device at `path`. A failure to open it is the first read error.
-pub fn named_input(path: PathBuf) -> Input {
-    if is_standard_input(&path) {
-        return standard_input();
-    }
+/// Like [`named_input`], but reads [`UntilStopped`].
+pub fn input_until_stopped(path: PathBuf) -> Input {
+    start(move || UntilStopped::open(&path))
+}
+
+/// A failure of `open`, which may block, is the first read error.
+fn start<R: Read>(open: impl FnOnce() -> io::Result<R> + Send + 'static) -> Input {
     let (sender, pieces) = mpsc::channel(AHEAD);
-    // Opening a pipe blocks until it has a writer.
-    std::thread::spawn(move || match File::open(path) {
-        Ok(file) => read_all(file, &sender),
+    std::thread::spawn(move || match open() {
+        Ok(source) => read_all(source, &sender),
         Err(error) => drop(sender.blocking_send(Err(error))),
     });
     Input {
@@ -135,11 +132,8 @@ mod tests {
     }
 
     async fn read(source: impl Read + Send + 'static) -> (usize, io::Result<usize>) {
-        let (sender, pieces) = mpsc::channel(AHEAD);
-        std::thread::spawn(move || read_all(source, &sender));
-        let held = Bytes::new();
         let mut bytes = Vec::new();
-        let ended = Input { pieces, held }.read_to_end(&mut bytes).await;
+        let ended = start(|| Ok(source)).read_to_end(&mut bytes).await;
         (bytes.len(), ended)
     }
 

@@ -2,6 +2,7 @@
 //! standard output.
 
 pub mod runtime;
+pub mod signals;
 
 use crate::error::Interrupted;
 use crate::parse::path::escaped;
@@ -14,7 +15,6 @@ use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// A running transfer waits as long for the metaservers as for the dataservers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -101,6 +101,34 @@ impl Context {
         body: impl AsyncFnOnce(&Client) -> Result<T> + 'a,
     ) -> LocalFuture<'a, Result<T>> {
         in_session(Ok(found), options, erase(body))
+    }
+
+    /// Like [`Context::with_client`], but after a signal `body` has `grace` to complete. The command must block its
+    /// [`signals`].
+    ///
+    /// # Errors
+    /// As [`Context::with_client`]. After a signal, that is [`Interrupted`] even if `body` completes.
+    pub async fn with_client_and_grace(
+        &self,
+        grace: Duration,
+        body: impl AsyncFnOnce(&Client) -> Result<()>,
+    ) -> Result<()> {
+        let mut overdue = Box::pin(async {
+            let interrupted = interruption().await;
+            if grace.is_zero() {
+                return interrupted;
+            }
+            tokio::time::sleep(grace).await;
+            interrupted.context("the cluster did not confirm the last input in time")
+        });
+        let connecting = connect(self.find()?, Options::default());
+        let client = unless(connecting, Box::pin(&mut overdue)).await?;
+        let result = unless(Box::pin(body(&client)), overdue).await;
+        close(client).await;
+        match result {
+            Ok(()) if signals::is_pending() => Err(Interrupted.into()),
+            result => result,
+        }
     }
 
     fn find(&self) -> Found {
@@ -228,15 +256,8 @@ pub fn interruptible<'a, T: 'a>(
 
 /// Completes on SIGINT or SIGTERM, or if their handlers cannot be installed.
 fn interruption() -> LocalFuture<'static, anyhow::Error> {
-    let signalled = async {
-        let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            pressed = tokio::signal::ctrl_c() => pressed,
-            _ = terminate.recv() => Ok(()),
-        }
-    };
     Box::pin(async {
-        match signalled.await {
+        match signals::stopped().await {
             Ok(()) => Interrupted.into(),
             Err(error) => error.into(),
         }

@@ -18,6 +18,15 @@ pub fn run_client(work: impl Future<Output = Result<()>>) -> Result<()> {
     run_boxed(Box::pin(work))
 }
 
+/// Like [`run_client`], for a command that stores what it reads from a pipe. See [`super::signals`].
+///
+/// # Errors
+/// Returns the command's error.
+pub fn run_pipe_reader(work: impl Future<Output = Result<()>>) -> Result<()> {
+    super::signals::block()?;
+    run_client(work)
+}
+
 fn run_boxed(work: LocalFuture<'_, Result<()>>) -> Result<()> {
     quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -1,12 +1,13 @@
 //! `quarry append`: appends a stream to a file in atomic pieces.
 
 use crate::context::Context;
-use crate::os::stdin::{is_sparse, named_input, regular_input};
+use crate::files::batches::{Batches, PIECE_LEN};
+use crate::os::stdin::{input_until_stopped, is_sparse, regular_input};
 use crate::os::umask::new_mode;
 use crate::parse::local::destination;
 use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Context as _, Result, bail};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use quarry_client::local::{LocalFile, origin_of_file};
 use quarry_client::{Client, File, OpenOptions, Piece, Source};
 use quarry_common::wire::meta::Op;
@@ -14,15 +15,19 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::io::{AsyncRead, AsyncReadExt};
+use std::time::Duration;
 
-/// Maximum size of one atomic append, in bytes.
-const PIECE_LEN: usize = 16 << 20;
+/// How long storing the rest of a pipe may take after a signal. It covers a change of leader.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Append standard input or a local file to a file in the cluster
 ///
 /// The file is created if it does not exist. Data is appended in pieces of up to 16
-/// MiB. Each piece is atomic, even when other clients append to the same file.
+/// MiB. Each piece is atomic, even when other clients append to the same file, and
+/// ends with a complete line if it has one.
+///
+/// Lines from a pipe are stored within about a second. After SIGTERM, SIGHUP or
+/// Ctrl-C, the rest of the pipe is stored before the command exits.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Append {
@@ -51,8 +56,15 @@ impl Append {
         };
         let regular = regular_input(local);
         let appended = AtomicU64::new(0);
+        // Unlike a file, a stream cannot be read again.
+        let is_stream = regular.is_none();
+        let grace = if is_stream {
+            STOP_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
         let done = context
-            .with_client(async |client| {
+            .with_client_and_grace(grace, async |client| {
                 if let Some(input) = &regular {
                     check_is_other(client, input, &name, &path).await?;
                 }
@@ -72,16 +84,15 @@ impl Append {
                     file.close().await?;
                     return Ok(input.finish()?);
                 }
-                let mut input = named_input(local.to_path_buf());
                 // Read first, so that unreadable input does not leave an empty file behind.
-                let mut begun = BytesMut::new();
-                input
-                    .read_buf(&mut begun)
-                    .await
-                    .with_context(|| name.clone())?;
+                let input = Batches::start(input_until_stopped(local.to_path_buf()), is_stream);
+                let mut input = input.await.with_context(|| name.clone())?;
                 let mut file = client.open(path.bytes(), options).await?;
-                let mut input = begun.as_ref().chain(input);
-                append_all(&mut file, &mut input, &name, &appended).await?;
+                while let Some(piece) = input.next().await.with_context(|| name.clone())? {
+                    let len = piece.len() as u64;
+                    file.append(piece).await?;
+                    appended.fetch_add(len, Ordering::Relaxed);
+                }
                 Ok(file.close().await?)
             })
             .await;
@@ -147,30 +158,4 @@ async fn append_sparse(
             }
         }
     }
-}
-
-/// Appends the whole input piece by piece, adding each piece's length to `appended`.
-async fn append_all(
-    file: &mut File,
-    input: &mut (impl AsyncRead + Unpin),
-    name: &str,
-    appended: &AtomicU64,
-) -> Result<()> {
-    loop {
-        let piece = read_piece(input).await.with_context(|| name.to_owned())?;
-        if piece.is_empty() {
-            return Ok(());
-        }
-        let len = piece.len() as u64;
-        file.append(piece).await?;
-        appended.fetch_add(len, Ordering::Relaxed);
-    }
-}
-
-/// Reads one full piece, or less at the end of the input.
-async fn read_piece(input: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Bytes> {
-    let mut piece = BytesMut::new();
-    let mut limited = input.take(PIECE_LEN as u64);
-    while limited.read_buf(&mut piece).await? > 0 {}
-    Ok(piece.freeze())
 }

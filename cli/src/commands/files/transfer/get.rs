@@ -20,7 +20,8 @@ use tokio::io::AsyncWriteExt;
 /// Download files or directories from the cluster
 ///
 /// Preserves modes, timestamps, symbolic links and extended attributes. Each local
-/// file appears atomically, even if the command is interrupted.
+/// file appears atomically, even if the command is interrupted. Running the same
+/// command again resumes a large file.
 ///
 /// A file that changes during the download is read again. If it keeps changing, the
 /// command reports an error and keeps the data that it read.
@@ -90,8 +91,9 @@ impl Get {
         for path in remote {
             let client = self.at.client(client, path).await?;
             client.read_to(path.bytes(), &mut out, None, None).await?;
+            out.flush().await?;
         }
-        Ok(out.flush().await?)
+        Ok(())
     }
 
     async fn plan(

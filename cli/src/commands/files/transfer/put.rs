@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 ///
 /// Preserves modes, timestamps, symbolic links and extended attributes. Each file
 /// appears atomically, even if the command is interrupted. When the command
-/// succeeds, all data is on stable storage.
+/// succeeds, all data is on stable storage. Running an interrupted command again
+/// resumes a large file.
 ///
 /// A file that changes during the upload is reported as an error. It is still
 /// stored as it was read, unless it shrank.

@@ -58,3 +58,8 @@ fn transfers_work_with_unusual_targets_and_always_end() -> Result<()> {
         ("endless", include_str!("endless.sh")),
     ])
 }
+
+#[test]
+fn a_stopped_pipeline_is_appended_but_never_published() -> Result<()> {
+    run(&[("signals", include_str!("signals.sh"))])
+}

@@ -2,9 +2,9 @@
 
 mod list;
 
-use crate::context::Context;
+use crate::context::{Context, interruptible};
 use crate::error::{Exit, Interrupted, UsageError, report_one};
-use crate::os::stdin::{is_standard_input, named_input, standard_input};
+use crate::os::stdin::{is_standard_input, named_input};
 use crate::os::umask::{new_mode, umask};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, local};
@@ -14,10 +14,10 @@ use quarry_client::{Client, Committed, Progress, TransactionError, Upload};
 use quarry_common::Code;
 use serde_json::json;
 use std::ffi::{OsStr, OsString};
-use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::io::AsyncReadExt;
 
 /// The exit code for a precondition that is false.
 const PRECONDITION_FAILED: u8 = 4;
@@ -119,7 +119,8 @@ impl Txn {
     }
 
     async fn execute(&self, context: &Context) -> Result<Committed, Failure> {
-        let actions = script::parse(&self.read_script()?, umask()).map_err(|error| Failure {
+        let script = interruptible(self.read_script()).await?;
+        let actions = script::parse(&script, umask()).map_err(|error| Failure {
             line: Some(error.number),
             error: UsageError::new(error.text).into(),
         })?;
@@ -139,14 +140,14 @@ impl Txn {
         self.file.as_deref().unwrap_or_default()
     }
 
-    fn read_script(&self) -> Result<Vec<u8>> {
+    async fn read_script(&self) -> Result<Vec<u8>> {
         let name = escaped(self.file().as_bytes());
-        let input: Box<dyn Read> = match self.file() == "-" {
-            true => Box::new(std::io::stdin()),
-            false => Box::new(std::fs::File::open(local(self.file())?).context(name.clone())?),
-        };
+        let input = named_input(local(self.file())?.to_path_buf());
         let mut script = Vec::new();
-        let read = input.take(SCRIPT_LEN_MAX + 1).read_to_end(&mut script);
+        let read = input
+            .take(SCRIPT_LEN_MAX + 1)
+            .read_to_end(&mut script)
+            .await;
         if read.context(name.clone())? as u64 > SCRIPT_LEN_MAX {
             let text = format!("{name}: the script is longer than 16 MiB");
             return Err(UsageError::new(text).into());
@@ -194,7 +195,7 @@ fn open(local: PathBuf, is_input_used: &mut bool) -> Result<Upload> {
             let text = "standard input can be read only once, for the script or for one file";
             return Err(UsageError::new(text).into());
         }
-        return Ok(Upload::Reader(Box::new(standard_input()), mode));
+        return Ok(Upload::Reader(Box::new(named_input(local)), mode));
     }
     match std::fs::metadata(&local) {
         Ok(meta) if !meta.is_file() && !meta.is_dir() => {
