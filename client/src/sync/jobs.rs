@@ -8,12 +8,14 @@ use super::{SyncAction, SyncOptions};
 use crate::client::namespace::dir::Detail;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
+use crate::tree::resume::{REPEATED_LEN_MAX, local_part};
 use crate::tree::{
     Copied, Transfer, TransferEvent, copy_entry, download_entry, local, local_error, upload_entry,
 };
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 /// Work on one pair.
@@ -352,6 +354,22 @@ impl Jobs {
         let has_new_xattrs =
             !xattrs.is_empty() && self.xattr_changes(source, &after).await? != xattrs;
         outcome(&after.attr, has_new_xattrs)
+    }
+
+    /// Removes the temporary files in a local directory, except for the parts that its `entries` may resume.
+    pub fn tidy(&self, directory: &Pair, entries: &[Pair]) -> std::io::Result<()> {
+        let may_resume = |pair: &&Pair| {
+            let both = pair.source.as_ref().zip(pair.target.as_ref());
+            let plan =
+                both.map(|(source, target)| plan::plan(&source.attr, &target.attr, self.rules));
+            pair.data_len() > REPEATED_LEN_MAX
+                && matches!(plan, None | Some(Plan::Copy | Plan::CompareContents))
+        };
+        let wanted = entries.iter().filter(may_resume);
+        let wanted: HashSet<_> = wanted
+            .map(|pair| local_part::path_for(pair.place.local()))
+            .collect();
+        local::temporary::remove_if(directory.place.local(), |path| !wanted.contains(path))
     }
 
     /// Fails unless the directory that a file is to replace is empty.

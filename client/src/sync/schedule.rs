@@ -13,7 +13,7 @@ use super::{SyncAction, SyncChange, SyncReport, overlap, top};
 use crate::client::namespace::shown;
 use crate::client::namespace::walk::{Step, Walk};
 use crate::context::attr_of;
-use crate::tree::{Copied, Slot, Slots, TreeReport, local, local_error};
+use crate::tree::{Copied, Slot, Slots, TreeReport, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{FileKind, Op, OpReply};
@@ -373,7 +373,7 @@ impl Schedule<'_> {
         };
         if listed.has_temporary && !self.jobs.options.dry_run {
             self.open(id).await;
-            if let Err(error) = local::tidy(pair.place.local()) {
+            if let Err(error) = self.jobs.tidy(&pair, &listed.pairs) {
                 let error = local_error(pair.place.local(), "remove temporary files", error);
                 self.fail(id, &pair.place, error);
             }

@@ -6,7 +6,7 @@ pub mod locate;
 pub mod objects;
 pub mod publish;
 mod shared_files;
-pub(super) mod unnamed;
+pub(crate) mod unnamed;
 
 use crate::client::Client;
 use crate::client::namespace::shown;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
 
 /// Extents per mutation. A file with more is assembled in an unnamed inode.
-pub(in crate::client) const EXTENTS_AT_ONCE: usize = 256;
+pub(crate) const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
 
@@ -211,14 +211,45 @@ impl Client {
             let mut unnamed = None;
             let published = self.upload_and_publish(to, &mut unnamed, source, options);
             let published = published.await;
-            if let (Some(inode), Err(error)) = (unnamed, &published)
-                && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
-            {
-                // If this fails too, the file ends with the session.
-                self.release_unnamed(to.parts().0, inode).await.ok();
+            if let (Some(inode), Err(error)) = (unnamed, &published) {
+                self.abandon_upload(to.parts().0, inode, error).await;
             }
             published
         })
+    }
+
+    /// Creates the unnamed file of an upload.
+    pub(crate) async fn begin_upload(&self, parent: InodeId) -> Result<Attr> {
+        // The contents may be those of a private file. `Publish` sets the final mode.
+        let (mode, begun) = (NewMode::from(0o600), Instant::now());
+        let made = self.mutate(Op::CreateUnnamed { parent, mode }).await;
+        attr_of(made.map_err(|error| self.unseen(error, begun))?)
+    }
+
+    /// Releases the unnamed file of an upload that has failed with `error`.
+    pub(crate) async fn abandon_upload(&self, parent: InodeId, inode: InodeId, error: &Error) {
+        if !matches!(error.code, Code::Unreachable | Code::UnknownOutcome) {
+            // If this fails too, the file ends with the session.
+            self.release_unnamed(parent, inode).await.ok();
+        }
+    }
+
+    /// Publishes an unnamed file that has all of its contents.
+    pub(crate) async fn publish_filled(
+        &self,
+        (parent, name): (InodeId, &[u8]),
+        inode: InodeId,
+        options: &PublishOptions,
+    ) -> Result<Attr> {
+        let nothing = BoxedSource::new(ReaderSource::new(tokio::io::empty()));
+        let to = Destination::Name(parent, name);
+        self.upload_and_publish(to, &mut Some(inode), nothing, options)
+            .await
+    }
+
+    /// Creates an assembler for a file in `shard`.
+    pub(crate) fn assembler(&self, shard: ShardId) -> Assembler {
+        Assembler::new(self.context.shared.data.clone(), shard)
     }
 
     async fn upload_and_publish(
@@ -307,7 +338,7 @@ impl Client {
         mut source: BoxedSource<'_>,
         options: &PublishOptions,
     ) -> Result<(Contents, Vec<Written>)> {
-        let mut assembler = Assembler::new(self.context.shared.data.clone(), parent.shard());
+        let mut assembler = self.assembler(parent.shard());
         let mut size = 0;
         while let Some(piece) = source.next().await? {
             let len = match piece {
@@ -409,7 +440,7 @@ impl Client {
 
     /// Maps an unknown outcome to a definite error. The step is invisible until publication, so its outcome does not
     /// matter.
-    fn unseen(&self, mut error: Error, begun: Instant) -> Error {
+    pub(crate) fn unseen(&self, mut error: Error, begun: Instant) -> Error {
         if error.code == Code::UnknownOutcome {
             error.code = match begun.elapsed() < self.context.shared.options.meta_deadline {
                 true => Code::SessionLost,
@@ -426,24 +457,16 @@ impl Client {
         unnamed: &mut Option<InodeId>,
         written: &[Written],
     ) -> Result<()> {
-        let begun = Instant::now();
         let inode = match *unnamed {
             Some(inode) => inode,
-            None => {
-                // The contents may be those of a private file. `Publish` sets the final mode.
-                let mode = NewMode::from(0o600);
-                let op = Op::CreateUnnamed { parent, mode };
-                let made = self.mutate(op).await;
-                let made = made.map_err(|error| self.unseen(error, begun))?;
-                *unnamed.insert(attr_of(made)?.inode)
-            }
+            None => *unnamed.insert(self.begin_upload(parent).await?.inode),
         };
         self.commit_invisible(inode, written, None).await
     }
 
     /// Commits ranges to a file that has no name yet, and then makes it at least `size` bytes long.
     #[inline(never)]
-    pub(in crate::client) fn commit_invisible<'a>(
+    pub(crate) fn commit_invisible<'a>(
         &'a self,
         inode: InodeId,
         written: &'a [Written],

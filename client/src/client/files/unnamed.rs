@@ -6,8 +6,9 @@ use quarry_common::ids::InodeId;
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Expectation, Op, SetAttr};
 
-/// The start of the name under which an unnamed file is deleted at feature level 1.
-pub(in crate::client) const RELEASED_PREFIX: &str = ".quarry-released-";
+/// The start of the names of deleted files that no user has deleted: the parts of uploads, and released unnamed files at
+/// feature level 1. They are neither listed nor restored.
+pub(crate) const RELEASED_PREFIX: &str = ".quarry-released-";
 
 impl Client {
     /// Deletes an unnamed file of this client's session, and frees its space. Does nothing if the file has got a name

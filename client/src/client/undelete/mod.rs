@@ -9,6 +9,7 @@ pub use purge::PurgeOptions;
 pub use walk::{DeletedEntry, UndeleteEvent};
 
 use crate::client::Client;
+use crate::client::files::unnamed::RELEASED_PREFIX;
 use crate::client::namespace::shown;
 use crate::context::attr_of;
 use crate::meta::{expect_reply, unexpected};
@@ -35,7 +36,7 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
     pub async fn removed(&self, path: &[u8]) -> Result<Vec<Removed>> {
         let dir = self.stat(path).await?.inode;
-        let removed = self.removed_from(dir).await;
+        let removed = self.restorable_in(dir).await;
         removed.map_err(|error| error.context(shown(path)))
     }
 
@@ -49,7 +50,7 @@ impl Client {
     }
 
     /// Lists the deleted versions of one name, oldest first, without listing the whole directory.
-    async fn removed_as(&self, dir: InodeId, name: &[u8]) -> Result<Vec<Removed>> {
+    pub(crate) async fn removed_as(&self, dir: InodeId, name: &[u8]) -> Result<Vec<Removed>> {
         let mut all: Vec<Removed> = Vec::new();
         loop {
             let after = all.last().map_or(Version(0), |last| last.at);
@@ -62,6 +63,13 @@ impl Client {
                 return Ok(all);
             }
         }
+    }
+
+    /// Lists what users have deleted from a directory.
+    async fn restorable_in(&self, dir: InodeId) -> Result<Vec<Removed>> {
+        let mut all = self.removed_from(dir).await?;
+        all.retain(|removed| !removed.name.starts_with(RELEASED_PREFIX.as_bytes()));
+        Ok(all)
     }
 
     async fn removed_from(&self, dir: InodeId) -> Result<Vec<Removed>> {
@@ -122,7 +130,7 @@ impl Client {
             emptied.push(removed.attr.inode);
         }
         while let Some(dir) = emptied.pop() {
-            let all = self.removed_from(dir).await?;
+            let all = self.restorable_in(dir).await?;
             let last_named = all.iter().map(|removed| removed.named_at).max();
             // Entries deleted before the last one was added were not part of the directory's final contents.
             let last: Vec<&Removed> = all

@@ -6,11 +6,12 @@ use crate::client::Client;
 use crate::client::namespace::{not_found, shown};
 use crate::file::source::BoxedSource;
 use crate::file::{Reader, SequentialReader};
+use crate::tree::resume::{REPEATED_LEN_MAX, ResumableUpload, SourceId};
 use crate::tree::{Throttled, Transfer};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::ids::FileOffset;
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::{Expectation, FileKind, Op, View};
+use quarry_common::wire::meta::{Attr, Expectation, FileKind, Op, View};
 use std::sync::Arc;
 
 impl Context {
@@ -20,23 +21,35 @@ impl Context {
             || !self.source.has_cluster_of(&self.client)
     }
 
-    /// Reads a file and writes it to the empty file `copy`.
+    /// Reads a file and writes it to the empty file `copy`. A large file is resumable, and the caller finishes its `upload`.
     ///
     /// # Errors
     /// `Changed` if the file was modified meanwhile, other than by an append.
-    pub(super) async fn copy_data(&self, file: &Planned, copy: InodeId) -> Result<()> {
+    pub(super) async fn copy_data<'a>(
+        &'a self,
+        file: &Planned,
+        copy: &Attr,
+        upload: &mut Option<ResumableUpload<'a>>,
+    ) -> Result<()> {
         let (inode, len) = (file.entry.attr.inode, file.entry.attr.size);
         let unchanged_since = file.entry.attr.data_version;
         let held = self.transfer.hold(len).await?;
         let reader = Reader::new(self.source.clone(), inode, format!("inode {inode}"))?;
-        let pieces = Throttled::new(
-            SequentialReader::new(Arc::new(reader), 0..len),
-            &self.transfer,
-        );
-        let copied = self
-            .client
-            .write_pieces(copy, 0, BoxedSource::new(pieces))
-            .await?;
+        let pieces_from = |offset| {
+            let pieces = SequentialReader::new(Arc::new(reader), offset..len);
+            BoxedSource::new(Throttled::new(pieces, &self.transfer))
+        };
+        let copied = if len > REPEATED_LEN_MAX {
+            let place = (file.entry.parent, &file.entry.name[..]);
+            let source = SourceId::remote(&self.source, inode, unchanged_since);
+            let started = ResumableUpload::start(&self.client, place, copy, source);
+            let upload = upload.insert(Box::pin(started).await?);
+            upload.write(pieces_from(upload.offset())).await?
+        } else {
+            self.client
+                .write_pieces(copy.inode, 0, pieces_from(0))
+                .await?
+        };
         drop(held);
         if self.source.view() != View::Live {
             return Ok(());

@@ -7,6 +7,7 @@ use crate::context::{attr_of, shard_of};
 use crate::tree::mismatch::Mismatch;
 use crate::tree::naming::{set_owner, set_xattrs};
 use crate::tree::path_of;
+use crate::tree::resume::ResumableUpload;
 use crate::tree::transfer::{is_silence, source_of};
 use crate::tree::xattrs::{Xattrs, is_acl, is_privileged, is_user};
 use quarry_common::error::{Code, Error, Result};
@@ -377,11 +378,14 @@ impl Context {
         let mut silence = None;
         for (file, copy) in files.iter_mut().zip(&mut copies) {
             let Ok(unnamed) = copy else { continue };
-            let inode = unnamed.inode;
+            let (inode, mut upload) = (unnamed.inode, None);
             *copy = match &silence {
                 Some(error) => Err(Error::clone(error)),
-                None => self.assemble_one(file, inode).await,
+                None => self.assemble_one(file, unnamed, &mut upload).await,
             };
+            if let Some(upload) = upload {
+                Box::pin(upload.finish(copy.as_ref().err())).await;
+            }
             match copy {
                 Err(error) if is_silence(error.code) => silence = Some(error.clone()),
                 // If this fails too, the end of the session releases the inode.
@@ -392,12 +396,17 @@ impl Context {
         copies
     }
 
-    async fn assemble_one(&self, file: &mut Planned, copy: InodeId) -> Result<Attr> {
-        let mut tries = 1;
+    async fn assemble_one<'a>(
+        &'a self,
+        file: &mut Planned,
+        unnamed: &Attr,
+        upload: &mut Option<ResumableUpload<'a>>,
+    ) -> Result<Attr> {
+        let (copy, mut tries) = (unnamed.inode, 1);
         loop {
             self.look_again(&mut file.entry.attr).await?;
             let filled = match file.moves_data {
-                true => Box::pin(self.copy_data(file, copy)).await,
+                true => Box::pin(self.copy_data(file, unnamed, upload)).await,
                 false => self.share_all(file, copy).await,
             };
             match filled {

@@ -10,6 +10,7 @@ use crate::tree::hard_links::{HardLinks, Turn};
 use crate::tree::local::create::check_replaceable;
 use crate::tree::local::names::lstat_if_exists;
 use crate::tree::local::{self, Mismatch, Names, NewFile, Saved, Stream};
+use crate::tree::resume::{REPEATED_LEN_MAX, SourceId, local_part};
 use crate::tree::transfer::{self, source_of};
 use crate::tree::{Copied, Transfer, path_of, xattrs};
 use quarry_common::byte_path;
@@ -95,6 +96,10 @@ impl Downloader<'_> {
                 **slot = Some(entry.local.clone());
             }
             self.transfer.copied(path_of(&entry.remote), &entry.local);
+        }
+        if !entry.is_in_new_directory {
+            // An interrupted download may have seen a larger file, or another of its hard links first.
+            local_part::remove(&entry.local);
         }
         mismatches.extend(unlinked);
         self.transfer.report_mismatches(&entry.local, mismatches)?;
@@ -215,10 +220,17 @@ impl Downloader<'_> {
         let (size, version) = reader.size_and_version().await?;
         // The times must belong to the contents.
         let is_good = || is_last || (version == attr.data_version && reader.is_all_of(version));
-        let mut sequence = SequentialReader::new(reader.clone(), 0..size);
         let mut read = 0;
         let written = async {
-            let mut file = NewFile::new(path).on(self.transfer.queue_for(size));
+            let mut file = if size > REPEATED_LEN_MAX {
+                let source = SourceId::remote(self.client, attr.inode, version);
+                Box::pin(NewFile::resume(path, source)).await?
+            } else {
+                NewFile::new(path).on(self.transfer.queue_for(size))
+            };
+            read = file.offset();
+            Progress::add(&progress.bytes, read);
+            let mut sequence = SequentialReader::new(reader.clone(), read..size);
             while is_good()
                 && let Some(piece) = sequence.next().await?
             {
@@ -240,7 +252,10 @@ impl Downloader<'_> {
             file.commit(self.saved(attr).await?, replace).await
         };
         let written = written.await;
-        if written.is_err() {
+        if let Err(error) = &written {
+            if error.code == Code::Stale || local::is_out_of_space(error) {
+                local_part::remove(path);
+            }
             progress.bytes.fetch_sub(read, Ordering::Relaxed);
         }
         let written = written?;

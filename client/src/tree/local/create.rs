@@ -1,6 +1,6 @@
 //! Creates directories, links and special files, and gives finished files their names.
 
-use super::new_file::temporary_beside;
+use super::temporary;
 use crate::tree::{Copied, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
@@ -153,7 +153,7 @@ fn create(path: &Path, replace: bool, make: impl Fn(&Path) -> io::Result<()>) ->
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && replace => {}
         made => return made,
     }
-    let temporary = temporary_beside(path);
+    let temporary = temporary::beside(path);
     make(&temporary)?;
     let renamed = std::fs::rename(&temporary, path);
     // The temporary name also remains if both names were links to one file.

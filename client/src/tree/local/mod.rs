@@ -9,6 +9,7 @@ pub(super) mod queue;
 mod read;
 mod stream;
 mod strict;
+pub(crate) mod temporary;
 
 pub use super::Copied;
 pub use super::mismatch::{Aspect, Mismatch};
@@ -20,8 +21,9 @@ pub use create::{
 };
 pub use metadata::{Saved, apply, permissions};
 pub use names::Names;
-pub use new_file::{Committed, NewFile, tidy, write_all};
+pub use new_file::{Committed, NewFile, write_all};
 pub use origin::{origin, origin_of_file};
 pub use read::{LocalFile, Opened};
 pub use stream::{Onto, Stream, onto};
 pub use strict::{finish, make_node, symlink};
+pub use temporary::tidy;

@@ -3,17 +3,17 @@
 use super::create::{parent_of, rename_no_replace};
 use super::metadata::{Saved, Selection, apply_to_file};
 use super::queue::{BlockingQueue, run_on};
+use super::temporary::{self, create_locked, has_name, journal_of};
 use crate::file::source::Piece;
 use crate::tree::local_error;
 use crate::tree::mismatch::Mismatch;
+use crate::tree::resume::SourceId;
+use crate::tree::resume::local_part::{self, Journal};
 use bytes::Bytes;
 use quarry_common::error::Result;
-use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::IntoRawFd;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// Bytes gathered for one write.
@@ -22,65 +22,6 @@ const WRITE_LEN: usize = 1 << 20;
 /// A file of at most this many bytes may be written by the caller's thread, because handing it to another takes longer.
 /// (Measured: 48,786 files restored in 5.7 s instead of 8.5.)
 const SHORT_LEN_MAX: usize = 256 << 10;
-
-/// The prefix of temporary names.
-const UNFINISHED: &str = ".quarry-";
-
-/// Returns a new temporary name in the directory of `target`. Its length does not depend on the target's name.
-pub(super) fn temporary_beside(target: &Path) -> PathBuf {
-    target.with_file_name(format!("{UNFINISHED}{:08x}.part", rand::random::<u32>()))
-}
-
-/// Whether `name` is a temporary name: of a file that is being written, or that a killed process left.
-pub fn is_unfinished(name: &[u8]) -> bool {
-    let rest = name.strip_prefix(UNFINISHED.as_bytes());
-    let number = rest.and_then(|rest| rest.strip_suffix(b".part"));
-    number.is_some_and(|number| number.len() == 8 && number.iter().all(u8::is_ascii_hexdigit))
-}
-
-/// Removes the temporary files that killed processes left in `folder`. Files that are still being written are locked
-/// and are skipped.
-///
-/// # Errors
-/// As readdir(3) and unlink(2).
-pub fn tidy(folder: &Path) -> io::Result<()> {
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        if !is_unfinished(entry.file_name().as_bytes()) {
-            continue;
-        }
-        // The entry may be of any kind.
-        let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let Ok(file) = rustix::fs::open(entry.path(), flags, Mode::empty()) else {
-            continue;
-        };
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-            match std::fs::remove_file(entry.path()) {
-                // It has its own name by now.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Creates a private file, and locks it for as long as it is open.
-fn create_locked(path: &Path) -> io::Result<File> {
-    loop {
-        let file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
-        // Where there are no locks [`tidy`] removes nothing.
-        let _ = flock(&file, FlockOperation::LockExclusive);
-        // Else it was removed before it was locked.
-        if path.symlink_metadata().is_ok() {
-            return Ok(file);
-        }
-    }
-}
 
 /// Closes a duplicate of a file's descriptor. Network file systems flush on close and report a lack of space only then.
 /// On a local disk this costs nothing, unlike an fsync(2) for each small file.
@@ -106,6 +47,8 @@ fn close_twin(file: &File) -> io::Result<()> {
 pub struct NewFile {
     target: PathBuf,
     temporary: PathBuf,
+    /// Present if a later download can resume this file. It is dropped before the file, whose lock protects it.
+    journal: Option<Journal>,
     /// Open from the first write until the file has its name.
     file: Option<File>,
     gathered: Vec<Bytes>,
@@ -133,10 +76,15 @@ pub struct Committed {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        if self.file.is_some() {
-            // Nothing more can be done about a file that cannot be removed either.
-            let _ = std::fs::remove_file(&self.temporary);
+        let Some(file) = &self.file else { return };
+        // Nothing more can be done about a file that cannot be removed.
+        if let Some(journal) = &self.journal {
+            if !journal.is_empty() || !has_name(file, &self.temporary) {
+                return;
+            }
+            let _ = std::fs::remove_file(journal_of(&self.temporary));
         }
+        let _ = std::fs::remove_file(&self.temporary);
     }
 }
 
@@ -144,8 +92,9 @@ impl NewFile {
     /// Prepares a file that will be named `target`. Nothing is created until the first write.
     pub fn new(target: &Path) -> NewFile {
         NewFile {
-            temporary: temporary_beside(target),
+            temporary: temporary::beside(target),
             target: target.to_path_buf(),
+            journal: None,
             file: None,
             gathered: Vec::new(),
             gathered_len: 0,
@@ -157,6 +106,42 @@ impl NewFile {
             mismatches: Vec::new(),
             close_twin,
         }
+    }
+
+    /// Like [`NewFile::new`], but starts with what an earlier download of `source` has left, and leaves its own data
+    /// for the next one if it is dropped.
+    pub(in crate::tree) async fn resume(target: &Path, source: SourceId) -> Result<NewFile> {
+        let opened = NewFile::new(target).blocking(move |new| {
+            match local_part::open(&new.target, source) {
+                Ok((file, journal)) => {
+                    new.temporary = local_part::path_for(&new.target);
+                    (new.file, new.journal) = (Some(file), Some(journal));
+                }
+                Err(error) => tracing::info!(%error, "cannot use the part of a download"),
+            }
+            Ok(())
+        });
+        let mut new = opened.await?;
+        if let Some(journal) = &mut new.journal {
+            journal.verify(&new.temporary).await;
+        }
+        new.blocking(NewFile::rewind).await
+    }
+
+    fn rewind(&mut self) -> io::Result<()> {
+        if let (Some(file), Some(journal)) = (&self.file, &mut self.journal) {
+            let offset = journal.rewind(file)?;
+            (self.at, self.gathered_at, self.written) = (offset, offset, offset);
+            if offset > 0 {
+                tracing::info!(offset, "resuming a download");
+            }
+        }
+        Ok(())
+    }
+
+    /// The offset of the next write.
+    pub(crate) fn offset(&self) -> u64 {
+        self.at
     }
 
     /// Writes a small file on the caller's thread instead of the blocking pool. Use this only if the caller has no
@@ -277,6 +262,9 @@ impl NewFile {
             rustix::fs::seek(&*file, rustix::fs::SeekFrom::Start(at))?;
         }
         write_all(file, &gathered)?;
+        if let Some(journal) = &mut self.journal {
+            journal.add(at, &gathered)?;
+        }
         if self.gathered_len > 0 {
             self.written = self.at;
         }
@@ -295,6 +283,15 @@ impl NewFile {
         // Write errors must show while the old file still exists, and a late flush would change the times.
         close_twin(file)?;
         self.mismatches = apply_to_file(file, saved, selection)?;
+        if let (Some(file), Some(_)) = (&self.file, &self.journal) {
+            if !has_name(file, &self.temporary) {
+                return Err(io::Error::other(
+                    "its temporary file was removed during the download",
+                ));
+            }
+            self.journal = None;
+            let _ = std::fs::remove_file(journal_of(&self.temporary));
+        }
         match replace {
             true => std::fs::rename(&self.temporary, &self.target)?,
             false => rename_no_replace(&self.temporary, &self.target)?,

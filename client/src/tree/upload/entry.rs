@@ -4,8 +4,10 @@ use super::attributes::{self, initial_mode, mtime_of};
 use crate::client::Client;
 use crate::client::files::publish::{PublishOptions, is_upload_retryable};
 use crate::context::commit::RETRIES_MAX;
+use crate::file::source::BoxedSource;
 use crate::tree::hard_links::{HardLinks, Turn};
 use crate::tree::local::{LocalFile, Mismatch, Opened};
+use crate::tree::resume::{REPEATED_LEN_MAX, ResumableUpload, SourceId};
 use crate::tree::throttle::Throttled;
 use crate::tree::xattrs::{self, is_acl, is_user};
 use crate::tree::{Copied, Transfer, local_error, path_of};
@@ -131,9 +133,16 @@ impl Uploader<'_> {
                 xattrs: first,
                 progress: None,
             };
-            let source = Throttled::new(&mut file, transfer);
-            let published = client.publish_at(entry.parent, &entry.name, source, &publish);
-            match published.await {
+            let published = if meta.len() > REPEATED_LEN_MAX {
+                let source = SourceId::local(&meta);
+                Box::pin(self.publish_resumably(entry, &mut file, source, &publish)).await
+            } else {
+                let source = Throttled::new(&mut file, transfer);
+                client
+                    .publish_at(entry.parent, &entry.name, source, &publish)
+                    .await
+            };
+            match published {
                 Ok(attr) => {
                     let finished = file.finish();
                     let applied = attributes::apply(client, attr, &meta, late, options.owners);
@@ -148,6 +157,33 @@ impl Uploader<'_> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    async fn publish_resumably(
+        &self,
+        entry: &Entry,
+        file: &mut LocalFile,
+        source: SourceId,
+        options: &PublishOptions,
+    ) -> Result<Attr> {
+        let (client, place) = (self.client, (entry.parent, &entry.name[..]));
+        let unnamed = client.begin_upload(entry.parent).await?;
+        let mut upload = Box::pin(ResumableUpload::start(client, place, &unnamed, source)).await?;
+        let published = async {
+            upload.skip(BoxedSource::new(&mut *file)).await?;
+            upload
+                .write(BoxedSource::new(Throttled::new(file, self.transfer)))
+                .await?;
+            client.publish_filled(place, unnamed.inode, options).await
+        };
+        let published = Box::pin(published).await;
+        upload.finish(published.as_ref().err()).await;
+        if let Err(error) = &published {
+            client
+                .abandon_upload(entry.parent, unnamed.inode, error)
+                .await;
+        }
+        published
     }
 
     /// Creates a symbolic link or special file. Returns `None` for a device that the user may not create.
