@@ -198,8 +198,7 @@ pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 /// to 2 %) and for compaction and deletion (down to 0.5 %), without which a full disk would stay full.
 pub const CLIENT_FREE_PERCENT: u8 = 5;
 
-/// The reserve in bytes on a disk of `total` bytes. A chunk is started only if all of it fits outside the
-/// reserve.
+/// The reserve in bytes on a disk of `total` bytes. A chunk grows only while its data fits outside the reserve.
 pub const fn kept_from_clients(total: u64) -> u64 {
     total / 1_000 * (CLIENT_FREE_PERCENT as u64 * 10)
 }

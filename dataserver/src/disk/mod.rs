@@ -57,7 +57,7 @@ use directory::volume::Volume;
 use format::entry::Entry;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, OpenNumber, PoolId};
-use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT};
+use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT, FRAME_LEN_MAX};
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Kind, Result};
@@ -190,7 +190,9 @@ impl Disk {
             Error::new(Code::Overloaded, text)
         })?;
         let claim = self.claim(ChunkName { pool, chunk })?;
-        self.0.shared.check_space(u64::from(capacity))?;
+        // The capacity is only an upper bound. The writer checks the space for each frame.
+        let first_frame = u64::from(capacity).min(FRAME_LEN_MAX as u64);
+        self.0.shared.check_space(first_frame)?;
         let shared = Arc::clone(&self.0.shared);
         ChunkWriter::start(shared, claim, capacity, Purpose::New, Some(room))
     }
@@ -277,7 +279,7 @@ impl Disk {
         self.0.shared.open_chunks.count()
     }
 
-    /// The disk's space. The trash counts as free.
+    /// The disk's space. The trash and preallocated space count as free.
     pub fn space(&self) -> Result<Space> {
         self.0.shared.space()
     }

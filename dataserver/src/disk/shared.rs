@@ -6,6 +6,7 @@ use super::damage::quarantine::Quarantine;
 use super::directory::data_file::Buffers;
 use super::directory::health::Health;
 use super::directory::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
+use super::directory::preallocation::Preallocated;
 use super::directory::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
 use super::format::chunk_format::Owner;
 use super::format::entry::Entry;
@@ -42,6 +43,7 @@ pub struct Shared {
     pub quarantine: Quarantine,
     pub missing: Missing,
     pub trash: Trash,
+    pub preallocated: Preallocated,
     pub buffers: Buffers,
     pub stopping: AtomicBool,
     /// The segment that is being written.
@@ -162,13 +164,18 @@ impl Shared {
         self.file_system().map(drop)
     }
 
-    /// The disk's space. The trash counts as free.
-    pub fn space(&self) -> Result<Space> {
+    /// The space of the file system, with `unused` bytes counted as free.
+    fn space_with(&self, unused: u64) -> Result<Space> {
         let space = self.file_system()?;
         Ok(Space {
-            free: (space.free + self.trash.len()).min(space.total),
+            free: (space.free + unused).min(space.total),
             ..space
         })
+    }
+
+    /// The disk's space. The trash and preallocated space count as free.
+    pub fn space(&self) -> Result<Space> {
+        self.space_with(self.trash.len() + self.preallocated.len())
     }
 
     /// Caps a free-space reserve, in per mille, at the reserve that applies to client writes.
@@ -176,28 +183,33 @@ impl Shared {
         permille.min(u16::from(self.free_percent) * 10)
     }
 
-    /// `DiskFull` if a client may not write `len` bytes more.
-    pub fn check_space(&self, len: u64) -> Result<()> {
-        self.check_free(u16::from(self.free_percent) * 10, len)
+    /// `DiskFull` if a client may not write `len` bytes more. Returns the space without the trash.
+    pub fn check_space(&self, len: u64) -> Result<Space> {
+        let permille = u16::from(self.free_percent) * 10;
+        self.check_free(permille, len, self.preallocated.len())
     }
 
     /// `DiskFull` if repair may not write `len` bytes more.
     pub fn check_repair_space(&self, len: u64) -> Result<()> {
-        self.check_free(self.reserve(REPAIR_FREE_PERMILLE), len)
+        self.check_free(self.reserve(REPAIR_FREE_PERMILLE), len, 0)
+            .map(drop)
     }
 
     /// `DiskFull` if compaction may not write `len` bytes more.
     pub fn check_collect_space(&self, len: u64) -> Result<()> {
-        self.check_free(self.reserve(COLLECT_FREE_PERMILLE), len)
+        self.check_free(self.reserve(COLLECT_FREE_PERMILLE), len, 0)
+            .map(drop)
     }
 
-    fn check_free(&self, permille: u16, len: u64) -> Result<()> {
-        let lacking = self.file_system()?.lacking(permille, len);
-        if lacking == 0 {
-            return Ok(());
+    fn check_free(&self, permille: u16, len: u64, unused: u64) -> Result<Space> {
+        let mut space = self.space_with(unused)?;
+        let lacking = space.lacking(permille, len);
+        if lacking > 0 {
+            self.trash.free(lacking)?;
+            space = self.space_with(unused)?;
         }
-        self.trash.free(lacking)?;
-        self.file_system()?.check(permille, len, &self.paths.root)
+        space.check(permille, len, &self.paths.root)?;
+        Ok(space)
     }
 
     /// Empties the trash until the free space is twice the reserve for client writes, or the trash is empty. Writes

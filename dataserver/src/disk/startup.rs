@@ -101,6 +101,7 @@ impl Disk {
             stopping: AtomicBool::new(false),
             active: Mutex::default(),
             retired: Default::default(),
+            preallocated: Default::default(),
             io_count: Default::default(),
             lock_file: lock,
         });

@@ -35,6 +35,10 @@ use tokio::sync::Semaphore;
 /// Limit on concurrent chunk writes. Each takes a thread and a few MiB.
 const WRITE_STREAMS_MAX: usize = 512;
 
+/// Beyond this many chunk writes, idle ones are closed. It is well below the slots of one disk, and below the pipelines
+/// of three members that may start at one server.
+const IDLE_STREAMS_MAX: usize = 96;
+
 /// Limit on concurrent chunk reads. Each holds two frames in memory.
 const READ_STREAMS_MAX: usize = 2 * BULK_STREAMS_MAX as usize;
 
@@ -136,6 +140,11 @@ impl Node {
             turns,
             options: Mutex::default(),
         }
+    }
+
+    /// Whether idle chunk writes should make way for others.
+    pub(crate) fn is_short_of_streams(&self) -> bool {
+        WRITE_STREAMS_MAX - self.write_streams.available_permits() > IDLE_STREAMS_MAX
     }
 
     /// The current options.

@@ -151,6 +151,14 @@ impl Core {
         !self.pending.is_empty()
     }
 
+    /// Whether the chunk has data, all of it is acknowledged, and no more is arriving.
+    pub(super) fn is_idle(&self) -> bool {
+        self.received > 0
+            && self.acknowledged == self.received
+            && self.expected.is_none()
+            && !self.is_waiting()
+    }
+
     /// Whether the hop accepts more frames. It accepts none after a seal or a failure.
     pub fn takes_frames(&self) -> bool {
         !self.over && !self.sealing

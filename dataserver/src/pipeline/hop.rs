@@ -107,6 +107,7 @@ struct Downstream {
 
 /// A hop that is ready to run.
 struct Hop {
+    is_head: bool,
     core: Core,
     disk: ChunkWriter,
     next: Option<Downstream>,
@@ -138,6 +139,7 @@ impl Hop {
         let created = node.turns.take(&admitted.disk, create).await;
         let disk = created.map_err(own)?;
         Ok(Hop {
+            is_head: matches!(caller, Caller::Client(_)),
             core: Core::new(place),
             disk,
             next,
@@ -145,7 +147,12 @@ impl Hop {
     }
 
     async fn run(self, node: &Node, turn: TransferTurn, reader: BulkReader, upstream: BulkWriter) {
-        let Hop { core, disk, next } = self;
+        let Hop {
+            is_head,
+            core,
+            disk,
+            next,
+        } = self;
         let (next_reader, next_writer) = match next {
             Some(next) => (
                 Some((next.reader, next.peer.clone())),
@@ -161,6 +168,7 @@ impl Hop {
         let (done_in, done) = mpsc::channel(FLUSHES_MAX as usize + 2);
         let owner = Owner {
             node,
+            is_head,
             core,
             upstream,
             next: next_writer,
@@ -320,6 +328,7 @@ async fn feed_disk(
 /// The loop that owns the state machine.
 struct Owner<'a> {
     node: &'a Node,
+    is_head: bool,
     core: Core,
     upstream: BulkWriter,
     next: Option<(BulkWriter, Peer)>,
@@ -392,6 +401,10 @@ impl Owner<'_> {
                     self.turn.release();
                     Vec::new()
                 }
+                () = tokio::time::sleep(PAUSED_AFTER), if self.should_make_way() => {
+                    let text = "closed an idle chunk, because many chunks are being written";
+                    self.core.handle_failure(Error::new(Code::Overloaded, text))
+                }
                 () = tokio::time::sleep(silence_max) => match self.next_broken {
                     true => self.give_up(Stalled::Next),
                     false => self.core.handle_silence(silence_max),
@@ -409,6 +422,12 @@ impl Owner<'_> {
                 return;
             }
         }
+    }
+
+    /// Whether the chunk holds slots that other writers need, only for data that may never come. Its writer continues
+    /// in a new chunk. The head decides, because it alone knows that the writer was sent its receipt.
+    fn should_make_way(&self) -> bool {
+        self.is_head && self.core.is_idle() && self.node.is_short_of_streams()
     }
 
     fn give_up(&mut self, stuck: Stalled) -> Vec<Action> {

@@ -367,3 +367,29 @@ async fn without_the_metaservers_writes_end_with_the_lease_and_reads_go_on() {
     cluster.meta.state.silent.store(false, Ordering::SeqCst);
     until(|| node.membership.check_lease().is_ok()).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_chunk_is_closed_at_its_flush_when_many_are_open() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client("anna");
+    let data = Bytes::from(pattern(1, 1_000));
+    let mut open = Vec::new();
+    for chunk in (1..=97).map(ChunkId) {
+        let mut writing = client.open(client.target(chunk)).await;
+        writing.data(&data).await.unwrap();
+        writing.point(false).await.unwrap();
+        cluster.check(&writing.receipt().await.unwrap());
+        open.push(writing);
+    }
+    // An earlier chunk may have made way for the last one.
+    let mut ends = tokio::task::JoinSet::new();
+    for (chunk, mut writing) in (1..).map(ChunkId).zip(open) {
+        ends.spawn(async move { (chunk, writing.receipt().await) });
+    }
+    let (chunk, end) = ends.join_next().await.unwrap().unwrap();
+    assert_code(end, Code::Overloaded);
+    for disk in [1, 2, 3].map(DiskId) {
+        let found = client.read(client.wanted(disk, chunk, 0, 1_000)).await;
+        assert!(found.unwrap() == data);
+    }
+}

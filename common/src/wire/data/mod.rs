@@ -42,7 +42,7 @@ pub struct WriteTarget {
 pub struct WriteChunk {
     /// Where, and by which right.
     pub target: WriteTarget,
-    /// The chunk will not be longer: what the disk preallocates.
+    /// An upper bound on the chunk's length.
     pub capacity: u32,
 }
 

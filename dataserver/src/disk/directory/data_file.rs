@@ -9,6 +9,7 @@ use quarry_common::{Code, Error, Result};
 use rustix::fs::OFlags;
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -138,18 +139,20 @@ impl DataFile {
         })
     }
 
-    /// Extends the file to `len` bytes, and preallocates them if the file system frees the unused part on truncation.
-    pub fn allocate(&self, len: u64, health: &Health) -> Result<()> {
+    /// Extends the file to the end of `range`, and allocates that if the file system frees the unused part on truncation.
+    pub fn allocate(&self, range: Range<u64>, health: &Health) -> Result<()> {
         use rustix::fs::{FallocateFlags, fallocate, fstatfs};
         use rustix::io::Errno;
         /// `BTRFS_SUPER_MAGIC`. Btrfs keeps a whole extent for as long as any part of it is in use.
         const BTRFS: u32 = 0x9123_683e;
         let _io = health.watchdog.begin();
         if fstatfs(&self.file).is_ok_and(|found| found.f_type as u32 == BTRFS) {
-            return self.set_len(len, health);
+            return self.set_len(range.end, health);
         }
-        match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-            Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+        let len = range.end - range.start;
+        match fallocate(&self.file, FallocateFlags::empty(), range.start, len) {
+            Ok(()) => Ok(()),
+            Err(Errno::OPNOTSUPP) => self.set_len(range.end, health),
             Err(error) => Err(health.write_error("allocate", &self.path, error.into())),
         }
     }

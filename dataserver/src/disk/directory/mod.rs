@@ -5,6 +5,7 @@ pub(super) mod data_file;
 pub(super) mod health;
 pub(super) mod identity;
 pub(super) mod new_directory;
+pub(super) mod preallocation;
 pub(super) mod space;
 pub(crate) mod volume;
 pub(super) mod watchdog;

@@ -15,6 +15,7 @@ mod recovery;
 mod replica;
 mod salvage;
 mod small;
+mod space;
 mod speed;
 mod stop;
 

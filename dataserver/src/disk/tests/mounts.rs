@@ -135,3 +135,35 @@ fn subvolumes_of_a_real_btrfs_count_its_space_once() {
     let totals: Vec<u64> = reports.iter().map(|report| report.total).collect();
     assert_eq!(totals, [whole.total / 3; 3]);
 }
+
+#[tokio::test]
+async fn only_data_counts_as_used_and_a_chunk_grows_until_the_reserve() {
+    const FLUSHED: usize = 2 << 20;
+    let host = Host::new();
+    host.run("mkdir small && mount -t tmpfs -o size=48m none small");
+    let path = host.path("small");
+    Disk::format(&path, IDENTITY).unwrap();
+    let disk = Disk::open(&path, CLUSTER, DiskOptions::default()).unwrap();
+    let (data, preallocated) = (bytes(1, 48 << 20), &disk.0.shared.preallocated);
+    let writer = disk.create_chunk(POOL, ChunkId(1), CHUNK_LEN_MAX).unwrap();
+    let before = disk.space().unwrap().free;
+    append(&writer, 0, data.slice(..FLUSHED)).await.unwrap();
+    writer
+        .flush(FLUSHED as u32, Crc::of(&data[..FLUSHED]))
+        .await
+        .unwrap();
+    assert!(preallocated.len() > 200_000);
+    let used = before.saturating_sub(disk.space().unwrap().free);
+    assert!(used < FLUSHED as u64 + 100_000, "{used}");
+
+    let rest = async {
+        append(&writer, FLUSHED, data.slice(FLUSHED..)).await?;
+        writer.flush(data.len() as u32, Crc::of(&data)).await
+    };
+    let error = rest.await.unwrap_err();
+    assert_eq!(error.code, Code::DiskFull);
+    assert!(error.text.contains("5 % are reserved"), "{error}");
+    settled(&disk).await;
+    assert_eq!(preallocated.len(), 0);
+    same(read(&disk, 1).unwrap(), &data[..FLUSHED]);
+}

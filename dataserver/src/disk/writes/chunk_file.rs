@@ -2,7 +2,8 @@
 
 use crate::disk::directory::data_file::{BUFFER_LEN, Buffer, Buffers, DataFile, is_aligned};
 use crate::disk::directory::health::Health;
-use crate::disk::format::chunk_format::{FlushRecord, Footer, Header, Owner};
+use crate::disk::directory::preallocation::Preallocation;
+use crate::disk::format::chunk_format::{FOOTER_LEN_MAX, FlushRecord, Footer, Header, Owner};
 use crate::disk::format::entry::Entry;
 use crate::disk::format::layout::{self, DATA_AT, SECTOR_LEN};
 use bytes::Bytes;
@@ -10,6 +11,10 @@ use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
+
+/// The zeros that follow the data of an open file. The first half lets a full disk seal it. The second is where recovery
+/// looks for a footer, and must find neither data nor the footer of an unfinished seal.
+const TAIL_LEN: u64 = 2 * FOOTER_LEN_MAX as u64;
 
 /// The length and checksums of a prefix of the chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,20 +99,23 @@ pub struct ChunkFile {
     durable: Option<Prefix>,
     flushes: u32,
     file_len: u64,
+    /// The length of the footer if the chunk reaches its capacity.
+    footer_len: u64,
+    preallocation: Preallocation,
 }
 
 impl ChunkFile {
-    /// Creates and preallocates the file, and writes its header. Nothing is durable yet.
+    /// Creates the file and writes its header. Nothing is durable yet.
     pub fn create(
         path: &Path,
         owner: Owner,
         capacity: u32,
+        preallocation: Preallocation,
         direct_io: bool,
         buffers: &Buffers,
         health: &Health,
     ) -> Result<ChunkFile> {
         let file = DataFile::create(path, direct_io, health)?;
-        // Preallocate the footer too, so that sealing a full chunk need not change the file's length.
         let footer_len = Footer {
             owner,
             len: capacity,
@@ -116,9 +124,7 @@ impl ChunkFile {
             blocks: vec![Crc(u32::MAX); (capacity as usize).div_ceil(BLOCK_LEN)],
         }
         .encode()
-        .len();
-        let file_len = layout::data_end(&[], capacity) + footer_len as u64;
-        file.allocate(file_len, health)?;
+        .len() as u64;
         let mut this = ChunkFile {
             file,
             owner,
@@ -128,7 +134,9 @@ impl ChunkFile {
             received: Prefix::default(),
             durable: None,
             flushes: 0,
-            file_len,
+            file_len: SECTOR_LEN as u64,
+            footer_len,
+            preallocation,
         };
         this.write_sector(0, &Header { owner, capacity }.encode(), health)?;
         this.buffer_at = DATA_AT;
@@ -156,10 +164,32 @@ impl ChunkFile {
             durable: Some(prefix),
             flushes: FLUSHES_MAX,
             file_len,
+            footer_len: 0,
+            preallocation: Preallocation::default(),
         })
     }
 
-    /// Receives the next bytes.
+    /// Allocates space for the next `len` bytes, and for more if the disk's `free` bytes allow it.
+    pub fn allocate(&mut self, len: u32, free: u64, health: &Health) -> Result<()> {
+        let received = self.received.len.saturating_add(len).min(self.capacity);
+        let data_end = |len| layout::data_end(&self.received.cuts, len);
+        // Sealing a full chunk then need not change the file's length.
+        let full_len = data_end(self.capacity) + self.footer_len;
+        let needed = full_len.min(data_end(received) + TAIL_LEN);
+        if needed > self.file_len {
+            let per_flush = received / (self.flushes + 1);
+            let ahead = self.preallocation.renew(per_flush.into(), free);
+            let end = full_len.min(needed + ahead - ahead % SECTOR_LEN as u64);
+            // The sectors of unused flush records stay holes.
+            self.file
+                .allocate(self.file_len.max(DATA_AT)..end, health)?;
+            self.file_len = end;
+        }
+        self.preallocation.shrink_to(self.file_len - needed);
+        Ok(())
+    }
+
+    /// Receives the next bytes, which have been [allocated](ChunkFile::allocate).
     ///
     /// Errors: `Malformed` if they exceed the capacity or the number of CRCs is wrong; IO errors.
     pub fn append(&mut self, pieces: &[Bytes], crcs: &[Crc], health: &Health) -> Result<()> {
@@ -264,6 +294,7 @@ impl ChunkFile {
 
     /// Frees the preallocated space beyond the written data.
     pub fn free_reserved(&mut self, health: &Health) -> Result<()> {
+        self.preallocation.shrink_to(0);
         self.file.set_len(self.buffer_at, health)
     }
 
@@ -288,6 +319,7 @@ impl ChunkFile {
         self.write_out(health)?;
         // Truncation loses no acknowledged data, because all flushes end before the footer. If a power cut persists
         // the new length without the footer, recovery uses the flush records.
+        self.preallocation.shrink_to(0);
         if self.file_len != self.buffer_at {
             self.file.set_len(self.buffer_at, health)?;
             self.file_len = self.buffer_at;

@@ -171,7 +171,7 @@ impl SegmentWriter {
         let len: u64 = new.map(|write| write.data.len() as u64).sum();
         let room = match len {
             0 => Ok(()),
-            len => self.shared.check_space(len),
+            len => self.shared.check_space(len).map(drop),
         };
         let mut admitted = Vec::with_capacity(batch.len());
         for write in batch {

@@ -203,20 +203,34 @@ impl Task {
             // An earlier attempt failed to remove its file.
             remove(&self.path())?;
         }
-        let file = ChunkFile::create(
+        let mut file = ChunkFile::create(
             &self.path(),
             owner,
             self.capacity,
+            shared.preallocated.share(),
             shared.direct_io,
             &shared.buffers,
             &shared.health,
         )?;
-        // The directory entry must be durable before the first acknowledgement. Syncing it now overlaps with
-        // receiving the first data.
-        if self.purpose == Purpose::New {
-            sync_directory(&shared.paths.folder(name.folder()), &shared.health)?;
+        match self.purpose {
+            // The directory entry must be durable before the first acknowledgement. Syncing it now overlaps with
+            // receiving the first data.
+            Purpose::New => sync_directory(&shared.paths.folder(name.folder()), &shared.health)?,
+            // The length of a copy is exact, and its data exists.
+            Purpose::Copy => file.allocate(self.capacity, 0, &shared.health)?,
         }
         Ok(file)
+    }
+
+    /// Writes one frame. A client's chunk claims its space only now.
+    fn append(&self, file: &mut ChunkFile, pieces: &[Bytes], crcs: &[Crc]) -> Result<()> {
+        let health = &self.shared.health;
+        if self.purpose == Purpose::New {
+            let len = pieces.iter().map(Bytes::len).sum::<usize>() as u32;
+            let space = self.shared.check_space(len.into())?;
+            file.allocate(len, space.free, health)?;
+        }
+        file.append(pieces, crcs, health)
     }
 
     /// Runs commands until the chunk is sealed, and returns the seal's reply channel. Returns `None` if the write
@@ -233,7 +247,7 @@ impl Task {
             match command {
                 Command::Append { pieces, crcs } => {
                     self.shared.note_io();
-                    if let Err(error) = usable.and_then(|()| file.append(&pieces, &crcs, health)) {
+                    if let Err(error) = usable.and_then(|()| self.append(file, &pieces, &crcs)) {
                         self.record(outcome, error);
                         return None;
                     }

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, OpenOptions, Options, PublishOptions, VolumeAccess};
 use quarry_common::Code;
+use quarry_common::limits::{CHUNK_LEN_MAX, kept_from_clients};
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
@@ -13,6 +14,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
 
@@ -126,13 +128,14 @@ async fn a_writer_waits_for_purges_and_open_files_keep_their_data() -> Result<()
         .client
         .open(b"/far/key", OpenOptions::reading())
         .await?;
-    for number in 1..=22 {
+    // More than the disk holds.
+    for number in 1..=28 {
         site.put("/far/key", number)
             .await
             .with_context(|| format!("put {number}"))?;
     }
     let kept = site.restorable("/far").await?;
-    ensure!((8..22).contains(&kept), "{kept} versions are left");
+    ensure!((8..28).contains(&kept), "{kept} versions are left");
     ensure!(open.read_at(0, 8 * MIB).await? == vec![99; 8 * MIB]);
     Ok(())
 }
@@ -149,12 +152,21 @@ async fn early_purges_follow_the_order_of_deletion_across_shards() -> Result<()>
     site.cluster.ok(["rm", "/far/key"])?;
     site.cluster.ok(["mkdir", "--shard", "0", "/far/key"])?;
     site.cluster.ok(["rm", "-r", "/far/key"])?;
-    for number in 1..=22 {
-        if site.restorable("/").await? > 0 {
-            site.put(&format!("/{number}"), number).await?;
+    // Stop just below the watermark, so that one purge is enough.
+    for number in 1.. {
+        let space = rustix::fs::statvfs(site.disk.path())?;
+        let watermark =
+            kept_from_clients(space.f_blocks * space.f_frsize) + u64::from(CHUNK_LEN_MAX);
+        if space.f_bavail * space.f_frsize + (MIB as u64) < watermark {
+            break;
         }
+        site.put(&format!("/{number}"), number).await?;
     }
-    ensure!(site.restorable("/").await? == 0, "nothing was purged");
+    let deadline = Instant::now() + Duration::from_secs(180);
+    while site.restorable("/").await? > 0 {
+        ensure!(Instant::now() < deadline, "nothing was purged");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     site.cluster.ok(["undelete", "/far/key"])?;
     let kind = site.client.stat(b"/far/key").await?.kind;
     ensure!(kind == FileKind::Directory, "an older version was restored");

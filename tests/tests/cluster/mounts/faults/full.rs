@@ -12,8 +12,8 @@ use std::path::Path;
 const DISK_LEN: u64 = 512 << 20;
 const FILE_LEN: u64 = 16 << 20;
 
-/// What statfs(2) may be off by: a chunk is refused unless there is room for the longest.
-const SLACK: u64 = (64 << 20) + 2 * FILE_LEN;
+/// What statfs(2) may be off by: the refused file, and the metadata on the same disk.
+const SLACK: u64 = 3 * FILE_LEN;
 
 fn free(path: &Path) -> Result<u64> {
     let space = rustix::fs::statvfs(path)?;
