@@ -52,6 +52,12 @@ impl Gateways {
         GatewayReply::Gateways(self.announced.keys().cloned().collect())
     }
 
+    /// How long a holder is known to have been silent. Its renewals before this term went to another leader.
+    fn silence(&self, holder: &(Uid, String), leads_for: Duration, now: Instant) -> Duration {
+        let renewed = self.renewed.get(holder);
+        renewed.map_or(leads_for, |at| now.duration_since(*at).min(leads_for))
+    }
+
     fn renew(&mut self, holder: (Uid, String), now: Instant) -> Result<()> {
         if self.prune_at.is_none_or(|at| now >= at) {
             self.renewed
@@ -116,12 +122,10 @@ impl ClusterService {
                 Ok(GatewayReply::Done)
             }
             GatewayOp::Idle(lease) => {
-                let renewed = self
+                let leads_for = self.health().listens_for(now);
+                let silent = self
                     .gateways()
-                    .renewed
-                    .get(&(lease.uid, lease.holder))
-                    .copied();
-                let silent = now.saturating_duration_since(renewed.unwrap_or(self.began_at));
+                    .silence(&(lease.uid, lease.holder), leads_for, now);
                 let idle = silent.min(self.clock.now().since(lease.acquired_at));
                 Ok(GatewayReply::Idle {
                     milliseconds: idle.as_millis() as u64,
@@ -190,5 +194,21 @@ impl ClusterService {
             secret: self.authority.secret("gateway signatures"),
         };
         Ok(key.derive(&codec::encode(&(name, user.uid, revoked, message))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_holder_is_not_silent_for_longer_than_the_leader_has_led() {
+        let (mut gateways, holder) = (Gateways::default(), (Uid(1), "writer".to_owned()));
+        let (start, secs) = (Instant::now(), Duration::from_secs);
+        let now = start + secs(600);
+        assert_eq!(gateways.silence(&holder, secs(2), now), secs(2));
+        gateways.renew(holder.clone(), start).unwrap();
+        assert_eq!(gateways.silence(&holder, secs(2), now), secs(2));
+        assert_eq!(gateways.silence(&holder, secs(900), now), secs(600));
     }
 }
