@@ -3,7 +3,7 @@
 
 use crate::limits::kept_from_clients;
 use crate::map::{DiskState, Pool};
-use crate::wire::meta::admin::{DiskStatus, PgCounts, ServerStatus, Status};
+use crate::wire::meta::admin::{DiskStatus, Liveness, PgCounts, ServerStatus, Status};
 
 /// The PGs of a pool that lack replicas on disks that are up. In an erasure pool, the fragments that a read needs count
 /// as one replica, and each further fragment as another.
@@ -67,6 +67,12 @@ pub fn is_replaced(server: &ServerStatus, disk: &DiskStatus) -> bool {
 /// Whether the disk has reported to this leader. Until then its capacity is zero.
 pub fn has_reported(disk: &DiskStatus) -> bool {
     disk.report.total > 0
+}
+
+/// Whether a new leader has yet to hear from a disk or to mark it down. Sums over the disks are incomplete until then.
+#[doc(hidden)]
+pub fn awaits_reports(status: &Status) -> bool {
+    disks(status).any(|(_, disk)| disk.serves == Liveness::Unknown)
 }
 
 /// Bytes in use on a disk.

@@ -173,7 +173,8 @@ function serversTile({ racks, status }) {
 function diskChip(disk) {
   const percent = fill(disk);
   const up = disk.state === "up";
-  const title = `Disk ${disk.disk}, ${disk.path}: ${disk.state}, ${bytes(disk.used)} of ${bytes(disk.total)} used`;
+  const usage = disk.total > 0 ? `${bytes(disk.used)} of ${bytes(disk.total)} used` : "no report";
+  const title = `Disk ${disk.disk}, ${disk.path}: ${disk.state}, ${usage}`;
   const selector = up ? `span.disk.${fillTone(percent)}` : `span.disk.unusual.${toneOf(disk.state)}`;
   return elWith(selector, { title, style: `--fill: ${serves(disk) ? percent : 0}%` }, up ? `${percent}%` : disk.state);
 }

@@ -87,6 +87,7 @@ function serverHeading(host, server) {
 function diskCells(disk) {
   const percent = fill(disk);
   const tone = disk.state === "up" || disk.state === "draining" ? fillTone(percent) : "neutral";
+  const reported = disk.total > 0;
   return [
     `Disk ${disk.disk}`,
     [
@@ -94,9 +95,9 @@ function diskCells(disk) {
       disk.out_in_ms !== null && el("p.remark", `Rebuild in ${duration(disk.out_in_ms / 1000)}`),
       disk.failed && el("p.remark", capitalized(disk.failed)),
     ],
-    el("div.gauge", bar(percent, tone, `Fill of disk ${disk.disk}`), el("span", `${percent}%`)),
-    `${bytes(disk.used)} of ${bytes(disk.total)}`,
-    count(disk.chunks),
+    reported ? el("div.gauge", bar(percent, tone, `Fill of disk ${disk.disk}`), el("span", `${percent}%`)) : NONE,
+    reported ? `${bytes(disk.used)} of ${bytes(disk.total)}` : NONE,
+    reported ? count(disk.chunks) : NONE,
     count(disk.groups),
     el("span.name.muted", disk.path),
   ];

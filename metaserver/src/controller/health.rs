@@ -1,6 +1,7 @@
 //! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
 mod planned;
+mod settling;
 mod speed;
 
 use self::planned::Planned;
@@ -70,6 +71,8 @@ pub struct Health {
     refused: BTreeMap<ServerId, (Instant, String)>,
     /// Whether any disk's liveness has changed since the last call of [`Health::advance`].
     changed: bool,
+    /// The time of the first change of liveness that the placement groups do not reflect yet.
+    unplaced_since: Option<Instant>,
     planned: Planned,
     speeds: Speeds,
 }
@@ -184,6 +187,7 @@ impl Health {
             gone: BTreeSet::new(),
             refused: BTreeMap::new(),
             changed: true,
+            unplaced_since: None,
             planned: Planned::default(),
             speeds: Speeds::default(),
         }
@@ -336,6 +340,7 @@ impl Health {
                 self.down_before.remove(&disk);
             }
             self.changed = true;
+            self.unplaced_since.get_or_insert(now);
         }
     }
 

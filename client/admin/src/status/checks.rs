@@ -6,7 +6,7 @@ use crate::health::{Condition, Dataserver, DiskFault, PgFault};
 use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::health::{
-    Shortfall, available, disks, is_out, is_replaced, lacks_replicas, used_percent,
+    Shortfall, available, awaits_reports, disks, is_out, is_replaced, lacks_replicas, used_percent,
 };
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use std::collections::BTreeSet;
@@ -143,14 +143,19 @@ fn check_pools(status: &Status, found: &mut Vec<Condition>) {
         let shortfall = Shortfall::of(pool, counts);
         report(PgFault::Unavailable, shortfall.unavailable);
         report(PgFault::LastReplica, shortfall.last_replica);
+        // A disk that has not reported is given no position, which does not mean that it is missing.
+        let (degraded, crowded) = match awaits_reports(status) {
+            true => (0, 0),
+            false => (counts.degraded, counts.crowded),
+        };
         // Otherwise the lack of disks explains them all.
-        if shortfall.reduced > counts.degraded {
+        if shortfall.reduced > degraded {
             report(PgFault::Reduced, shortfall.reduced);
         }
-        report(PgFault::TooFewDisks, counts.degraded);
+        report(PgFault::TooFewDisks, degraded);
         let hosts = count_hosts(status, pool, |disk| disk.state == DiskState::In);
         if hosts >= pool.redundancy.members() {
-            report(PgFault::Crowded, counts.crowded);
+            report(PgFault::Crowded, crowded);
         }
         if pool.redundancy.scheme().is_none() {
             found.extend(few_replicas(pool, hosts));

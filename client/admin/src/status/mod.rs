@@ -64,16 +64,14 @@ impl ClusterReport {
     }
 
     async fn fetch(client: &Client, is_polled: bool) -> Result<ClusterReport> {
-        let status = async {
-            match is_polled {
-                true => Box::pin(client.polled_status()).await,
-                false => client.status().await,
-            }
+        // The status comes first, because it waits until a new leader has the reports that the sections need too.
+        let report = match is_polled {
+            true => client.polled_status().await?,
+            false => client.status().await?,
         };
         let sections = async { Ok(Box::pin(sections::fetch_all(client)).await) };
-        let (sections, report, metaservers, versions, warnings, settings) = tokio::try_join!(
+        let (sections, metaservers, versions, warnings, settings) = tokio::try_join!(
             sections,
-            status,
             client.metaservers(),
             Box::pin(client.versions()),
             client.warnings(),

@@ -392,6 +392,7 @@ fn server_unknown_to_a_new_leader_is_not_a_problem() {
     let mut cluster = several(5);
     let report = &mut cluster.report;
     report.leads_for_ms = 400;
+    report.pools[0].2.degraded = 30;
     for server in &mut report.servers[1..] {
         (server.heard_ms_ago, server.serves) = (None, Liveness::Unknown);
         server.disks[0].serves = Liveness::Unknown;

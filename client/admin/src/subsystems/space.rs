@@ -8,6 +8,7 @@ use indicatif::HumanDuration;
 use quarry_client::Client;
 use quarry_common::Result;
 use quarry_common::wire::capacity::{Capacity, HostLoss, PoolCapacity, Raw};
+use quarry_common::wire::health::awaits_reports;
 use quarry_common::wire::meta::Status;
 use quarry_common::wire::meta::pools::{ANY_CLASS, Classes};
 use quarry_common::wire::meta::usage::Usage;
@@ -136,7 +137,10 @@ impl SpaceReport {
     }
 
     fn section(&self) -> Section {
-        let used = |raw: Raw| format!("{} of {} used", human(raw.used), human(raw.total));
+        let used = |raw: Raw| match raw.total {
+            0 => "no disk is reporting".to_owned(),
+            _ => format!("{} of {} used", human(raw.used), human(raw.total)),
+        };
         let mut disks = vec![used(self.capacity.raw)];
         for (class, raw) in self.by_class() {
             disks.push(format!("class {class}: {}", used(raw)));
@@ -148,6 +152,10 @@ impl SpaceReport {
 
         let (mut available, mut conditions) = (Vec::new(), Vec::new());
         for pool in &self.capacity.pools {
+            if awaits_reports(&self.status) {
+                available.push(format!("not known yet in pool '{}'", pool.name));
+                continue;
+            }
             available.push(format!("{} in pool '{}'", human(pool.available), pool.name));
             if pool.is_nearly_full()
                 && let Some(host) = pool.fullest_host.clone()

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod balance;
+pub mod clients;
 mod convert;
 mod dashboard;
 mod keys;
@@ -13,6 +14,7 @@ mod retirement;
 mod scrub;
 mod shards;
 mod split;
+mod status;
 mod upgrade;
 mod workers;
 
@@ -26,19 +28,10 @@ use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::join::{JoinOp, JoinReply};
 use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
-    AdminOp, MetaserverStatus, NewMetaserver, PgStatus, Settings, Status, User,
+    AdminOp, MetaserverStatus, NewMetaserver, PgStatus, Settings, User,
 };
 
 impl Client {
-    /// Returns a summary of the cluster's health.
-    ///
-    /// # Errors
-    /// Same as [`Client::admin`].
-    pub async fn status(&self) -> Result<Status> {
-        let reply = self.admin(AdminOp::Status).await?;
-        expect_reply!(reply, AdminReply::Status(status) => *status, "the status")
-    }
-
     /// Returns the cluster's current warnings, each with the action that resolves it.
     ///
     /// # Errors

@@ -47,8 +47,10 @@ impl<'a> Layout<'a> {
                     && rules.allows(disk.disk)
             })
         };
+        // A disk without a report would count as full, and so limit the others.
+        let reported = || accepting().filter(|(_, disk)| has_reported(disk));
         let mut tree: BTreeMap<&str, BTreeMap<&'a str, Vec<&'a DiskStatus>>> = BTreeMap::new();
-        for (server, disk) in accepting() {
+        for (server, disk) in reported() {
             let domain = match topology.servers.get(&server.server) {
                 Some(known) if rules.domain != Domain::Host => rules.domain.label(known),
                 _ => server.host.as_str(),
@@ -69,7 +71,7 @@ impl<'a> Layout<'a> {
         };
         if rules.may_crowd && layout.positions() < redundancy.members() {
             let singles =
-                accepting().map(|(server, disk)| vec![place((server.host.as_str(), vec![disk]))]);
+                reported().map(|(server, disk)| vec![place((server.host.as_str(), vec![disk]))]);
             layout.domains = singles.collect();
             layout.is_crowded = true;
         }

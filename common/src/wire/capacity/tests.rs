@@ -213,3 +213,12 @@ fn a_rebuild_stays_in_its_rack_and_competes_with_other_pools() {
         );
     }
 }
+
+#[test]
+fn a_disk_without_a_report_does_not_count_as_full() {
+    let mut cluster = Cluster::new(&[150, 150, 0]).pool(THREE, 0);
+    let disk = &mut cluster.status.servers[2].disks[0];
+    (disk.serves, disk.report.total) = (Liveness::Unknown, 0);
+    assert_eq!(cluster.first().available / GB, 100);
+    assert_eq!(cluster.first().host_loss, HostLoss::Unknown);
+}

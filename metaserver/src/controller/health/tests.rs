@@ -494,3 +494,23 @@ fn a_dataserver_in_maintenance_stays_in_and_does_not_hold_back_others() {
     leader.health.set_maintenance(BTreeMap::new());
     assert_eq!(leader.states(), [(DiskId(1), DiskState::Out)]);
 }
+
+#[test]
+fn the_view_settles_once_all_disks_have_reported_and_are_placed() {
+    let is_settling = |leader: &Leader| leader.health.is_settling(&leader.map, leader.now);
+    let mut leader = Leader::new(2);
+    leader.second([1]);
+    leader.health.handle_placed();
+    assert!(is_settling(&leader), "a disk is unknown");
+    leader.second([1, 2]);
+    assert!(is_settling(&leader), "it is not placed");
+    leader.health.handle_placed();
+    assert!(!is_settling(&leader));
+    leader
+        .health
+        .handle_goodbye(&leader.map, ServerId(2), leader.now);
+    leader.health.handle_placed();
+    assert!(is_settling(&leader), "that plan began before the change");
+    leader.now += Health::SETTLES_WITHIN;
+    assert!(!is_settling(&leader), "the wait is bounded");
+}

@@ -4,6 +4,7 @@ use super::ClusterService;
 use crate::serve::shards::{Call, SHORT_CALL};
 use quarry_common::Result;
 use quarry_common::wire::capacity::{Capacity, HostLoss, Raw};
+use quarry_common::wire::health::awaits_reports;
 use quarry_common::wire::meta::Status;
 use quarry_common::wire::meta::usage::Usage;
 use quarry_monitor::{Series, catalog};
@@ -26,6 +27,9 @@ impl ClusterService {
         usage: &Usage,
         out: &mut Series<'_>,
     ) -> Result<()> {
+        if awaits_reports(status) {
+            return Ok(());
+        }
         let capacity = Capacity::of(status, &self.map().topology, usage);
         if usage.unmeasured.is_empty() {
             for (kind, bytes) in capacity.kinds() {

@@ -41,6 +41,8 @@ pub(super) struct ClusterState {
     worker_reports: Mutex<workers::reports::Reports>,
     /// The summary of the map in the last status.
     map_summary: tokio::sync::Mutex<MapSummary>,
+    /// Held by the one request that polls whether the view has settled.
+    settling: tokio::sync::Mutex<()>,
     last_totals: shard_reports::LastTotals,
     archive: Mutex<recovery::archiver::Progress>,
 }

@@ -29,14 +29,18 @@ impl ClusterService {
         Ok(reports.zip(table.shards).map(status).collect())
     }
 
-    /// Adds the totals of the other shards to the status of shard 0.
-    pub(super) async fn add_other_totals(&self, status: &mut Status, scans: bool) -> Result<()> {
+    /// Adds the totals of the other shards to the status of shard 0. Returns false if one has never answered.
+    pub(super) async fn add_other_totals(&self, status: &mut Status, scans: bool) -> Result<bool> {
         let replies = self.ask_other_shards(Call::Totals { scans }, SHORT_CALL);
         let replies: Vec<(ShardId, Result<ShardTotals>)> = replies.await?;
         let mut last = lock(&self.state.last_totals.0);
+        let mut has_all = true;
         for (shard, reply) in replies {
-            let totals = last.entry(shard).or_default();
-            *totals = reply.unwrap_or(*totals);
+            last.extend(reply.ok().map(|totals| (shard, totals)));
+            let Some(totals) = last.get(&shard) else {
+                has_all = false;
+                continue;
+            };
             status.bytes = status.bytes.saturating_add(totals.bytes);
             status.files += totals.files;
             status.directories += totals.directories;
@@ -45,7 +49,7 @@ impl ClusterService {
             status.unreferenced_chunks += totals.unreferenced_chunks;
             status.doomed_chunks += totals.doomed_chunks;
         }
-        Ok(())
+        Ok(has_all)
     }
 
     /// The warnings of the other shards, and one for each shard that is silent or has not started.

@@ -1,32 +1,65 @@
 //! Answers status requests. Every `df` on a mount sends one, so a request visits neither all groups nor all sessions.
 
 use super::ClusterService;
-use crate::controller::MapSummary;
+use crate::controller::{Health, MapSummary};
 use quarry_common::Result;
 use quarry_common::wire::meta::admin::Status;
 use quarry_metaserver_state::read::usage::Totals;
 use quarry_metaserver_store::blocking;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// The interval at which a waiting request checks the view.
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 impl ClusterService {
     /// The status of the cluster. The caller has passed a read barrier.
     pub(super) async fn status(&self) -> Result<Status> {
-        self.cluster_status(true).await
+        self.settled_status(true).await
     }
 
     /// The status for those who poll it, from counters and memory alone. Its `orphans` is 0.
     pub(super) async fn status_without_scans(&self) -> Result<Status> {
-        self.cluster_status(false).await
+        self.settled_status(false).await
     }
 
-    async fn cluster_status(&self, scans: bool) -> Result<Status> {
+    /// Waits for the reports that are due. Clients of earlier releases would take a missing one for zero.
+    async fn settled_status(&self, scans: bool) -> Result<Status> {
+        // With one call to the other shards, this stays within the five seconds of a client's attempt.
+        let deadline = Instant::now() + Health::SETTLES_WITHIN;
+        loop {
+            let turn = self.state.settling.lock().await;
+            while self.is_settling() && Instant::now() < deadline {
+                self.check_leading()?;
+                tokio::time::sleep(POLL_EVERY).await;
+            }
+            drop(turn);
+            let (status, has_all_totals) = self.current_status(scans).await?;
+            // A deposed leader has forgotten the reports.
+            self.check_leading()?;
+            let now = Instant::now();
+            let awaits_shard = !has_all_totals && self.health().is_new(now);
+            if now >= deadline || !(awaits_shard || self.is_settling()) {
+                return Ok(status);
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Whether reports of disks, or the placement that follows from them, are due.
+    pub(super) fn is_settling(&self) -> bool {
+        let map = self.map();
+        self.health().is_settling(&map, Instant::now())
+    }
+
+    /// The status as far as it is known now, and whether its totals include every shard.
+    pub(super) async fn current_status(&self, scans: bool) -> Result<(Status, bool)> {
         // Concurrent requests wait here, and then find the work done.
         let mut summary = self.state.map_summary.lock().await;
         let totals = self.own_totals(scans).await?;
         let mut status = blocking(|| self.status_with(&mut summary, totals))?;
         drop(summary);
-        self.add_other_totals(&mut status, scans).await?;
-        Ok(status)
+        let has_all_totals = self.add_other_totals(&mut status, scans).await?;
+        Ok((status, has_all_totals))
     }
 
     fn status_with(&self, summary: &mut MapSummary, totals: Totals) -> Result<Status> {

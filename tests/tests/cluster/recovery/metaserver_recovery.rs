@@ -95,6 +95,27 @@ fn transfer_leader(cluster: &Processes, id: &str) -> Result<()> {
 }
 
 #[test]
+fn a_new_leader_shows_the_same_capacity() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut cluster = cluster(&scratch.path().join("cluster"), 3)?;
+    cluster.start_several(&ALL)?;
+    cluster.start("dataserver-1")?;
+    wait_until_all_vote(&cluster)?;
+    let total = || -> Result<Value> {
+        let shown: Value = serde_json::from_slice(&cluster.ok(["df", "--json"])?.stdout)?;
+        Ok(shown["total"].clone())
+    };
+    wait_until(&cluster, "registered", || Ok(total()? != 0))?;
+    let before = total()?;
+    for _ in 0..2 {
+        cluster.ok(["metaserver", "transfer-leader"])?;
+        let after = total()?;
+        ensure!(after == before, "{after}, was {before}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_shortened_log_is_rebuilt_once_enough_others_run_and_can_lead_again() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut cluster = cluster(&scratch.path().join("cluster"), 3)?;

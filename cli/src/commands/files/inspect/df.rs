@@ -10,6 +10,9 @@ use anyhow::Result;
 use clap::ArgAction;
 use quarry_admin::subsystems::space::SpaceReport;
 use quarry_client::Space;
+use quarry_common::note;
+use quarry_common::wire::capacity::Raw;
+use quarry_common::wire::health::awaits_reports;
 use quarry_common::wire::meta::FileKind;
 use serde_json::json;
 use std::ffi::OsString;
@@ -70,6 +73,9 @@ impl Df {
                 Some(report) => report.status.clone(),
                 None => client.status().await?,
             };
+if awaits_reports(&status) || Raw::of_cluster(&status).total == 0 {
+note!("quarry: df: warning: disks that are not reporting are left out: see 'quarry status'");
+}
             let map = client.map_for(&status).await?;
             let space = match &self.pool {
                 Some(wanted) => {

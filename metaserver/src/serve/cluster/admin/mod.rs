@@ -63,7 +63,10 @@ impl ClusterService {
                 .read_encryption(peer, op)
                 .await
                 .map(AdminReply::ReadEncryption),
-            AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(self.is_reclaiming())),
+            // Writers fail after a "no", and the leader cannot see a shortage on disks that have not reported.
+            AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
+                self.is_reclaiming() || self.is_settling(),
+            )),
             AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
@@ -116,6 +119,7 @@ impl ClusterService {
                 .map(AdminReply::Pools),
             AdminOp::CreatePool(new) => self.create_pool(peer, new).await.map(AdminReply::Pool),
             AdminOp::InDoubt
+            | AdminOp::Clients(_)
             | AdminOp::Fsck(_)
             | AdminOp::Settings
             | AdminOp::TransferLeader(_)

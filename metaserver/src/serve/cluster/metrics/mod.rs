@@ -21,8 +21,12 @@ pub(in crate::serve) async fn collect(
     samples: &mut Samples,
 ) -> Result<()> {
     let out = &mut samples.series();
-    let (status, usage) = tokio::try_join!(service.status_without_scans(), service.usage())?;
+    let ((status, has_all_totals), usage) =
+        tokio::try_join!(service.current_status(false), service.usage())?;
     status::collect(&status, out);
+    if has_all_totals {
+        status::collect_totals(&status, out);
+    }
     service.collect_capacity(&status, &usage, out)?;
     blocking(|| collect_stored(service, out))?;
 

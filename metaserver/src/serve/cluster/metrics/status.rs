@@ -6,17 +6,21 @@ use quarry_common::wire::meta::admin::{DiskStatus, Liveness, PgCounts, Status};
 use quarry_monitor::Series;
 use quarry_monitor::catalog::{self, Metric};
 
-/// Writes the metrics of the namespace, the dataservers, their disks and the pools.
-pub(super) fn collect(status: &Status, out: &mut Series<'_>) {
-    out.with("cluster_id", status.cluster)
-        .set(&catalog::CLUSTER_INFO, true);
-    out.set(&catalog::CLUSTER_MAP_EPOCH, status.epoch.0);
+/// Writes the sums over all shards.
+pub(super) fn collect_totals(status: &Status, out: &mut Series<'_>) {
     out.set(&catalog::CLUSTER_FILES, status.files);
     out.set(&catalog::CLUSTER_DIRECTORIES, status.directories);
     out.set(&catalog::CLUSTER_FILE_BYTES, status.bytes);
     out.set(&catalog::CLUSTER_SESSIONS, status.sessions);
     let garbage = status.unreferenced_chunks + status.doomed_chunks;
     out.set(&catalog::CLUSTER_GARBAGE_CHUNKS, garbage);
+}
+
+/// Writes the metrics of the dataservers, their disks and the pools.
+pub(super) fn collect(status: &Status, out: &mut Series<'_>) {
+    out.with("cluster_id", status.cluster)
+        .set(&catalog::CLUSTER_INFO, true);
+    out.set(&catalog::CLUSTER_MAP_EPOCH, status.epoch.0);
     out.set(&catalog::CLUSTER_REBUILD_HELD_BACK, status.none_goes_out);
     for server in &status.servers {
         let mut out = out.with("server", server.server);

@@ -56,6 +56,8 @@ pub async fn place(service: Arc<ShardService>) {
         let round = control(&service, &mut planner, &mut planned);
         if worker.step(round).await.is_none() {
             tokio::time::sleep(PAUSE).await;
+        } else if planned.is_some() {
+            service.health().handle_placed();
         }
     }
 }

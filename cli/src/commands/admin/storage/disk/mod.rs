@@ -15,7 +15,7 @@ use quarry_common::Code;
 use quarry_common::encryption::Encryption;
 use quarry_common::ids::DiskId;
 use quarry_common::map::DiskState;
-use quarry_common::wire::health::{disks, is_replaced, used, used_percent};
+use quarry_common::wire::health::{disks, has_reported, is_replaced, used, used_percent};
 use quarry_common::wire::meta::pools::Classes;
 use quarry_common::wire::meta::retirement::{Device, Retirements};
 use quarry_common::wire::meta::servers::ServerRole;
@@ -176,15 +176,19 @@ fn text(
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
     for (server, disk) in disks(status) {
         let (bytes, share) = (used(disk), used_percent(disk));
+        let reported = |text| match has_reported(disk) {
+            true => text,
+            false => "-".to_owned(),
+        };
         let mut row = vec![
             disk.disk.to_string(),
             state(server, disk),
             server.server.to_string(),
             server.host.clone(),
-            human(bytes),
-            human(disk.report.total),
-            format!("{share}%"),
-            grouped(disk.report.chunks),
+            reported(human(bytes)),
+            reported(human(disk.report.total)),
+            reported(format!("{share}%")),
+            reported(grouped(disk.report.chunks)),
             disk.groups.to_string(),
             escaped(disk.report.path.as_bytes()),
         ];
@@ -234,6 +238,7 @@ fn json(
             "state": state(server, disk),
             "returns_in_ms": disk.returns_in_ms,
             "failed": disk.report.failed,
+            "reported": has_reported(disk),
             "lost": disk.report.lost,
             "total": disk.report.total,
             "free": disk.report.free,
