@@ -29,7 +29,10 @@ const GROUPS: &[(&str, &str)] = &[
         "Check health",
         "status doctor dashboard what-if scrub fsck bench",
     ),
-    ("Users and security", "whoami user group cert keys server"),
+    (
+        "Users and security",
+        "whoami user group sessions cert keys server",
+    ),
     (
         "Manage storage",
         "disk pool pg balance convert shard locate",

@@ -165,7 +165,7 @@ impl Client {
             return Err(Error::new(Code::Invalid, text));
         }
         let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
-        let (lock, _) = WriterLock::acquire(&file, &name).await?;
+        let (lock, _) = WriterLock::acquire(self, &file, &name).await?;
         let parent = place.parent.inode;
         let unlink = Op::List {
             // The name may have been given to another volume, which is not locked.

@@ -83,7 +83,11 @@ fn exclusive_lock() -> Lock {
 
 impl WriterLock {
     /// Acquires the lock without waiting, and returns the file's attributes at that time.
-    async fn acquire(file: &Arc<SharedFile>, name: &str) -> Result<(WriterLock, Attr)> {
+    async fn acquire(
+        client: &Client,
+        file: &Arc<SharedFile>,
+        name: &str,
+    ) -> Result<(WriterLock, Attr)> {
         let lock = exclusive_lock();
         // The guard comes first, so that cancellation cannot leave the lock held.
         let guard = WriterLock {
@@ -94,9 +98,11 @@ impl WriterLock {
         match locked.map_err(|error| error.context(name))? {
             Some(attr) => Ok((guard, attr)),
             None => {
+                let holder = client.lock_holder(file.inode(), lock).await;
+                let holder = holder.map_or_else(String::new, |holder| format!(", {holder}"));
                 let text = format!(
-                    "{name}: the volume is in use: disconnect its writer first (the lock of a writer that has \
-                     crashed ends with its session lease)"
+                    "{name}: the volume is in use by another writer{holder}: disconnect that writer first, or \
+                     use 'quarry sessions evict' if it has crashed"
                 );
                 Err(Error::new(Code::Locked, text))
             }
@@ -173,11 +179,11 @@ impl Volume {
             };
             let opened = client.with_open_file(attr.inode, want).await;
             let (client, attr) = opened.map_err(|error| error.context(&name))?;
-            let file = SharedFile::new(client, attr.inode, name.clone())?;
+            let file = SharedFile::new(client.clone(), attr.inode, name.clone())?;
             let (lock, size) = match access {
                 VolumeAccess::Read => (None, attr.size),
                 VolumeAccess::Write => {
-                    let (lock, locked) = WriterLock::acquire(&file, &name).await?;
+                    let (lock, locked) = WriterLock::acquire(&client, &file, &name).await?;
                     if locked.links == 0 {
                         let text = format!("{name}: the volume has just been removed");
                         return Err(Error::new(Code::NotFound, text));

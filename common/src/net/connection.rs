@@ -9,6 +9,7 @@ use crate::net::SyncFuture;
 use crate::time::Nanos;
 use crate::version::Build;
 use crate::wire::Revision;
+use crate::wire::origin::Origin;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use std::fmt;
@@ -122,6 +123,7 @@ struct Inner {
     build: Build,
     clock_ahead_ms: Option<i64>,
     limits: Option<ProcessLimits>,
+    origin: Option<Origin>,
     peer_process: Option<ProcessNumber>,
     revision: Revision,
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
@@ -158,6 +160,7 @@ impl Connection {
                 credential,
                 clock_ahead_ms: hello.as_ref().map(ahead),
                 limits: hello.as_ref().map(|hello| hello.limits),
+                origin: hello.as_ref().and_then(|hello| hello.origin.clone()),
                 build: hello.map_or_else(Build::first_release, |hello| hello.build),
                 peer_process,
                 arriving: Mutex::default(),
@@ -200,6 +203,18 @@ impl Connection {
     /// The process number that the dialled peer announced. `None` on an incoming connection.
     pub fn peer_process(&self) -> Option<ProcessNumber> {
         self.inner.peer_process
+    }
+
+    /// The process that has dialled. `None` on an outgoing connection, and before release 0.4.0.
+    #[doc(hidden)]
+    pub fn peer_origin(&self) -> Option<&Origin> {
+        self.inner.origin.as_ref()
+    }
+
+    /// Whether this end has closed the connection, which the peer may not know yet.
+    #[doc(hidden)]
+    pub fn is_closed_locally(&self) -> bool {
+        self.inner.quic.close_reason() == Some(ConnectionError::LocallyClosed)
     }
 
     /// The protocol revision that the two ends negotiated.

@@ -8,6 +8,8 @@ pub mod data;
 #[doc(hidden)]
 pub mod health;
 pub mod meta;
+#[doc(hidden)]
+pub mod origin;
 mod revision;
 
 pub use revision::Revision;

@@ -14,13 +14,15 @@ pub enum Revision {
     V2,
     /// Release 0.3.0: further variants of the messages.
     V3,
+    /// Release 0.4.0: further variants of the messages.
+    V4,
 }
 
 impl Revision {
     /// The newest revision that this build speaks.
-    pub const LATEST: Revision = Revision::V3;
+    pub const LATEST: Revision = Revision::V4;
 
-    const NEWEST_FIRST: [Revision; 3] = [Revision::V3, Revision::V2, Revision::V1];
+    const NEWEST_FIRST: [Revision; 4] = [Revision::V4, Revision::V3, Revision::V2, Revision::V1];
 
     /// The ALPN protocol id of this revision.
     pub const fn alpn(self) -> &'static [u8] {
@@ -28,6 +30,7 @@ impl Revision {
             Revision::V1 => b"quarry/1",
             Revision::V2 => b"quarry/2",
             Revision::V3 => b"quarry/3",
+            Revision::V4 => b"quarry/4",
         }
     }
 
@@ -57,6 +60,7 @@ mod tests {
         assert_eq!(Revision::V2.alpn_offer(), [b"quarry/2", b"quarry/1"]);
         assert_eq!(Revision::from_alpn(b"quarry/2"), Some(Revision::V2));
         assert_eq!(Revision::from_alpn(b"quarry/3"), Some(Revision::V3));
+        assert_eq!(Revision::from_alpn(b"quarry/4"), Some(Revision::V4));
         assert_eq!(Revision::from_alpn(b"h3"), None);
     }
 }

@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::protocol::Export;
 use bytes::Bytes;
-use quarry_client::{Client, Volume, VolumeAccess, VolumeExtent, escaped};
+use quarry_client::{Client, Volume, VolumeAccess, VolumeExtent};
 use quarry_common::retry::Backoff;
 use quarry_common::token::OpenFileToken;
 use quarry_common::{Code, Error, Kind, Result};
@@ -145,18 +145,12 @@ impl Volumes {
         let (started, mut backoff) = (Instant::now(), ATTACH_BACKOFF);
         loop {
             match self.client.open_volume(path, VolumeAccess::Write).await {
-                Err(error) if error.code != Code::Locked => return Err(error),
-                Err(_) if started.elapsed() < self.attach_timeout => {
+                Err(error)
+                    if error.code == Code::Locked && started.elapsed() < self.attach_timeout =>
+                {
                     tokio::time::sleep(backoff.next_delay()).await;
                 }
-                Err(_) => {
-                    let text = format!(
-                        "{}: the volume has another writer: disconnect that one, or read a snapshot",
-                        escaped(path)
-                    );
-                    return Err(Error::new(Code::Locked, text));
-                }
-                Ok(volume) => return Ok(volume),
+                opened => return opened,
             }
         }
     }

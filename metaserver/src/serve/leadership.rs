@@ -14,9 +14,8 @@ use super::{
     ShardService, collect_garbage, expire_dead_clients, merge, run_maintenance, run_schedules,
 };
 use crate::config::ClusterSeed;
-use crate::session::Leases;
+use crate::session::{CACHE_DROPPED_AFTER, Leases};
 use quarry_common::ids::ServerId;
-use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::no_leader_because;
 use quarry_common::{Error, Result};
@@ -31,9 +30,6 @@ use tokio::sync::watch;
 
 /// The delay before a leader that could not start serving tries again.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
-
-/// The time that a client needs to drop its cache after its invalidation lease has expired.
-const DROPPED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Whether this metaserver is serving as the leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -124,9 +120,9 @@ fn spawn_tasks(service: &Arc<ShardService>, part: &Stop) {
 /// lease began at least `OPENRAFT_LEASE` before `elected_at`. If the previous leader was this metaserver before a
 /// restart, the last lease began before `began_at`.
 async fn outlast(service: Arc<ShardService>, elected_at: Instant) {
-    let until = (elected_at + INVALIDATION_LEASE - OPENRAFT_LEASE)
-        .max(service.began_at + INVALIDATION_LEASE);
-    tokio::time::sleep_until((until + DROPPED_WITHIN).into()).await;
+    let until = (elected_at + CACHE_DROPPED_AFTER - OPENRAFT_LEASE)
+        .max(service.began_at + CACHE_DROPPED_AFTER);
+    tokio::time::sleep_until(until.into()).await;
     service.invalidations.table().handle_last_leader_over();
 }
 
@@ -159,7 +155,7 @@ impl ShardService {
 
     fn end_leading(&self) {
         self.set_serving(false);
-        self.invalidations.table().end_all();
+        self.invalidations.table().handle_deposed(Instant::now());
         let now = Instant::now();
         *self.leases() = Leases::with_length(self.settings.session_lease, [], now);
         self.forget_locks();

@@ -119,7 +119,12 @@ impl<C: ClientConnection> ClientLiveness<C> {
         unknown.map(ask).collect()
     }
 
-    /// Stops tracking a client whose session has ended or that no longer holds locks.
+    /// Whether a session is tracked.
+    pub(crate) fn contains(&self, session: SessionId) -> bool {
+        self.0.contains_key(&session)
+    }
+
+    /// Stops tracking a client whose session has ended.
     pub fn handle_left(&mut self, session: SessionId) {
         self.0.remove(&session);
     }

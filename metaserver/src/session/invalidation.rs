@@ -2,11 +2,16 @@
 //!
 //! Each inode or name in a reply to a client with an invalidation stream becomes an *interest* of that client. The
 //! interest ends when the client acknowledges an invalidation for it: the client has then dropped the entry, and must
-//! read it again. A mutation is answered only after every interested client has acknowledged it or lost its stream. A
+//! read it again. A mutation is answered only after every interested client has acknowledged it or dropped its cache. A
 //! mutation also waits for invalidations of the same item that are still in flight.
+//!
+//! A client trusts its cache until it learns that its stream has ended, or its lease expires. The leader therefore first
+//! *revokes* a stream that it wants to end: mutations still wait for it, but its lease is no longer extended.
 
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
-use quarry_common::limits::{INVALIDATION_TIMEOUT, WATCHED_IN_ALL_MAX, WATCHED_MAX};
+use quarry_common::limits::{
+    INVALIDATION_LEASE, INVALIDATION_TIMEOUT, WATCHED_IN_ALL_MAX, WATCHED_MAX,
+};
 use quarry_common::wire::meta::{Changes, FileKind, Push, PushReply, Shown, Watched};
 use quarry_metaserver_state::engine::txn::{AppliedCommand, Touched};
 use quarry_metaserver_state::format::keys;
@@ -17,6 +22,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use xxhash_rust::xxh3::xxh3_64;
+
+/// This long after its last answered ping, a client's lease has expired and it has had time to drop its cache.
+pub(crate) const CACHE_DROPPED_AFTER: Duration =
+    INVALIDATION_LEASE.saturating_add(Duration::from_millis(100));
 
 /// The number of recent changes kept for reads in flight: 100 ms at the highest rate of change.
 const RECENT_MAX: usize = 1 << 14;
@@ -74,6 +83,8 @@ pub struct InvalidationTable {
     unacked_keys: BTreeMap<(Key, InvalidationStreamId), u32>,
     /// The number of interests of open streams.
     live: usize,
+    /// The number of interests that revoked streams had. They do not count against the budget.
+    revoked: usize,
     budget: Budget,
     /// The change counter. `recent` holds the keys of the latest changes.
     changed: u64,
@@ -83,13 +94,17 @@ pub struct InvalidationTable {
     /// `Some` while cache leases from the previous leader may be valid. This leader does not know the contents of those
     /// caches, so these guards delay the replies to all changes.
     of_last_leader: Option<Vec<AckGuard>>,
+    /// Until when clients may use the caches that this metaserver stopped tracking when it lost the leadership.
+    untracked_until: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct InvalidationStream {
     /// Wakes the task that writes to the stream.
     wake: Arc<Notify>,
+    /// The number of its interests, or the number that it had when it was revoked.
     interests: usize,
+    is_revoked: bool,
     /// When the client first sent a message after it last received a cacheable item.
     quiet_since: Option<Instant>,
     /// Whether the client has kept pinging for [`IDLE_AFTER`] since then.
@@ -137,6 +152,14 @@ impl InvalidationStream {
     }
 }
 
+/// A stream that has neither ended nor been revoked.
+fn served(
+    streams: &mut HashMap<InvalidationStreamId, InvalidationStream>,
+    id: InvalidationStreamId,
+) -> Option<&mut InvalidationStream> {
+    streams.get_mut(&id).filter(|stream| !stream.is_revoked)
+}
+
 /// Adds a changed item to a list of invalidations.
 fn note(changes: &mut Changes, touched: &Touched) {
     match touched {
@@ -157,6 +180,7 @@ impl InvalidationTable {
         let watch = InvalidationStream {
             wake,
             interests: 0,
+            is_revoked: false,
             quiet_since: None,
             is_idle: false,
             pong: None,
@@ -170,25 +194,48 @@ impl InvalidationTable {
         InvalidationStreamId(self.last)
     }
 
-    /// Ends a stream. Mutations stop waiting for its acknowledgements.
+    /// Stops serving a stream. Mutations wait for it until [`InvalidationTable::end`].
+    pub(crate) fn revoke(&mut self, watch: InvalidationStreamId) {
+        if let Some(stream) = served(&mut self.watches, watch) {
+            stream.is_revoked = true;
+            self.live -= stream.interests;
+            self.revoked += stream.interests;
+            stream.wake.notify_one();
+        }
+    }
+
+    /// Ends a stream whose client has dropped its cache. Mutations stop waiting for its acknowledgements.
     pub fn end(&mut self, watch: InvalidationStreamId) {
+        self.revoke(watch);
         if let Some(ended) = self.watches.remove(&watch) {
-            self.live -= ended.interests;
+            self.revoked -= ended.interests;
             // Most streams end with nothing in flight, and need no scan.
             if !(ended.out.is_empty() && ended.unacked.is_empty()) {
                 self.unacked_keys.retain(|(_, of), _| *of != watch);
             }
-            ended.wake.notify_one();
         }
         // Removing dead interests scans the whole set, so wait until they outnumber the live ones.
-        if self.interests.len() > 2 * self.live + RECENT_MAX {
+        if self.interests.len() > 2 * self.live + self.revoked + RECENT_MAX {
             let watches = &self.watches;
             self.interests
                 .retain(|(_, watch)| watches.contains_key(watch));
         }
     }
 
-    /// Ends all streams when this metaserver loses the leadership.
+    /// Ends all streams when this metaserver loses the leadership, and notes how long their leases may last.
+    pub(crate) fn handle_deposed(&mut self, now: Instant) {
+        if !self.watches.is_empty() || self.of_last_leader.is_some() {
+            self.untracked_until = Some(now + CACHE_DROPPED_AFTER);
+        }
+        self.end_all();
+    }
+
+    /// How much longer every reply to a change must wait after a loss of the leadership, if at all.
+    pub(crate) fn untracked_for(&self, now: Instant) -> Option<Duration> {
+        self.untracked_until?.checked_duration_since(now)
+    }
+
+    /// Ends all streams.
     pub fn end_all(&mut self) {
         for watch in take(&mut self.watches).into_values() {
             watch.wake.notify_one();
@@ -197,6 +244,7 @@ impl InvalidationTable {
         *self = InvalidationTable {
             last,
             changed,
+            untracked_until: self.untracked_until,
             ..InvalidationTable::default()
         };
     }
@@ -231,7 +279,7 @@ impl InvalidationTable {
         let all_known = since <= self.recent.len();
         let first = self.recent.len().saturating_sub(since);
         let fresh: HashSet<Key> = self.recent.range(first..).copied().collect();
-        let known = self.watches.get_mut(&watch)?;
+        let known = served(&mut self.watches, watch)?;
         if !shown.is_empty() {
             (known.quiet_since, known.is_idle) = (None, false);
         }
@@ -262,14 +310,14 @@ impl InvalidationTable {
             }
         }
         if known.interests > WATCHED_MAX {
-            self.end(watch);
+            self.revoke(watch);
         } else if self.live > self.budget.0 {
             self.evict();
         }
-        self.watches.contains_key(&watch).then_some(changes)
+        served(&mut self.watches, watch).map(|_| changes)
     }
 
-    /// Ends streams until the interests fit the budget with some headroom, so that the sort is rare. Idle clients go
+    /// Revokes streams until the interests fit the budget with some headroom, so that the sort is rare. Idle clients go
     /// first, and among equals those with the most interests.
     fn evict(&mut self) {
         let rank = |(id, stream): (&InvalidationStreamId, &InvalidationStream)| {
@@ -285,7 +333,7 @@ impl InvalidationTable {
             if self.live <= budget - headroom {
                 return;
             }
-            self.end(id);
+            self.revoke(id);
         }
     }
 
@@ -338,7 +386,7 @@ impl InvalidationTable {
                                 let Some(known) = self.watches.get_mut(&id) else {
                                     continue;
                                 };
-                                if was_live {
+                                if was_live && !known.is_revoked {
                                     known.interests -= 1;
                                     self.live -= 1;
                                 }
@@ -435,7 +483,7 @@ impl InvalidationTable {
 
     fn end_interest(&mut self, of: (Key, InvalidationStreamId)) {
         if self.interests.remove(&of)
-            && let Some(watch) = self.watches.get_mut(&of.1)
+            && let Some(watch) = served(&mut self.watches, of.1)
         {
             watch.interests -= 1;
             self.live -= 1;
@@ -444,7 +492,7 @@ impl InvalidationTable {
 
     /// The next message to send on a stream: `Some(None)` if there is none yet, and `None` if the stream has ended.
     pub fn next(&mut self, watch: InvalidationStreamId, now: Instant) -> Option<Option<Push>> {
-        let watch = self.watches.get_mut(&watch)?;
+        let watch = served(&mut self.watches, watch)?;
         if let Some(number) = watch.pong.take() {
             return Some(Some(Push::Pong(number)));
         }

@@ -38,6 +38,8 @@ struct Lease {
     certificate: Certificate,
     renewed_at: Instant,
     open: HashSet<InodeId>,
+    /// Whether `open` comes from the latest renewal.
+    is_reported: bool,
 }
 
 impl Leases {
@@ -132,6 +134,7 @@ impl Leases {
                 certificate,
                 renewed_at: now,
                 open: HashSet::new(),
+                is_reported: false,
             },
         );
     }
@@ -141,6 +144,13 @@ impl Leases {
     pub fn is_of(&self, session: SessionId, certificate: Certificate) -> bool {
         let lease = self.sessions.get(&session);
         lease.is_some_and(|lease| lease.certificate == certificate)
+    }
+
+    /// When a session's lease last began, and its open files if they are known.
+    pub(crate) fn report(&self, session: SessionId) -> Option<(Instant, Option<Vec<InodeId>>)> {
+        let lease = self.sessions.get(&session)?;
+        let open = || lease.open.iter().copied().collect();
+        Some((lease.renewed_at, lease.is_reported.then(open)))
     }
 
     /// The number of open sessions.
@@ -175,7 +185,8 @@ impl Leases {
         };
         lease.renewed_at = now;
         let others = self.open - lease.open.len();
-        if others + open.len() > OPEN_INODES_IN_ALL_MAX {
+        lease.is_reported = others + open.len() <= OPEN_INODES_IN_ALL_MAX;
+        if !lease.is_reported {
             let text = format!(
                 "the cluster has reached its limit of {OPEN_INODES_IN_ALL_MAX} open files: a \
                  file opened now may be deleted when its last name is removed; close some files"
@@ -286,6 +297,15 @@ mod tests {
             .handle_renewal(SessionId(1), vec![InodeId(7)], later)
             .unwrap();
         assert_eq!(leases.held(later), Some(HashSet::from([InodeId(7)])));
+    }
+
+    #[test]
+    fn open_files_are_unknown_until_the_first_renewal() {
+        let (session, now) = (SessionId(1), Instant::now());
+        let mut leases = Leases::new([(session, ONE)], now);
+        assert_eq!(leases.report(session), Some((now, None)));
+        leases.handle_renewal(session, vec![], now).unwrap();
+        assert_eq!(leases.report(session), Some((now, Some(vec![]))));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! Leases run on the leader's monotonic clock, and an expiry takes effect through a command.
 
 mod client_liveness;
+mod evicted_locks;
 mod invalidation;
 mod leases;
 mod lock_queues;
@@ -11,6 +12,8 @@ mod recalls;
 
 pub use crate::deprecated::session::*;
 pub use client_liveness::ClientLiveness;
+pub(crate) use evicted_locks::EvictedLocks;
+pub(crate) use invalidation::CACHE_DROPPED_AFTER;
 pub use invalidation::{InvalidationStreamId, InvalidationTable, InvalidationsAcked};
 pub use leases::Leases;
 pub use lock_queues::{LockQueueId, LockQueues, LockRequest};

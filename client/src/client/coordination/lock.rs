@@ -15,6 +15,7 @@ use quarry_common::task;
 use quarry_common::wire::meta::{
     Condition, Expected, Lock, LockWait, MetaBody, MetaReply, NewMode, Op, Outcome, Transaction,
 };
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -26,6 +27,12 @@ const RENEW_EVERY: Duration = Duration::from_secs(2);
 
 /// How long a cancelled wait tries to tell the leader, which also notices by itself after a few seconds.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
+
+/// A wait of this length logs a warning that names the holder.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+
+/// How long asking for the current holder may delay a warning or an error.
+const HOLDER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Options for [`Client::lock`].
 #[derive(Clone, Debug)]
@@ -51,7 +58,7 @@ impl Default for LockOptions {
 /// The state of a lock's lease, as its holder knows it.
 #[derive(Clone, Debug)]
 pub struct LockLease {
-    /// No other client can get a conflicting lock before this time, as long as this process lives.
+    /// No other client can get a conflicting lock before this time, unless this process dies or an admin evicts it.
     pub safe_until: Instant,
     /// Why the lock must be given up. If the cluster is only unreachable, this is set some time before `safe_until`.
     pub lost: Option<Error>,
@@ -173,7 +180,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// - `Locked` if another holder still has the lock after [`LockOptions::wait`].
+    /// - `Locked` if another holder still has the lock after [`LockOptions::wait`]. The text names its machine.
     /// - `AccessDenied` if the caller may neither read nor write the file, or may not create it.
     /// - `NotSupported` while the cluster is at feature level 1.
     pub async fn lock(&self, path: &[u8], options: LockOptions) -> Result<PathLock> {
@@ -258,6 +265,9 @@ impl Keeper {
     /// Returns the lock, its fencing number and the renewal from which its lease counts.
     async fn acquire(&self) -> Result<(Claim, u64, Renewal)> {
         let until = (self.options.wait).and_then(|wait| Instant::now().checked_add(wait));
+        // A short wait that fails names the holder in its error.
+        let is_long = self.options.wait.is_none_or(|wait| wait > WARN_AFTER * 2);
+        let mut warn_at = is_long.then(|| Instant::now() + WARN_AFTER);
         loop {
             let inode = self.open().await?;
             let sessions = self.client.context.shared.sessions_of(inode);
@@ -271,8 +281,13 @@ impl Keeper {
             match error.code {
                 Code::Locked if self.options.wait == Some(Duration::ZERO) => return Err(error),
                 Code::Locked => {
-                    if !self.wait_for_turn(claim, until).await? {
-                        return Err(error);
+                    let is_turn = tokio::select! {
+                        biased;
+                        is_turn = self.wait_for_turn(claim, until) => is_turn?,
+                        never = self.warn_once(&mut warn_at, inode, &error) => match never {},
+                    };
+                    if !is_turn {
+                        return Err(self.with_current_holder(inode, error).await);
                     }
                 }
                 // The file was replaced, or the session has ended.
@@ -285,6 +300,30 @@ impl Keeper {
                     return Err(error);
                 }
             }
+        }
+    }
+
+    /// Logs whom this client waits for at the time `at`, and clears that.
+    async fn warn_once(
+        &self,
+        at: &mut Option<Instant>,
+        inode: InodeId,
+        refusal: &Error,
+    ) -> Infallible {
+        if let Some(due) = *at {
+            tokio::time::sleep_until(due.into()).await;
+            let refusal = self.with_current_holder(inode, refusal.clone()).await;
+            tracing::warn!("waiting for {}: {refusal}", shown(&self.path));
+            *at = None;
+        }
+        std::future::pending().await
+    }
+
+    /// Updates a refusal, because the lock may have passed to an earlier waiter since.
+    async fn with_current_holder(&self, inode: InodeId, refusal: Error) -> Error {
+        match timeout(HOLDER_WITHIN, self.client.lock_holder(inode, self.lock)).await {
+            Ok(Some(holder)) => Error::new(Code::Locked, holder),
+            _ => refusal,
         }
     }
 
@@ -407,7 +446,7 @@ impl Keeper {
                 _ => sleep(RENEW_EVERY / 20).await,
             }
         }
-        let text = "the lock was lost because its session ended, for example after a long pause";
+        let text = "the lock was lost because its session ended, after an eviction or a long pause";
         Err(Error::new(Code::SessionLost, text))
     }
 

@@ -11,6 +11,7 @@ use crate::net::profile::{Link, LinkProfile};
 use crate::net::streams::hello::Hello;
 use crate::net::{SyncFuture, distance};
 use crate::wire::Revision;
+use crate::wire::origin::Origin;
 use quinn::crypto::rustls::QuicClientConfig;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -86,8 +87,12 @@ impl Endpoint {
         let credential = peer_of(&quic)?;
         let greets = negotiated_revision(&quic) >= Revision::V2;
         if greets {
+            let hello = Hello {
+                origin: Some(Origin::current(self.process())),
+                ..Hello::now()
+            };
             // A failure means that the server has closed the connection. Reading the welcome reports why.
-            let _closed = send_greeting(&quic, &Hello::now().encode()).await;
+            let _closed = send_greeting(&quic, &hello.encode()).await;
         }
         let mut welcome = quic.accept_uni().await.map_err(failed)?;
         let mut version = [0];

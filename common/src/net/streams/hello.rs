@@ -7,6 +7,7 @@ use crate::error::{Code, Error, Result};
 use crate::net::process_limits::ProcessLimits;
 use crate::time::Nanos;
 use crate::version::Build;
+use crate::wire::origin::Origin;
 use quinn::RecvStream;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,9 @@ pub(in crate::net) struct Hello {
     /// The sender's wall clock.
     pub(in crate::net) clock: Nanos,
     pub(in crate::net) limits: ProcessLimits,
+    /// A dialer appends this from release 0.4.0 on.
+    #[serde(skip)]
+    pub(in crate::net) origin: Option<Origin>,
 }
 
 impl Hello {
@@ -31,19 +35,24 @@ impl Hello {
             build: Build::current(),
             clock: Nanos::now(),
             limits: ProcessLimits::current(),
+            origin: None,
         }
     }
 
     pub(in crate::net) fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+        let mut bytes = codec::encode(self);
+        bytes.extend(self.origin.iter().flat_map(codec::encode));
+        bytes
     }
 
     fn decode(bytes: &[u8]) -> Result<Hello> {
-        let (hello, _newer) = codec::decode_prefix::<Hello>("the peer's version", bytes)?;
+        let (mut hello, rest) = codec::decode_prefix::<Hello>("the peer's version", bytes)?;
         let version = &hello.build.version;
         if version.len() > VERSION_LEN_MAX || !version.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(Error::malformed("the peer announced an invalid version"));
         }
+        let origin = codec::decode_prefix::<Origin>("the peer's origin", rest);
+        hello.origin = origin.ok().map(|(origin, _newer)| origin.printable());
         Ok(hello)
     }
 
@@ -73,6 +82,7 @@ mod tests {
                 socket_buffer_len: 7,
                 open_files_max: 8,
             },
+            origin: None,
         }
     }
 
@@ -82,6 +92,19 @@ mod tests {
         assert_eq!(hello("0.2.0").encode(), golden);
         let longer = [&golden[..], b"more"].concat();
         assert_eq!(Hello::decode(&longer), Ok(hello("0.2.0")));
+    }
+
+    #[test]
+    fn the_origin_follows_the_released_fields_and_is_made_printable() {
+        let golden = b"\x050.4.0\x01\x01\x06\x07\x08\x09\x03a\x1bb\x02cp\x2a";
+        let mut hello = Hello::decode(golden).unwrap();
+        let origin = hello.origin.as_mut().unwrap();
+        assert_eq!(
+            (&*origin.machine, &*origin.program, origin.pid),
+            ("a?b", "cp", 42)
+        );
+        origin.machine = "a\x1bb".to_owned();
+        assert_eq!(hello.encode(), golden);
     }
 
     #[test]

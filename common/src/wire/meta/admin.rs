@@ -114,6 +114,9 @@ pub enum AdminOp {
     /// Changes the record of a mirror in all shards. → `Done`
     #[doc(hidden)]
     ChangeMirror(Box<super::mirror::MirrorChange>),
+    /// A request about the clients of the receiving shard. → `Clients`
+    #[doc(hidden)]
+    Clients(super::clients::ClientsOp),
 }
 
 impl AdminOp {
@@ -171,6 +174,7 @@ impl AdminOp {
             | AdminOp::Join(_) => Revision::V2,
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
             AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
+            AdminOp::Clients(_) => Revision::V4,
             _ => Revision::V1,
         }
     }
@@ -257,6 +261,9 @@ pub enum AdminReply {
     /// To `Mirrors`.
     #[doc(hidden)]
     Mirrors(super::mirror::Mirrors),
+    /// To `Clients`.
+    #[doc(hidden)]
+    Clients(super::clients::ClientsReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -24,6 +24,8 @@ pub use namespace::{attr, files, key_listing, object, quota, transaction};
 #[doc(hidden)]
 pub use security::roles;
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
+#[doc(hidden)]
+pub use sessions::clients;
 pub use sessions::{delegation, gateway, lock, push};
 pub use sharding::{border, shards, txn};
 #[doc(hidden)]

@@ -31,6 +31,10 @@ impl ShardService {
         }
         match op {
             AdminOp::InDoubt => self.in_doubt().await.map(AdminReply::InDoubt),
+            AdminOp::Clients(op) => self
+                .clients_op(peer, act_as, op)
+                .await
+                .map(AdminReply::Clients),
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Settings => {
                 self.consensus.read_barrier().await?;

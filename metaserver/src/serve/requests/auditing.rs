@@ -8,6 +8,7 @@ use quarry_common::trace::{self, RateLimit};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::account::{AccountChange, AccountOp};
 use quarry_common::wire::meta::balance::BalanceOp;
+use quarry_common::wire::meta::clients::ClientsOp;
 use quarry_common::wire::meta::convert::ConvertOp;
 use quarry_common::wire::meta::fsck::FsckOp;
 use quarry_common::wire::meta::gateway::GatewayRefusal;
@@ -65,6 +66,9 @@ fn admin_change(op: &AdminOp) -> Option<(&'static str, String)> {
             ));
         }
         AdminOp::Account(AccountOp::Change { change, .. }) => ("accounts", change),
+        AdminOp::Clients(ClientsOp::Evict(session)) => {
+            return Some(("sessions", format!("Evict session {session}")));
+        }
         AdminOp::AddUser(_) | AdminOp::RenewUser(_) => ("accounts", op),
         AdminOp::Retirement(RetirementOp::List | RetirementOp::WhatIf { .. })
         | AdminOp::Balance(BalanceOp::Status)
@@ -149,7 +153,12 @@ impl ShardService {
 
     /// Records an admin's request before it runs, so that a crash cannot leave a change without a record.
     pub(super) async fn audit_admin(&self, peer: &Peer, op: &AdminOp) -> Option<Event> {
-        let (area, detail) = self.records_events().then(|| admin_change(op))??;
+        let (area, mut detail) = self.records_events().then(|| admin_change(op))??;
+        if let AdminOp::Clients(ClientsOp::Evict(session)) = op
+            && let Ok(machine) = self.machine_of(*session)
+        {
+            detail = format!("{detail} on {machine}");
+        }
         let admin = self
             .caller(peer, None, &[])
             .ok()

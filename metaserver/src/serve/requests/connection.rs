@@ -92,7 +92,11 @@ impl Router {
             StreamType::RaftSnapshot => {
                 Raft::serve_snapshot_of_group(name, send, receive, find).await
             }
-            StreamType::Push => push(&self.first, &self.peer, send, BulkReader::new(receive)).await,
+            StreamType::Push => {
+                self.first
+                    .push(&self.peer, send, BulkReader::new(receive))
+                    .await
+            }
             StreamType::ShardPush => {
                 let mut reader = BulkReader::new(receive);
                 let header = reader.read_message::<ShardId>("the shard of an invalidation stream");
@@ -104,7 +108,7 @@ impl Router {
                 let (service, peer) = self
                     .other(shard)
                     .ok_or_else(|| self.first.not_hosted(shard))?;
-                push(&service, &peer, send, reader).await
+                service.push(&peer, send, reader).await
             }
             StreamType::DataRequests
             | StreamType::WriteChunk
@@ -114,20 +118,6 @@ impl Router {
                 Err(Error::malformed("a metaserver does not serve data streams"))
             }
         }
-    }
-}
-
-/// A client drops its cache when this stream ends, including the permissions in it.
-async fn push(
-    service: &ShardService,
-    peer: &Peer,
-    send: SendStream,
-    reader: BulkReader,
-) -> Result<()> {
-    tokio::select! {
-        biased;
-        changed = service.rights_changed(peer) => changed,
-        ended = service.push(peer, send, reader) => ended,
     }
 }
 

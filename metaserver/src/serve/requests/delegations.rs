@@ -1,6 +1,7 @@
 //! Recalls delegations for the reads, snapshots and mutations that wait for them, and serves the holders' polls.
 
 use super::caller::Peer;
+use super::holders::Contact;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
 use quarry_common::ids::{InodeId, SessionId};
@@ -91,12 +92,10 @@ impl ShardService {
         let mut held = roots.iter().map(|root| (root, recalls.holder(*root)));
         let text = match held.find(|(_, holder)| holder.is_some()) {
             Some((root, Some(session))) => {
-                let record = callers::find(&*self.kv, session)?;
-                let user = record.map(|record| record.user).unwrap_or_default();
+                let machine = self.machine_of(session)?;
                 format!(
-                    "directory {root} has changes that a write-back mount of user '{user}' \
-                     (session {session}) has not committed yet: try again when that mount \
-                     responds or its session has expired"
+                    "directory {root} has changes that a write-back mount on {machine} has not \
+                     committed yet: try again when that mount responds or its session has expired"
                 )
             }
             _ => "a write-back mount had uncommitted changes there: try again".to_owned(),
@@ -113,10 +112,7 @@ impl ShardService {
 
     fn handle_holder(&self, peer: &Peer, session: SessionId) {
         peer.set_holder(session);
-        if self.leases().is_of(session, peer.certificate) {
-            // Like a lock, a delegation makes others wait, so the death of its holder should be noticed early.
-            self.handle_spoke(peer, session);
-        }
+        self.note_contact(peer, session, Contact::Holding);
     }
 
     /// Waits until one of a session's delegations is recalled.

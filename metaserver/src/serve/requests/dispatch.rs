@@ -4,6 +4,7 @@ use super::caller::Peer;
 use super::publishing::Mutation;
 use super::{auditing, locks, overload};
 use crate::serve::{ShardService, lookup};
+use crate::session::LockRequest;
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::Version;
@@ -140,6 +141,15 @@ impl ShardService {
                     _ => false,
                 };
                 let locked = locks::changes(session, &op);
+                let wanted = match op {
+                    Op::Lock { inode, lock, .. } => Some(LockRequest {
+                        session,
+                        inode,
+                        lock,
+                    }),
+                    _ => None,
+                };
+                let wanted = wanted.map(|wanted| (caller.clone(), wanted));
                 let mutation = Mutation {
                     share: (peer.client, overload::cost(len, op.change_count())),
                     seen: self.seen(request.seen)?,
@@ -154,7 +164,7 @@ impl ShardService {
                     // The first grant marks the pool as in use, which changes the map.
                     self.load_map()?;
                 }
-                let reply = reply?;
+                let reply = reply.map_err(|error| self.name_holder(peer, wanted, error))?;
                 self.handle_locks(peer, locked)?;
                 match reply {
                     Reply::Op(reply) => Ok(MetaReply::Done(self.complete(peer, reply)?)),

@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use crate::serve::ShardService;
-use crate::session::{InvalidationStreamId, InvalidationTable, Recalls};
+use crate::session::{CACHE_DROPPED_AFTER, InvalidationStreamId, InvalidationTable, Recalls};
 use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::sync::lock;
@@ -39,16 +39,12 @@ impl Listener for Invalidations {
     }
 }
 
-/// Ends an invalidation stream when it is dropped.
-struct Open<'a> {
-    invalidations: &'a Invalidations,
-    watch: InvalidationStreamId,
-}
-
-impl Drop for Open<'_> {
-    fn drop(&mut self) {
-        self.invalidations.table().end(self.watch);
-    }
+/// Why an invalidation stream has ended.
+enum Ending {
+    /// Reading or writing failed. Unless this metaserver has closed the connection, the client has left.
+    Broken(Error),
+    /// This metaserver has decided so, and the client may not know yet.
+    Revoked(Error),
 }
 
 fn ended(why: &str) -> Error {
@@ -59,43 +55,70 @@ fn ended(why: &str) -> Error {
 }
 
 impl ShardService {
-    /// Serves an invalidation stream until the client disconnects or times out, or this metaserver loses the
-    /// leadership. The stream covers the inodes and names in all later replies on the same connection.
+    /// Serves an invalidation stream until the client disconnects or times out, its rights change, or this metaserver
+    /// loses the leadership. The stream covers the inodes and names in all later replies on the same connection.
+    ///
+    /// Only a shutdown may cancel this. The stream then stays in the table until the leadership ends.
     pub(super) async fn push(
         &self,
         peer: &Peer,
         send: SendStream,
-        mut reader: BulkReader,
+        reader: BulkReader,
     ) -> Result<()> {
         self.caller(peer, None, &[])?;
         self.check_leading()?;
         let wake = Arc::new(Notify::new());
         let watch = self.invalidations.table().open(Arc::clone(&wake));
-        let _open = Open {
-            invalidations: &self.invalidations,
-            watch,
-        };
         peer.set_watch(watch);
+        let mut cached_until = Instant::now();
+        let ending = tokio::select! {
+            biased;
+            // The client's cache includes its permissions.
+            changed = self.rights_changed(peer) => {
+                Ending::Revoked(changed.err().unwrap_or_else(|| ended("the user's rights have changed")))
+            }
+            ending = self.run_stream(watch, &wake, (send, reader), &mut cached_until) => ending,
+        };
+        let error = match ending {
+            Ending::Broken(error) if !peer.connection.is_closed_locally() => error,
+            Ending::Broken(error) | Ending::Revoked(error) => {
+                self.invalidations.table().revoke(watch);
+                tokio::time::sleep_until(cached_until.into()).await;
+                error
+            }
+        };
+        self.invalidations.table().end(watch);
+        Err(error)
+    }
+
+    /// Sends invalidations and answers pings. Each ping advances `cached_until`.
+    async fn run_stream(
+        &self,
+        watch: InvalidationStreamId,
+        wake: &Notify,
+        (send, mut reader): (SendStream, BulkReader),
+        cached_until: &mut Instant,
+    ) -> Ending {
+        let revoked = |why| Ending::Revoked(ended(why));
         let mut writer = BulkWriter::new(send);
         let (asks, asked) = watch::channel(0);
         let asked = tokio::sync::Mutex::new(asked);
         let reading = async {
             loop {
                 let next = reader.read_message::<PushReply>("an invalidation stream message");
-                let next = tokio::time::timeout(INVALIDATION_TIMEOUT, next).await;
-                let next = next.map_err(|_| ended("the client timed out"))??;
-                let reply = next.ok_or_else(|| ended("the client disconnected"))?;
-                if let PushReply::Ping(number) = reply {
-                    asks.send_replace(number);
+                let reply = match tokio::time::timeout(INVALIDATION_TIMEOUT, next).await {
+                    Ok(Ok(Some(reply))) => reply,
+                    Ok(Ok(None)) => return Ending::Broken(ended("the client disconnected")),
+                    Ok(Err(error)) => return Ending::Broken(error),
+                    Err(_) => return revoked("the client timed out"),
+                };
+                let now = Instant::now();
+                if !self.invalidations.table().handle_reply(watch, reply, now) {
+                    return revoked("the client did not acknowledge an invalidation in time");
                 }
-                let goes_on = self
-                    .invalidations
-                    .table()
-                    .handle_reply(watch, reply, Instant::now());
-                if !goes_on {
-                    return Err::<(), _>(ended(
-                        "the client did not acknowledge an invalidation in time",
-                    ));
+                if let PushReply::Ping(number) = reply {
+                    *cached_until = now + CACHE_DROPPED_AFTER;
+                    asks.send_replace(number);
                 }
             }
         };
@@ -104,13 +127,14 @@ impl ShardService {
             loop {
                 let number = {
                     let mut asked = asked.lock().await;
-                    if asked.changed().await.is_err() {
-                        return Ok(());
-                    }
+                    // This cannot fail, because `asks` outlives it.
+                    asked.changed().await.ok();
                     *asked.borrow_and_update()
                 };
                 // A leader without a quorum must not extend a lease.
-                self.consensus.read_barrier().await?;
+                if let Err(error) = self.consensus.read_barrier().await {
+                    return Ending::Revoked(error);
+                }
                 self.invalidations.table().handle_alive(watch, number);
             }
         };
@@ -118,12 +142,14 @@ impl ShardService {
             loop {
                 let next = self.invalidations.table().next(watch, Instant::now());
                 match next {
-                    Some(Some(push)) => writer.write_message(&push).await?,
+                    Some(Some(push)) => {
+                        if let Err(error) = writer.write_message(&push).await {
+                            return Ending::Broken(error);
+                        }
+                    }
                     Some(None) => wake.notified().await,
                     None => {
-                        return Err::<(), _>(ended(
-                            "too many entries are cached, or the leader has changed",
-                        ));
+                        return revoked("too many entries are cached, or the leader has changed");
                     }
                 }
             }

@@ -5,8 +5,9 @@
 //! ([`quarry_metaserver_state::ops::lock`]).
 
 use super::caller::Peer;
+use super::holders::Contact;
 use crate::serve::ShardService;
-use crate::session::{ClientLiveness, LockQueueId, LockQueues, LockRequest};
+use crate::session::{ClientLiveness, EvictedLocks, LockQueueId, LockQueues, LockRequest};
 use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::net::{Connection, nobody_there};
@@ -18,7 +19,7 @@ use quarry_metaserver_raft::not_leader;
 use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_state::ops::lock::refused;
-use quarry_metaserver_state::sessions::locks::{blocker, has_any, held};
+use quarry_metaserver_state::sessions::locks::{blocker, held};
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
@@ -95,12 +96,18 @@ impl ShardService {
     /// request must already be registered with [`crate::session::InvalidationTable::begin`].
     ///
     /// # Errors
-    /// `Locked`.
+    /// `Locked`, also if an evicted client tries to reacquire its locks.
     pub(super) async fn check_lock(
         &self,
+        peer: &Peer,
         request: (SessionId, RequestNumber),
         op: &Op,
     ) -> Result<()> {
+        if let Op::List { ops, .. } = op
+            && lock(&self.handlers.evicted_locks).forbids(peer.certificate, ops)
+        {
+            return Err(Error::new(Code::Locked, "an admin has evicted this client"));
+        }
         let Op::Lock { inode, lock, waits } = op else {
             return Ok(());
         };
@@ -146,23 +153,10 @@ impl ShardService {
         for (line, fulfilled) in changes {
             if let Some(wanted) = fulfilled {
                 self.waiting().handle_left(&wanted);
-                self.handle_spoke(peer, wanted.session);
+                lock(&self.handlers.evicted_locks).handle_granted(peer.certificate, &wanted);
+                self.note_contact(peer, wanted.session, Contact::Holding);
             }
             self.call(line)?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn handle_spoke(&self, peer: &Peer, session: SessionId) {
-        let connection = peer.connection.clone();
-        self.client_liveness()
-            .handle_spoke(session, connection, Instant::now());
-    }
-
-    /// Tracks the liveness of a renewed session that holds locks. A new leader learns of lock holders this way.
-    pub(super) fn handle_renewed(&self, peer: &Peer, session: SessionId) -> Result<()> {
-        if has_any(&*self.kv, session)? {
-            self.handle_spoke(peer, session);
         }
         Ok(())
     }
@@ -178,16 +172,19 @@ impl ShardService {
     /// Drops the soft state of a session that has ended, and wakes the waiters for its locks.
     pub(in crate::serve) fn handle_ended(&self, session: SessionId) -> Result<()> {
         self.leases().handle_ended(session);
+        lock(&self.handlers.holders).remove(&session);
         self.client_liveness().handle_left(session);
         self.waiting().handle_ended(session);
         let lines = self.waiting().lines();
         lines.into_iter().try_for_each(|line| self.call(line))
     }
 
-    /// Discards the lock queues and the liveness records of clients.
+    /// Discards the lock queues and the records of clients.
     pub(in crate::serve) fn forget_locks(&self) {
         *self.waiting() = LockQueues::default();
         *self.client_liveness() = ClientLiveness::default();
+        lock(&self.handlers.holders).clear();
+        *lock(&self.handlers.evicted_locks) = EvictedLocks::default();
     }
 
     /// Waits up to [`LOCK_WAIT`] for a lock request's turn. This does not acquire the lock.
@@ -286,7 +283,8 @@ pub async fn expire_dead_clients(service: Arc<ShardService>) {
             };
             let now = Instant::now();
             let silent = service.client_liveness().silent(now);
-            if !silent.iter().any(|(still, _)| *still == session) {
+            // The session may have passed to a process with another address during the probe.
+            if !silent.contains(&(session, address)) {
                 service
                     .client_liveness()
                     .handle_refused(session, address, now);

@@ -6,10 +6,12 @@
 mod admin;
 mod auditing;
 pub(super) mod caller;
+mod clients;
 pub(super) mod connection;
 mod delegations;
 mod dispatch;
 mod fsck;
+mod holders;
 pub(super) mod invalidation;
 pub(super) mod locks;
 mod mutations;
@@ -22,12 +24,13 @@ mod sessions;
 mod staging;
 
 use super::ShardService;
-use crate::session::{ClientLiveness, LockQueues};
+use crate::session::{ClientLiveness, EvictedLocks, LockQueues};
 use quarry_common::fair_queue::Refusals;
 use quarry_common::identity::Authority;
-use quarry_common::ids::KeyNumber;
+use quarry_common::ids::{KeyNumber, SessionId};
 use quarry_common::net::Connection;
 use quarry_common::token::Key;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 /// The state of a shard that only its request handlers use.
@@ -36,6 +39,9 @@ pub(super) struct HandlerState {
     opening_key: Key,
     waiting: Mutex<LockQueues>,
     client_liveness: Mutex<ClientLiveness<Connection>>,
+    /// The connection of the client that holds each session.
+    holders: Mutex<HashMap<SessionId, Connection>>,
+    evicted_locks: Mutex<EvictedLocks>,
     recounts: fsck::Recounts,
     queues: overload::RequestQueues,
     staging: Mutex<staging::StagingBudget>,
@@ -52,6 +58,8 @@ impl HandlerState {
             },
             waiting: Mutex::default(),
             client_liveness: Mutex::default(),
+            holders: Mutex::default(),
+            evicted_locks: Mutex::default(),
             recounts: Default::default(),
             queues: Default::default(),
             staging: Mutex::default(),

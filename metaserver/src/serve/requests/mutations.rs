@@ -13,10 +13,11 @@ use quarry_metaserver_state::format::keys::SystemKey;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::read;
 use std::sync::Arc;
+use std::time::Instant;
 
 impl ShardService {
     /// Applies a mutation, and returns once every other client that cached the affected items has acknowledged their
-    /// invalidation or lost its stream. A process on any host that learns of the change from its author therefore sees
+    /// invalidation or dropped its cache. A process on any host that learns of the change from its author therefore sees
     /// it.
     pub(super) async fn mutate_and_invalidate(
         self: &Arc<Self>,
@@ -28,7 +29,7 @@ impl ShardService {
         let (request, watch) = ((mutation.session, mutation.number), peer.watch());
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
-        let reply = match self.check_lock(request, &mutation.op).await {
+        let reply = match self.check_lock(peer, request, &mutation.op).await {
             Ok(()) => self.mutate_anywhere(peer, mutation).await,
             Err(refused) => Err(refused),
         };
@@ -39,6 +40,10 @@ impl ShardService {
         if let Some(mut told) = told {
             let _timer = trace::phase(Phase::Invalidate);
             while told.changed().await.is_ok() {}
+        }
+        let untracked = self.invalidations.table().untracked_for(Instant::now());
+        if let Some(rest) = untracked.filter(|_| reply.is_ok()) {
+            tokio::time::sleep(rest).await;
         }
         let (mut shown, mut after) = (Vec::new(), Vec::new());
         if let (Some(op), Ok(Reply::Op(reply))) = (&op, &reply) {

@@ -70,7 +70,7 @@ impl ShardService {
     }
 
     /// Reads this shard's state, and signs what the reply grants.
-    fn read_state(
+    pub(super) fn read_state(
         &self,
         state: &dyn KvRead,
         peer: &Peer,

@@ -1,6 +1,7 @@
 //! Handles requests to open, renew and close sessions.
 
 use super::caller::Peer;
+use super::holders::Contact;
 use crate::serve::ShardService;
 use quarry_common::identity::Role;
 use quarry_common::ids::{SessionId, Version};
@@ -56,8 +57,9 @@ impl ShardService {
         }
         match reply? {
             Reply::Session(session) => {
-                let mut leases = self.leases();
-                leases.handle_opened(session, peer.certificate, Instant::now());
+                self.leases()
+                    .handle_opened(session, peer.certificate, Instant::now());
+                self.note_contact(peer, session, Contact::Renewal);
                 Ok(MetaReply::Session {
                     session,
                     lease_ms: self.settings.session_lease.as_millis() as u32,
@@ -83,6 +85,8 @@ impl ShardService {
             );
             return Err(Error::new(Code::TooBig, text));
         }
+        // Before any wait, so that the renewals of two processes count in the order of their arrival.
+        self.note_contact(peer, session, Contact::Renewal);
         // A partitioned leader must not confirm a lease, because its successor may already have ended the session.
         self.consensus.read_barrier().await?;
         self.check_session(peer, session)?;

@@ -138,6 +138,7 @@ fn is_for_any_shard(body: &MetaBody) -> bool {
                     | AdminOp::TransferLeader(_)
                     | AdminOp::Fsck(_)
                     | AdminOp::InDoubt
+                    | AdminOp::Clients(_)
             )
     )
 }

@@ -221,6 +221,9 @@ fn interests_are_bounded_and_end_with_their_stream() {
     let point = world.watches.point();
     let refused = world.watches.handle_shown(greedy, point, &things);
     assert_eq!(refused, None, "the client must drop its cache");
+    let told = world.run(None, 1, &[Touched::Inode(InodeId(7))]);
+    assert!(told.is_some(), "its lease has not expired");
+    world.watches.end(greedy);
     assert_eq!((world.watches.live, world.watches.interests.len()), (1, 1));
     let shown = world.watches.handle_shown(greedy, point, &things[..1]);
     assert_eq!(shown, None);
@@ -343,7 +346,8 @@ fn a_busy_client_takes_the_share_of_idle_clients_that_keep_their_streams() {
     let active = streams[4_999];
     world.show(active, &[inode(0)]);
     assert_eq!(cached_by_a_busy_client(&mut world, 200_000), 200_000);
-    let streams = &world.watches.watches;
+    let streams = &mut world.watches.watches;
+    streams.retain(|_, stream| !stream.is_revoked);
     assert!(streams.contains_key(&active));
     assert!(streams.len() > 2_950, "only {} are left", streams.len());
 }
@@ -362,5 +366,39 @@ fn a_busy_client_takes_the_share_of_clients_that_suspended_their_streams() {
 fn among_busy_clients_the_largest_cache_is_evicted() {
     let (mut world, _) = full_table();
     assert!(cached_by_a_busy_client(&mut world, 200_000) <= 100);
-    assert!(world.watches.watches.len() >= 4_999);
+    let streams = world.watches.watches.values();
+    assert!(streams.filter(|stream| !stream.is_revoked).count() >= 4_999);
+}
+
+#[test]
+fn an_evicted_cache_gets_no_lease_and_delays_mutations_until_its_stream_ends() {
+    let mut world = World::new();
+    world.watches.budget = Budget(3);
+    let [evicted, other] = [(); 2].map(|()| world.open());
+    world.show(evicted, &[inode(1), inode(2), inode(3)]);
+    let touched = |number| [Touched::Inode(InodeId(number))];
+    let before = world.run(None, 1, &touched(1)).unwrap();
+    world.show(evicted, &[inode(4)]);
+    world.show(other, &[inode(5)]);
+    world.watches.handle_alive(evicted, 1);
+    assert_eq!(world.watches.next(evicted, world.now), None);
+    let after = world.run(None, 2, &touched(2)).expect("it is still cached");
+    assert!(before.has_changed().is_ok());
+    assert!(world.run(None, 3, &touched(9)).is_none());
+    world.watches.end(evicted);
+    assert!(before.has_changed().is_err() && after.has_changed().is_err());
+    assert_eq!((world.watches.live, world.watches.revoked), (1, 0));
+}
+
+#[test]
+fn a_deposed_leader_delays_its_replies_until_its_cache_leases_expire() {
+    let World { mut watches, now } = World::new();
+    watches.handle_deposed(now);
+    assert_eq!(watches.untracked_for(now), None, "nothing was cached");
+    watches.open(Arc::default());
+    for _ in 0..2 {
+        watches.handle_deposed(now);
+        assert!(watches.untracked_for(now) > Some(INVALIDATION_LEASE));
+    }
+    assert_eq!(watches.untracked_for(now + INVALIDATION_TIMEOUT), None);
 }

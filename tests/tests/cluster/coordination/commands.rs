@@ -56,3 +56,8 @@ fn counters_are_files_that_add_atomically() -> Result<()> {
 fn a_command_runs_only_while_it_has_its_lock() -> Result<()> {
     run(include_str!("locks.sh"))
 }
+
+#[test]
+fn clients_are_listed_named_and_evicted() -> Result<()> {
+    run(include_str!("sessions.sh"))
+}

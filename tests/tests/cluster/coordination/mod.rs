@@ -6,3 +6,4 @@ mod failovers;
 mod history;
 mod library;
 mod linearizability;
+mod sessions;

@@ -1,7 +1,7 @@
 //! The audit log and the log of slow requests, on real servers.
 
 use anyhow::{Context, Result, ensure};
-use quarry_client::{Client, ClientFile};
+use quarry_client::{Client, ClientFile, LockOptions};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
 use quarry_tests::mounts::Mount;
@@ -257,4 +257,24 @@ mod long {
         ensure!(count(&log, "cut")? == 201 && count(&log, "full")? == 201);
         cluster.stop(server)
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_eviction_is_recorded_with_the_evicted_client() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut cluster = create(&dir.path().join("cluster"), dir.path(), 1)?;
+    cluster.start_several(&METASERVERS[..1])?;
+    cluster.wait_until_all_vote()?;
+    let client = Client::connect(ClientFile::load(&cluster.client_file())?).await?;
+    let _lock = client.lock(b"/l", LockOptions::default()).await?;
+    let all = client.list_clients().await?;
+    let own = all.iter().find(|one| one.locks().count() == 1);
+    let id = own.context("the holder is listed")?.id;
+    client.evict(id).await?;
+    let is_it = |line: &Value| {
+        line["op"] == "admin" && line["detail"].to_string().contains(&id.to_string())
+    };
+    wait_until("the eviction is recorded", || {
+        Ok(read(dir.path(), METASERVERS[0])?.iter().any(is_it))
+    })
 }

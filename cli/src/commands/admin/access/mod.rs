@@ -4,5 +4,6 @@ pub mod cert;
 pub mod group;
 pub mod keys;
 pub mod server;
+pub mod sessions;
 pub mod user;
 pub mod whoami;

@@ -7,10 +7,13 @@ use quarry_common::wire::meta::dashboard::{CLIENTS_MAX, ConnectedClient, Dashboa
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// A client states its own release, so the text is cut to this many characters.
 const VERSION_LEN_MAX: usize = 32;
+
+/// A short command may exit without closing its connection, which has timed out by this age.
+const LASTING_AFTER: Duration = Duration::from_secs(15);
 
 /// The connections, each with the time at which it was accepted.
 #[derive(Default)]
@@ -49,6 +52,16 @@ impl Clients {
         let id = table.last_id;
         table.open.insert(id, (Arc::clone(peer), Instant::now()));
         Some(Listed { clients: self, id })
+    }
+
+    /// The caching or lasting connections whose numbers are greater than `after`, in order.
+    pub(super) fn after(&self, after: u64) -> Vec<(u64, Arc<Peer>)> {
+        let table = self.table();
+        let later = table.open.range(after.saturating_add(1)..);
+        later
+            .filter(|(_, (peer, since))| peer.watch().is_some() || since.elapsed() >= LASTING_AFTER)
+            .map(|(id, (peer, _))| (*id, Arc::clone(peer)))
+            .collect()
     }
 
     /// The connections with the most requests, of one user or of all.

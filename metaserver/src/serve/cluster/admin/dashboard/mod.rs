@@ -115,4 +115,9 @@ impl ClusterService {
     pub(in crate::serve) fn list_client(&self, peer: &Arc<Peer>) -> Option<clients::Listed<'_>> {
         self.state.dashboard.clients.add(peer)
     }
+
+    /// The users' caching or lasting connections whose numbers are greater than `after`, in order.
+    pub(in crate::serve) fn clients_after(&self, after: u64) -> Vec<(u64, Arc<Peer>)> {
+        self.state.dashboard.clients.after(after)
+    }
 }
