@@ -98,8 +98,6 @@ pub use client::admin::clients::{ClientInfo, Eviction};
 pub use client::capacity::space::Space;
 pub use client::capacity::stored::StoredSize;
 pub use client::capacity::usage::Usage;
-#[doc(hidden)]
-pub use client::{connection::handover::SavedPart, writeback::handover::TreeAtRisk};
 pub use client::coordination::lock::{LockLease, LockOptions, PathLock};
 pub use client::files::locate::{Located, Place, ReplicaAt};
 pub use client::files::objects::{ObjectReader, ObjectWriter, StagedObject};
@@ -117,6 +115,8 @@ pub use client::namespace::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::writeback::{WritebackCache, WritebackProgress};
+#[doc(hidden)]
+pub use client::{connection::handover::SavedPart, writeback::handover::TreeAtRisk};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;

@@ -39,8 +39,10 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
     loop {
         until(cache, |phase| phase != Phase::Suspended).await;
         let peer = meta.leader();
+        // The leader stops waiting for this client once the stream is closed, so it outlives the caches.
+        let mut stream = None;
         let ended = tokio::select! {
-            ended = follow(&meta, &handler, &peer) => ended,
+            ended = follow(&meta, &handler, &peer, &mut stream) => ended,
             () = meta.leader_changed(&peer) => Ok(()),
             () = cache.unknown.notified() => Ok(()),
             () = suspension(cache) => continue,
@@ -55,6 +57,7 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
         if let Some(names) = names {
             handler.all_changed(names).await;
         }
+        drop(stream);
         tokio::select! {
             () = find_leader(&meta) => {}
             () = suspension(cache) => {}
@@ -154,6 +157,7 @@ async fn follow(
     meta: &MetaLink,
     handler: &Arc<dyn InvalidationHandler>,
     peer: &Peer,
+    kept: &mut Option<InvalidationStream>,
 ) -> Result<()> {
     let opened = async {
         let mut stream = meta.open_invalidation_stream(peer).await?;
@@ -169,10 +173,7 @@ async fn follow(
     let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
     let (stream, asked_at) =
         opened.map_err(|_| lost("timed out opening the invalidation stream"))??;
-    let InvalidationStream {
-        mut sink,
-        mut source,
-    } = stream;
+    let InvalidationStream { sink, source } = kept.insert(stream);
     meta.cache
         .entries_mut()
         .handle_opened(asked_at + INVALIDATION_LEASE);

@@ -163,6 +163,7 @@ impl Invalidator {
             Ok(Err(_)) | Err(_) => {
                 state.inodes.set_page_state(inode, PageState::Mixed);
                 state.invalidate_pages(inode).await;
+                state.refresh_later(inode);
             }
         }
     }
@@ -365,6 +366,12 @@ impl InvalidationHandler for Invalidator {
                 state.inodes.handle_written(change.inode, from, to);
             }
             state.invalidate_attrs(change.inode);
+            if state.inodes.pages(change.inode) == PageState::Mixed
+                && state.inodes.is_shared(change.inode)
+            {
+                // An append may have landed behind another client's.
+                state.refresh_later(change.inode);
+            }
             if state.dir_cache.handle_changed(change.inode) {
                 // The kernel notices by itself that the listing is stale, unless the process that
                 // changed the directory was killed before the reply.

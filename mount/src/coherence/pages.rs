@@ -16,10 +16,11 @@
 use crate::coherence::inodes::{ContentVersion, PageState};
 use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
-use crate::coherence::sizes::{RETRY_INTERVAL, Shrink};
+use crate::coherence::sizes::RETRY_INTERVAL;
 use crate::state::MountState;
 use quarry_common::error::Code;
 use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::Attr;
 use std::collections::{HashMap, HashSet};
@@ -29,6 +30,9 @@ use tokio::time::{sleep, timeout};
 
 /// How often open files are polled while there is no invalidation stream.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
+
+/// How soon a new stream is noticed. It covers an open file only once that was polled.
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The timeout for polling one file.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,17 +55,51 @@ impl MountState {
     /// The kernel ignores attributes that it requested before an invalidation, because they may be
     /// older, and requests them again.
     pub async fn revalidate_pages(&self, attr: &Attr) {
-        let (inode, contents) = (attr.inode, self.contents(attr));
-        let fits = match self.inodes.pages(inode) {
-            PageState::None => self.inodes.has_seen_only(inode, contents.version),
-            pages => pages == PageState::Of(contents),
-        };
-        if !fits {
-            // If a slow read holds the pages, they are invalidated after it, and the next
-            // revalidation does the rest.
-            let refreshing = Box::pin(self.refresh_pages(attr));
-            timeout(PAGES_TIMEOUT, refreshing).await.ok();
+        self.revalidate_within(attr, PAGES_TIMEOUT).await;
+    }
+
+    /// Like [`MountState::revalidate_pages`]. If a slow read holds the pages for longer than
+    /// `limit`, the rest follows in the background.
+    pub async fn revalidate_within(&self, attr: &Attr, limit: Duration) {
+        if !self.pages_match(attr)
+            && timeout(limit, Box::pin(self.refresh_pages(attr)))
+                .await
+                .is_err()
+        {
+            self.refresh_later(attr.inode);
         }
+    }
+
+    fn pages_match(&self, attr: &Attr) -> bool {
+        match self.inodes.pages(attr.inode) {
+            PageState::None => self.inodes.has_seen_only(attr.inode, attr.data_version),
+            pages => pages == PageState::Of(self.contents(attr)),
+        }
+    }
+
+    /// Brings an open file's pages and size up to date in the background. splice(2) and page faults
+    /// would not ask for its attributes.
+    pub fn refresh_later(&self, inode: InodeId) {
+        let is_running = lock(&self.refreshing).insert(inode, true).is_some();
+        let Some(state) = self.itself.upgrade().filter(|_| !is_running) else {
+            return;
+        };
+        task::spawn(async move {
+            let take_request = || {
+                let mut refreshing = lock(&state.refreshing);
+                let is_wanted = refreshing.remove(&inode) == Some(true);
+                refreshing.extend(is_wanted.then_some((inode, false)));
+                is_wanted
+            };
+            while take_request() {
+                if let Some(file) = state.client.shared_if_open(inode)
+                    && let Ok(attr) = file.attr_placed().await
+                    && !state.pages_match(&attr)
+                {
+                    state.refresh_pages(&attr).await;
+                }
+            }
+        });
     }
 
     /// Invalidates a file's pages, waiting for reads in flight, and sets its cached size. Later
@@ -77,7 +115,7 @@ impl MountState {
             let file = self.client.shared_if_open(inode);
             let mut state = PageState::Of(contents);
             if let Some(file) = file.as_ref().filter(|_| self.size_bound(inode) > size)
-                && let Ok(Shrink::Ignored) | Err(_) = self.shrink(file, u64::MAX).await
+                && !self.shrink_to_current(file).await
             {
                 // The next revalidation or short read tries again.
                 state = PageState::Mixed;
@@ -164,11 +202,16 @@ impl MountState {
 pub async fn poll_open_files(state: Arc<MountState>) {
     // For each shard, the stream under which all of its open files were polled.
     let mut polled_under: HashMap<ShardId, u64> = HashMap::new();
+    let (mut polled_at, mut known) = (Instant::now(), HashMap::new());
     loop {
-        sleep(POLL_INTERVAL).await;
+        sleep(STREAM_CHECK_INTERVAL).await;
         let streams: HashMap<ShardId, Option<u64>> = (state.client.metadata_caches())
             .map(|cache| (cache.shard(), cache.stream_id(Instant::now())))
             .collect();
+        if streams == known && polled_at.elapsed() < POLL_INTERVAL {
+            continue;
+        }
+        (polled_at, known) = (Instant::now(), streams.clone());
         let mut due: HashSet<ShardId> = streams.keys().copied().collect();
         due.retain(|shard| {
             streams[shard].is_none_or(|stream| polled_under.get(shard) != Some(&stream))

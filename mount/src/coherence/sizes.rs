@@ -38,8 +38,14 @@ const WRITE_DELAY_MAX: Duration = Duration::from_millis(5);
 /// The attempts to lower the size for a read of one page, and for readahead, which the kernel repeats page by page.
 const ATTEMPTS_MAX: (u32, u32) = (40, 3);
 
+/// The attempts to lower the size after an invalidation.
+const REFRESH_ATTEMPTS_MAX: u32 = 20;
+
+/// How long a call that depends on the kernel's size waits for the reads in flight, which keep it from changing.
+pub const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The result of lowering the kernel's size of a file to the current one.
-pub enum Shrink {
+enum Shrink {
     /// The size stays low enough while the limit is held.
     Done(Option<Resize>),
     /// The file is longer than the caller assumed.
@@ -59,7 +65,7 @@ impl MountState {
     }
 
     /// Lowers the kernel's size of a file to the current one, if that is at most `at_most`.
-    pub async fn shrink(&self, file: &Arc<SharedFile>, at_most: u64) -> Result<Shrink> {
+    async fn shrink(&self, file: &Arc<SharedFile>, at_most: u64) -> Result<Shrink> {
         let inode = file.inode();
         // Files share turns, so an outage is waited for first.
         file.attr_placed().await?;
@@ -84,6 +90,30 @@ impl MountState {
                 Shrink::Unavailable
             }
         })
+    }
+
+    /// Like [`MountState::shrink`], with several attempts. Returns false if a later one may succeed.
+    pub async fn shrink_to_current(&self, file: &Arc<SharedFile>) -> bool {
+        for _ in 0..REFRESH_ATTEMPTS_MAX {
+            match self.shrink(file, u64::MAX).await {
+                // A local truncation may be waiting for the other client, which waits for this.
+                Ok(Shrink::Ignored) if self.busy_dirs.contains(file.inode()) => break,
+                Ok(Shrink::Ignored) => sleep(RETRY_INTERVAL).await,
+                done => return done.is_ok(),
+            }
+        }
+        false
+    }
+
+    /// Corrects the kernel's size once appends are committed, if they did not land where it assumed.
+    pub async fn after_sync(&self, file: &SharedFile) {
+        if self.uses_invalidations
+            && self.inodes.pages(file.inode()) == PageState::Mixed
+            && let Ok(attr) = file.attr_placed().await
+            && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
+        {
+            self.revalidate_within(&attr, SIZE_TIMEOUT).await;
+        }
     }
 
     /// Reads for the page cache. Keep the limit until the reply is sent.

@@ -88,6 +88,7 @@ impl MountState {
                 }
                 open.file.check_appended(&open.reported_losses)?;
                 open.file.append_deferred(bytes).await?;
+                open.has_appended.store(true, Ordering::Relaxed);
                 // The kernel did not update its pages, because it does not know the append's
                 // offset.
                 Box::pin(self.after_append(&open.file, end)).await;
@@ -121,9 +122,11 @@ impl MountState {
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         // A caller that allocates this much wants to know whether the space exists.
         let is_much = len >= MUCH && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
-        if is_much && len > self.space.get(&self.client).await?.free {
-            let size = open.file.attr().await?.size;
-            if end.saturating_sub(size) > self.space.get(&self.client).await?.free {
+        if is_much {
+            let space = self.space.get(&self.client).await?;
+            // A total of zero means that no disk has reported yet.
+            let exceeds = |len| space.total > 0 && len > space.free;
+            if exceeds(len) && exceeds(end.saturating_sub(open.file.attr().await?.size)) {
                 return Err(Errno::ENOSPC.into());
             }
         }

@@ -17,7 +17,7 @@ use quarry_common::error::Code;
 use quarry_common::ids::{LockOwner, Version};
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// An open file description, shared by all descriptors that came from one open(2).
@@ -47,6 +47,8 @@ pub struct OpenFile {
     pub lockers: Mutex<BTreeSet<LockOwner>>,
     /// The count of failed appends that predate this open or were already reported to it.
     pub reported_losses: AtomicU64,
+    /// Whether it has appended since its last sync.
+    pub has_appended: AtomicBool,
     /// Set if the file can be mapped for writing through this open.
     _mappable: Option<Mappable>,
     /// Set if this open created the file as mkstemp(3) does.
@@ -75,6 +77,7 @@ impl OpenFile {
             version,
             reading: None,
             lockers: Mutex::default(),
+            has_appended: AtomicBool::new(false),
             _mappable: None,
             _new: None,
             _queued: None,
@@ -303,6 +306,9 @@ impl MountState {
             false => Ok(()),
         };
         self.settle(&open);
+        if open.has_appended.swap(false, Ordering::Relaxed) {
+            Box::pin(self.after_sync(&open.file)).await;
+        }
         Ok(appended?)
     }
 

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 /// Effectively no timeout: without `-o timeout`, operations wait until the cluster is back.
@@ -193,7 +193,9 @@ pub async fn new_state(
         Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
         None => None,
     };
-    let state = Arc::new(MountState {
+    let state = Arc::new_cyclic(|itself| MountState {
+        itself: itself.clone(),
+        refreshing: Mutex::default(),
         writeback,
         temporary: TemporaryFiles::new(client.clone(), root.inode, store.clone()),
         restart: Restart::new(&store, &client),

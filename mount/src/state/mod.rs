@@ -34,8 +34,9 @@ use fuser::{FileAttr, Notifier};
 use quarry_client::{Client, WritebackCache};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
+use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 /// Whether reads update access times.
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +49,8 @@ pub struct Atimes {
 
 /// The state that all requests of a mount share.
 pub struct MountState {
+    /// For starting background tasks.
+    pub itself: Weak<MountState>,
     /// The client, acting as the user of the client file.
     pub client: Client,
     /// Answers for new directory trees, with `-o writeback`.
@@ -60,6 +63,8 @@ pub struct MountState {
     pub page_invalidator: Arc<PageInvalidator>,
     /// The changes to the kernel's file sizes that are in progress.
     pub resizes: Arc<Resizes>,
+    /// The files that are being refreshed in the background, and whether they need another pass.
+    pub refreshing: Mutex<HashMap<InodeId, bool>>,
     /// Reads and lowers the kernel's file sizes.
     pub probes: SizeProbes,
     /// Open files.

@@ -26,6 +26,12 @@ ARCHIVE_LAG = 5
 # A call that takes so many seconds after the end of a fault hangs.
 TIMEOUT = 180
 
+# A change waits this many seconds for a slow mount, and longer for one that has lost its invalidation stream.
+INVALIDATION_TIMEOUT = 0.3
+
+# After such a delay, the mount polls its open files within this many seconds.
+CATCH_UP = 1.5
+
 # These are how a mapping and a partly accepted write report any error.
 WITHOUT_CAUSE = "SIGBUS|Bad address|short write"
 UNAVAILABLE = "^(?!.*(denied|not permitted|NotFound|no ?such))"
@@ -50,11 +56,11 @@ class Race:
         # All files whose contents are known, and the one of each kind that is being changed.
         self.files = []
         self.current = {}
-        # The current fault, the mounts that it affects, and the time and each file's mark when it began.
+        # The current fault, the mounts that it affects, and when it began.
         self.fault = None
         self.victims = ()
         self.fault_began = 0
-        self.marks = {}
+        self.maybe_slow = []
         self.running = True
         self.calls = collections.Counter()
         self.errors = 0
@@ -84,10 +90,19 @@ class Race:
 
     def horizon(self, racer, file):
         """The time and the mark of the oldest state that a read without a lock may show, if it begins now."""
+        now = time.monotonic()
+
+        def is_slow(call):
+            return min(call.ended, now) - call.began >= INVALIDATION_TIMEOUT and call.ended + CATCH_UP > now
+
+        self.maybe_slow = [call for call in self.maybe_slow if call.ended > now or is_slow(call)]
+        since = min((call.began for call in self.maybe_slow if is_slow(call)), default=now)
         # Nothing invalidates the kernel's cache while the mount's process does not run.
         if self.fault in ("MountPause", "MountCrash", "Frontends") and racer.mount in self.victims:
-            return self.fault_began, self.marks[file]
-        return time.monotonic(), file.mark()
+            since = min(since, self.fault_began)
+        if since == now:
+            return now, file.mark()
+        return since, next((call for call in reversed(file.history) if call.began <= since), file.history[0]).mark
 
     @contextlib.contextmanager
     def unlocked(self):
@@ -156,7 +171,6 @@ class Race:
             if not self.has_file(kind):
                 self.files.append(file)
                 self.current[kind] = file
-                self.marks[file] = file.mark()
         file = self.current[kind]
         racer.open(file)
         file.step(racer)
@@ -187,7 +201,6 @@ class Race:
         """Calls on these mounts, or on all, may fail until the next `progress`."""
         self.fault, self.fault_began = kind, time.monotonic()
         self.victims = list(map(os.path.abspath, mounts)) or self.options.mounts
-        self.marks = {file: file.mark() for file in self.marks}
 
     def progress(self):
         """Waits until every descriptor works or has been replaced. From then on, every call must succeed."""

@@ -29,6 +29,8 @@ class CallFailed(Exception):
 class Call:
     text: str
     began: float
+    # The file's mark at that time.
+    mark: object
     ended: float = float("inf")
     result: str = "has not returned"
 
@@ -61,8 +63,10 @@ class Racer:
 
     def call(self, file, name, *arguments, via=None):
         self.file = file
-        call = Call(" ".join([via or self.name, name, *map(show, arguments)]), time.monotonic())
+        call = Call(" ".join([via or self.name, name, *map(show, arguments)]), time.monotonic(), file.mark())
         file.history.append(call)
+        if arguments[:1] not in [("LOCK_EX",), ("LOCK_SH",)]:
+            self.race.maybe_slow.append(call)
         self.race.calls[via or name] += 1
         with self.race.unlocked():
             pickle.dump((via, file.path, name, *arguments), self.process.stdin)

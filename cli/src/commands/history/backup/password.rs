@@ -9,7 +9,6 @@ use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Display;
-use std::fs::File;
 use std::io::{IsTerminal, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -150,8 +149,8 @@ fn unreadable(path: &Path, why: impl Display) -> Error {
 /// Reads a file or a pipe, up to one byte beyond the limit for input files.
 fn read_start(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read =
-        File::open(path).and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes));
+    let read = crate::os::pipeline::Whole::open(path)
+        .and_then(|file| file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes));
     read.map_err(|error| unreadable(path, error))?;
     Ok(bytes)
 }
