@@ -125,8 +125,8 @@ impl MountState {
             return Ok(std::process::id().to_string().into_bytes());
         }
         if name == crate::supervisor::ADDRESS && number == INodeNo::ROOT {
-            let address = self.restart.supervisor.get().ok_or(Errno::EOPNOTSUPP)?;
-            return Ok(address.clone().into_bytes());
+            let address = quarry_common::sync::lock(&self.restart.supervisor).clone();
+            return Ok(address.ok_or(Errno::EOPNOTSUPP)?.into_bytes());
         }
         if name == PROGRESS && number == INodeNo::ROOT {
             return Ok(self.writeback_progress().ok_or(Errno::EOPNOTSUPP)?);

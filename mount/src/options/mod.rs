@@ -87,7 +87,7 @@ impl CacheDir {
     ///
     /// # Errors
     /// The text after the last colon starts with a digit and is not a size, and no such directory
-    /// exists.
+    /// exists. Or the size is too small, usually because its unit is missing.
     pub fn try_parse(text: &OsStr) -> Result<CacheDir, String> {
         let cache = CacheDir::parse(text);
         let text = text.to_string_lossy();
@@ -98,6 +98,9 @@ impl CacheDir {
         {
             parse_size(size).map_err(|error| format!("cache directory '{text}': {error}"))?;
         }
+        cache
+            .size
+            .map_or(Ok(()), quarry_client::check_disk_cache_size)?;
         Ok(cache)
     }
 

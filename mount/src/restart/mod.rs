@@ -23,7 +23,7 @@ use quarry_client::Client;
 use quarry_common::sync::lock;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How often entries that no longer apply are removed.
@@ -38,8 +38,8 @@ pub struct Restart {
     pub store: Arc<Store>,
     /// The dentries that the kernel may have cached.
     pub names: CachedNames,
-    /// The name of the supervisor's socket, if there is one.
-    pub supervisor: OnceLock<String>,
+    /// How to reach the supervisor, if there is one.
+    pub supervisor: Mutex<Option<String>>,
     risks: Risks,
     is_draining: AtomicBool,
 }
@@ -54,7 +54,7 @@ impl Restart {
         Restart {
             store: store.clone(),
             names: CachedNames::new(store.clone()),
-            supervisor: OnceLock::new(),
+            supervisor: Mutex::default(),
             risks: Risks::default(),
             is_draining: AtomicBool::new(false),
         }

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The pause before each attempt to start a worker after a crash. An attempt waits for the cluster as a call would.
+/// The pause before each attempt to start a worker after a crash. An outage counts only with `-o timeout`.
 const RESTART_DELAYS: [Duration; 4] = [
     Duration::from_millis(50),
     Duration::from_millis(200),
@@ -171,8 +171,9 @@ impl Supervisor {
         let place = Path::new(&self.state.launch.place).to_owned();
         let shown = place.display();
         tracing::error!("{shown}: the mount's process ended with status {code}: starting another");
-        for delay in RESTART_DELAYS {
-            std::thread::sleep(delay);
+        let mut failures = 0;
+        while let Some(delay) = RESTART_DELAYS.get(failures) {
+            std::thread::sleep(*delay);
             let goes_on = || !is_stopping() && is_connected(&self.device);
             let restore = |new: &Process| self.restore(new, &self.store, false, goes_on);
             match self.start_worker(&self.state.launch, &self.program, goes_on, restore) {
@@ -184,7 +185,10 @@ impl Supervisor {
                     unmount_own(&self.device, &place, &self.state.identity.device).ok();
                     return false;
                 }
-                Err(error) => tracing::error!("{shown}: cannot continue the mount: {error}"),
+                Err(error) => {
+                    tracing::error!("{shown}: cannot continue the mount: {error}");
+                    failures += usize::from(error.kind() != io::ErrorKind::HostUnreachable);
+                }
             }
         }
         tracing::error!("{shown}: giving up: run 'quarry umount {shown}', and mount again");

@@ -100,7 +100,9 @@ impl Process {
         while goes_on() {
             if readable([self.socket.as_fd()]) == [true] {
                 match receive(&self.socket)? {
-                    (failed @ Message::Failed(_), _) => return Err(unexpected(failed)),
+                    (failed @ (Message::Failed(_) | Message::Outage(_)), _) => {
+                        return Err(unexpected(failed));
+                    }
                     (answer, files) if is_answer(&answer) => return Ok((answer, files)),
                     // The late answer to an earlier request.
                     _ => {}

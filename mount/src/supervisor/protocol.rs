@@ -66,7 +66,9 @@ pub enum Message {
     Retired,
     /// To a ready or paused worker. It has no answer.
     Serve,
-    /// A supervisor's greeting, also to the binary that replaces it. (device, store, listener, the worker's socket)
+    /// To a supervisor, which answers `State`. (its worker's store)
+    Hello,
+    /// A supervisor also sends this to the binary that replaces it. (device, store, listener, the worker's socket)
     State(Supervision),
     /// To a supervisor: replace the worker, and answer `Done`. (the new binary)
     Replace(Launch),
@@ -75,6 +77,8 @@ pub enum Message {
     Done,
     /// Takes the place of any answer.
     Failed(String),
+    /// Like `Failed`, if the cause is an outage that the mount has to wait out.
+    Outage(String),
 }
 
 /// A message with its descriptors.
@@ -84,6 +88,7 @@ pub type Received = (Message, Vec<OwnedFd>);
 pub fn unexpected(message: Message) -> io::Error {
     match message {
         Message::Failed(text) => io::Error::other(text),
+        Message::Outage(text) => io::Error::new(io::ErrorKind::HostUnreachable, text),
         other => io::Error::other(format!("unexpected message: {other:?}")),
     }
 }

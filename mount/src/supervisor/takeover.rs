@@ -10,6 +10,9 @@ use crate::lifecycle::mountpoint::{mounted_at, resolved};
 use crate::lifecycle::umount::query_within;
 use crate::restart::pause::{DRAIN_TIMEOUT, PAUSE_TIMEOUT};
 use rustix::fs::{major, minor};
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::geteuid;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
@@ -18,7 +21,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// An unlisted attribute of the mount's root: the name of the supervisor's abstract socket.
+/// An unlisted attribute of the mount's root: the name of the supervisor's abstract socket, and the path of the
+/// worker's store.
 pub const ADDRESS: &[u8] = b"system.quarry.mount.supervisor";
 
 /// The time for a new worker to connect, and for the mount to report its supervisor.
@@ -32,14 +36,22 @@ fn within(limit: Duration) -> impl Fn() -> bool {
     move || begun.elapsed() < limit
 }
 
-/// Checks that the other end runs as this process's user. An abstract socket has no permissions.
+/// Checks that the other end runs as this process's user.
+///
+/// An abstract socket has no permissions, and root in a container can reach it through the host's network. So a caller
+/// must also present the worker's store, which it can open in /proc only if it has all of the worker's capabilities.
 fn check_peer(socket: &UnixStream) -> io::Result<()> {
-    match rustix::net::sockopt::socket_peercred(socket)?.uid == rustix::process::geteuid() {
+    match socket_peercred(socket)?.uid == geteuid() {
         true => Ok(()),
         false => Err(io::Error::other(
             "only the user who mounted it can take it over",
         )),
     }
+}
+
+fn inode_of(file: &OwnedFd) -> io::Result<(u64, u64)> {
+    let found = rustix::fs::fstat(file)?;
+    Ok((found.st_dev, found.st_ino))
 }
 
 /// A connection to the supervisor of a running mount.
@@ -66,17 +78,25 @@ impl Takeover {
         let address = match query_within(&place, ADDRESS, CONNECT_TIMEOUT) {
             Ok(Some(address)) => Ok(address),
             Ok(None) => Err(
-                "the mount is dead, is another user's, or was made by a release before 0.4.0: unmount it and mount again",
+                "it has no supervisor, is another user's, or was made by a release before 0.4.0: unmount it and mount again",
             ),
             Err(_) => Err("the mount or its cluster is not responding"),
         };
-        let address = SocketAddr::from_abstract_name(address.map_err(io::Error::other)?)?;
+        let text = address.map_err(io::Error::other)?;
+        let (address, store) = text.split_once(' ').unwrap_or_default();
+        let store = File::open(store).map(OwnedFd::from).map_err(|error| {
+            io::Error::other(format!(
+                "run this as the user who mounted it, and in the same container ({store}: {error})"
+            ))
+        })?;
+        let address = SocketAddr::from_abstract_name(address)?;
         let socket = UnixStream::connect_addr(&address).map_err(|error| {
             io::Error::other(format!(
-                "the mount's supervisor was killed, or runs in another network namespace: {error}"
+                "the mount's supervisor runs in another network namespace: {error}"
             ))
         })?;
         check_peer(&socket)?;
+        send(&socket, &Message::Hello, &[store.as_fd()])?;
         let old = Supervisor::receive(&socket)?;
         Ok(Takeover { socket, old })
     }
@@ -142,8 +162,14 @@ impl Supervisor {
     }
 
     fn take_request(&mut self, socket: &UnixStream) -> io::Result<bool> {
-        self.send_state(socket)?;
         socket.set_read_timeout(Some(STEP_TIMEOUT))?;
+        let [store] = exactly(receive(socket)?.1)?;
+        if inode_of(&store)? != inode_of(&self.store)? {
+            return Err(io::Error::other(
+                "its process has just been replaced: try again",
+            ));
+        }
+        self.send_state(socket)?;
         match receive(socket)? {
             (Message::Replace(launch), files) => {
                 let [program] = exactly(files)?;

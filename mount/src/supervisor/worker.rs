@@ -9,10 +9,11 @@ use crate::options::settings::MountSettings;
 use crate::state::MountState;
 use quarry_client::ClientFile;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::test_hooks;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,6 +78,11 @@ impl Worker {
         self.send(&Message::Failed(text), &[]);
     }
 
+    /// Tells the supervisor that the cluster is unreachable, so that it keeps trying after a crash.
+    pub fn report_outage(&self, text: String) {
+        self.send(&Message::Outage(text), &[]);
+    }
+
     fn send(&self, message: &Message, files: &[BorrowedFd<'_>]) {
         // The end of the incoming messages shows that the supervisor is gone.
         send(&self.socket, message, files).ok();
@@ -89,7 +95,9 @@ impl Worker {
 
     fn send_ready(&self, mounted: &Mounted) {
         let restart = &mounted.state.restart;
-        restart.supervisor.get_or_init(|| self.address.clone());
+        let own = std::fs::canonicalize("/proc/self").unwrap_or_default();
+        let store = own.join(format!("fd/{}", restart.store.as_fd().as_raw_fd()));
+        *lock(&restart.supervisor) = Some(format!("{} {}", self.address, store.display()));
         let files = [mounted.device.as_fd(), restart.store.as_fd()];
         self.send(&Message::Ready(mounted.identity.clone()), &files);
     }
@@ -156,7 +164,7 @@ impl Worker {
                 },
                 Message::Serve => state.resume(&device).await,
                 Message::Retire => {
-                    state.client.suspend_invalidations().await;
+                    state.client.leave().await;
                     tokio::time::sleep(CLOSE_DELAY).await;
                     self.send(&Message::Retired, &[]);
                     // Dropping the state would unmount, and end the sessions.
@@ -165,6 +173,8 @@ impl Worker {
                 other => self.report_failure(unexpected(other).to_string()),
             }
         }
+        // Anyone can listen on its address now.
+        *lock(&state.restart.supervisor) = None;
         tracing::warn!(
             "the mount's supervisor has ended: no other process can continue this mount"
         );

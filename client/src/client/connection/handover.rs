@@ -116,6 +116,13 @@ impl Client {
         }
     }
 
+    /// Closes the invalidation streams and the connections of a frozen client, but not its sessions.
+    pub async fn leave(&self) {
+        self.suspend_invalidations().await;
+        let transport = &self.context.shared.data.transport;
+        transport.disconnect(&self.map().topology);
+    }
+
     /// Ends a session of a dead process that had the same certificate. Reopen its files first.
     ///
     /// # Errors

@@ -9,6 +9,7 @@ use crate::os::daemon::{self, Log};
 use anyhow::{Context as _, Result, bail};
 use quarry_admin::no_leader::require_quorum;
 use quarry_client::ClientFile;
+use quarry_common::error::{Code, Error};
 use quarry_mount::{Launch, Mounted, Supervisor, Takeover, Worker, mount_with};
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -28,12 +29,9 @@ pub const DETACHED: &str = "--detached";
 /// How long to wait for a cluster that has a quorum but does not complete the mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A path from which child processes can read the client file, even if it came from a pipe or the mount hides it.
+/// A path from which child processes can read the client file, even if it is standard input or the mount hides it.
 pub fn readable_again((path, file): &(PathBuf, ClientFile), place: &Path) -> Result<PathBuf> {
-    if path.is_file()
-        && path != Path::new("/dev/stdin")
-        && !std::path::absolute(path)?.starts_with(place)
-    {
+    if path != Path::new("/dev/stdin") && !std::path::absolute(path)?.starts_with(place) {
         return Ok(path.clone());
     }
     let mut copy = File::from(memfd_create("client.toml", MemfdFlags::empty())?);
@@ -149,7 +147,11 @@ impl Mount {
             };
             match started {
                 Err(error) if !worker.is_first() => {
-                    worker.report_failure(format!("{error:#}"));
+                    let code = error.downcast_ref::<Error>().map(|error| error.code);
+                    match (code, self.settings()?.options.timeout) {
+                        (Some(Code::Unreachable), None) => worker.report_outage(error.to_string()),
+                        _ => worker.report_failure(format!("{error:#}")),
+                    }
                     Err(Reported.into())
                 }
                 mounted => Ok(mounted?.serve(stopped).await?),
