@@ -7,8 +7,11 @@ use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Expectation, Op, SetAttr};
 
 /// The start of the names of deleted files that no user has deleted: the parts of uploads, and released unnamed files at
-/// feature level 1. They are neither listed nor restored.
+/// feature level 1. They are not restored with a tree.
 pub(crate) const RELEASED_PREFIX: &str = ".quarry-released-";
+
+/// The start of the names of the parts of uploads, which are not listed either.
+pub(crate) const PART_PREFIX: &str = ".quarry-released-part-";
 
 impl Client {
     /// Deletes an unnamed file of this client's session, and frees its space. Does nothing if the file has got a name

@@ -9,7 +9,7 @@ pub use purge::PurgeOptions;
 pub use walk::{DeletedEntry, UndeleteEvent};
 
 use crate::client::Client;
-use crate::client::files::unnamed::RELEASED_PREFIX;
+use crate::client::files::unnamed::PART_PREFIX;
 use crate::client::namespace::shown;
 use crate::context::attr_of;
 use crate::meta::{expect_reply, unexpected};
@@ -68,7 +68,7 @@ impl Client {
     /// Lists what users have deleted from a directory.
     async fn restorable_in(&self, dir: InodeId) -> Result<Vec<Removed>> {
         let mut all = self.removed_from(dir).await?;
-        all.retain(|removed| !removed.name.starts_with(RELEASED_PREFIX.as_bytes()));
+        all.retain(|removed| !removed.name.starts_with(PART_PREFIX.as_bytes()));
         Ok(all)
     }
 

@@ -6,7 +6,7 @@
 use super::prefix::Prefix;
 use super::{SourceId, decode, encode, part_number};
 use crate::client::Client;
-use crate::client::files::unnamed::RELEASED_PREFIX;
+use crate::client::files::unnamed::PART_PREFIX;
 use crate::context::attr_of;
 use crate::file::Reader;
 use crate::meta::{expect_reply, unexpected};
@@ -53,7 +53,7 @@ impl<'a> Parts<'a> {
         owner: Uid,
         source: SourceId,
     ) -> Parts<'a> {
-        let name = format!("{RELEASED_PREFIX}part-{:016x}", part_number(owner.0, name));
+        let name = format!("{PART_PREFIX}{:016x}", part_number(owner.0, name));
         Parts {
             client,
             dir,
