@@ -362,7 +362,11 @@ impl InvalidationHandler for Invalidator {
             return;
         };
         for change in own {
-            if let Some((from, to)) = change.contents {
+            let file = state.client.shared_if_open(change.inode);
+            if file.is_some_and(|file| file.is_appending()) {
+                // The pages and the size may have been refreshed since the call, without its data.
+                state.inodes.set_page_state(change.inode, PageState::Mixed);
+            } else if let Some((from, to)) = change.contents {
                 state.inodes.handle_written(change.inode, from, to);
             }
             state.invalidate_attrs(change.inode);

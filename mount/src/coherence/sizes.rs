@@ -108,7 +108,6 @@ impl MountState {
     /// Corrects the kernel's size once appends are committed, if they did not land where it assumed.
     pub async fn after_sync(&self, file: &SharedFile) {
         if self.uses_invalidations
-            && self.inodes.pages(file.inode()) == PageState::Mixed
             && let Ok(attr) = file.attr_placed().await
             && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
         {

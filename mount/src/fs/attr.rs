@@ -1,7 +1,7 @@
 //! Gets and sets attributes.
 
 use super::names::permissions;
-use crate::coherence::invalidator::PAGES_TIMEOUT;
+use crate::coherence::sizes::SIZE_TIMEOUT;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
@@ -11,7 +11,7 @@ use quarry_common::error::Code;
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, Expectation, FileKind, Op, SetAttr, SetTime};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 const SET_UID: u16 = 0o4000;
 const SET_GID: u16 = 0o2000;
@@ -68,11 +68,6 @@ impl Change {
 
 impl MountState {
     pub async fn getattr(&self, number: INodeNo) -> FsResult<Attr> {
-        self.getattr_within(number, PAGES_TIMEOUT).await
-    }
-
-    /// Waits at most `limit` for the kernel's pages and size to match the result.
-    pub async fn getattr_within(&self, number: INodeNo, limit: Duration) -> FsResult<Attr> {
         let inode = self.inodes.inode(number);
         if let Some(snap) = self.snapshots.inodes.get(number) {
             let attr = snap.check(0).await?;
@@ -85,7 +80,8 @@ impl MountState {
         Ok(match self.client.shared_if_open(inode) {
             Some(file) => {
                 let attr = file.attr().await?;
-                self.revalidate_within(&attr, limit).await;
+                // Reads, seeks and page faults go on with the kernel's size, not with that of the reply.
+                self.revalidate_within(&attr, SIZE_TIMEOUT).await;
                 attr
             }
             None => self.client.stat_inode(inode).await?,

@@ -10,7 +10,6 @@ use super::{
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
 use crate::coherence::inodes::PageState;
-use crate::coherence::sizes::SIZE_TIMEOUT;
 use crate::fuse::interrupts::has_ended;
 use crate::restart::entry::Risk;
 use crate::snapshots;
@@ -105,8 +104,6 @@ impl Filesystem for FileSystem {
         let work = move |state: Arc<MountState>| async move {
             if let Some(handle) = handle {
                 state.files.get(handle)?.file.check()?;
-                // read(2) and lseek(2) go on with the kernel's size, not with that of the reply.
-                return state.getattr_within(number, SIZE_TIMEOUT).await;
             }
             state.getattr(number).await
         };

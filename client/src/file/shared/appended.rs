@@ -65,6 +65,12 @@ impl SharedFile {
         Ok(())
     }
 
+    /// Whether data from [`SharedFile::append_deferred`] is buffered or being committed.
+    #[doc(hidden)]
+    pub fn is_appending(&self) -> bool {
+        !self.state().appended.is_empty()
+    }
+
     /// Returns how often data accepted by [`SharedFile::append_deferred`] was lost. A new writer uses this as its
     /// initial counter for [`SharedFile::check_appended`].
     pub fn appended_losses(&self) -> u64 {
