@@ -218,6 +218,20 @@ impl PageInvalidator {
         is_known
     }
 
+    /// Invalidates the page at `offset`, and waits for that only while the page is not being read.
+    pub async fn invalidate_unless_read(&self, inode: InodeId, offset: u64) {
+        let mut sent = None;
+        while !self.reads().cover(inode, offset) {
+            let notify = || self.notify(inode, std::iter::once(offset..offset + 1).collect(), true);
+            if tokio::time::timeout(RETRY_INTERVAL, sent.get_or_insert_with(notify))
+                .await
+                .is_ok()
+            {
+                return;
+            }
+        }
+    }
+
     /// Extends the kernel's size of a file to at least `len`, which locks one page. Returns false if
     /// `growth` was cancelled.
     pub async fn grow(&self, inode: InodeId, len: u64, growth: Resize) -> bool {

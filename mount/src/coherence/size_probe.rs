@@ -4,7 +4,6 @@
 //! in the root's `.snapshot`, and the mount answers with the file. That directory is read-only, so no call keeps it
 //! locked. The descriptor that the thread gets shows the size that the kernel has.
 
-use crate::coherence::page_invalidator::ALL;
 use crate::coherence::resizes::Resize;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
@@ -162,11 +161,15 @@ impl MountState {
             lock(&running).remove(name.as_bytes());
             if probe.limit.get().is_some() {
                 // The kernel may have zeroed what a local write had just added to the last page.
-                task::spawn(async move { pages.invalidate_pages(inode, ALL, true).await });
+                task::spawn(
+                    async move { pages.invalidate_pages(inode, size..size + 1, true).await },
+                );
             }
         });
-        let result = tokio::time::timeout(TIMEOUT, result).await?;
-        result.map_err(io::Error::other)?
+        match tokio::time::timeout(TIMEOUT, result).await {
+            Ok(result) => result.map_err(io::Error::other)?,
+            Err(_) => Ok(false),
+        }
     }
 
     /// Answers a probe's lookup.
@@ -177,7 +180,7 @@ impl MountState {
             return Err(Errno::EINVAL.into());
         }
         let attr = probe.file.attr_placed().await?;
-        if step == Step::Shrink && attr.size <= probe.size {
+        if step == Step::Shrink && attr.size == probe.size {
             let limit = || self.resizes.limit(attr.inode, attr.size);
             probe.limit.get_or_init(limit);
         } else {

@@ -82,6 +82,9 @@ impl MountState {
         while self.resizes.largest_sent(inode) > size && begun.elapsed() < GROWTH_DELAY {
             sleep(RETRY_INTERVAL).await;
         }
+        // The kernel clears the rest of the last page in place, even while a reader or a pipe holds it.
+        let detaching = self.page_invalidator.invalidate_unless_read(inode, size);
+        timeout(PAGES_TIMEOUT, detaching).await.ok();
         Ok(match self.probe_size(file.clone(), size).await {
             Ok(true) => Shrink::Done(Some(limit)),
             Ok(false) => Shrink::Ignored,

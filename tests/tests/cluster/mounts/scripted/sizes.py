@@ -54,6 +54,15 @@ def a_remote_truncation_leaves_no_zeros():
         os._exit(mapping[20_000])
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGBUS
 
+    # Without invalidations, a read discovers the truncation. The first page is in a pipe by then.
+    (other / "piped").write_bytes(b"x" * 50_000)
+    file, (out, into) = opened("strict/piped"), os.pipe()
+    os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)
+    os.sendfile(into, file, 0, 4096)
+    os.truncate(other / "piped", 5)
+    assert spliced(file, 9, 20_000) == b""
+    assert os.read(out, 4096) == b"x" * 4096
+
     # A detached mount cannot reach itself by its path.
     file = opened(one / "detached")
     os.write(file, b"x" * 50_000)
