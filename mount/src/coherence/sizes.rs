@@ -114,7 +114,17 @@ impl MountState {
             && let Ok(attr) = file.attr_placed().await
             && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
         {
-            self.revalidate_within(&attr, SIZE_TIMEOUT).await;
+            // A takeover waits for this request, and meanwhile reads none of those that a refresh needs.
+            let takeover = async {
+                sleep(PAGES_TIMEOUT).await;
+                while !self.restart.is_draining() {
+                    sleep(PAGES_TIMEOUT).await;
+                }
+            };
+            tokio::select! {
+                () = self.revalidate_within(&attr, SIZE_TIMEOUT) => {}
+                () = takeover => self.refresh_later(attr.inode),
+            }
         }
     }
 
