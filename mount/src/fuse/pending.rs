@@ -19,7 +19,7 @@ const SIGNALLED: u64 = 1 << 63;
 /// A request that was in progress in this many crashes may be their cause, and is not repeated.
 const CRASHES_MAX: u64 = 3;
 
-/// What may happen to an unanswered request.
+/// Whether an unanswered request can be cancelled or repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// It can be repeated, but a pause waits for it.

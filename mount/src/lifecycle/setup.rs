@@ -31,7 +31,7 @@ use std::time::Duration;
 /// Effectively no timeout: without `-o timeout`, operations wait until the cluster is back.
 pub const FOR_EVER: Duration = Duration::from_secs(50 * 365 * 86_400);
 
-/// What stays the same through all processes of a mount.
+/// The properties that all processes of a mount share.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MountIdentity {
     /// The mounted directory, which may have been renamed since.

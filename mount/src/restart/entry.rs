@@ -26,7 +26,7 @@ pub enum Entry {
     Dir(SavedDir),
     /// An open directory in a snapshot.
     SnapshotDir { handle: u64, number: u64 },
-    /// What a crash would take from a file.
+    /// A file with locks or unsynced writes.
     Risk(FileKey, Risk),
     /// A file that has lost writes, which no call has reported yet.
     Unreported(InodeId),
@@ -45,7 +45,7 @@ pub enum Entry {
 pub enum Paused {
     /// A session or the locks of a file.
     Client(SavedPart),
-    /// What the kernel has cached of some inodes.
+    /// The kernel's cache state for a batch of inodes.
     Inodes(Vec<SavedInode>),
     /// The owners that have locked ranges through a handle.
     Lockers(u64, Vec<LockOwner>),
@@ -58,7 +58,7 @@ pub enum Paused {
 /// Identifies a write buffer within one process. All handles of an inode share one, until it fails.
 pub type FileKey = u64;
 
-/// What a file can lose.
+/// The file state that a crash loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Risk {
     /// Writes that were acknowledged and are not durable.

@@ -32,7 +32,7 @@ const UPKEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the entries of open files get their renewed tokens.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// What a mount keeps for its next process.
+/// The state that a mount keeps for its next process.
 pub struct Restart {
     /// The shared memory.
     pub store: Arc<Store>,

@@ -33,7 +33,7 @@ struct Inherited {
     dirs: Vec<SavedDir>,
     snapshot_dirs: Vec<(u64, u64)>,
     names: HashMap<InodeId, Vec<Box<[u8]>>>,
-    /// What has been lost.
+    /// The files that have lost writes or locks.
     losses: HashSet<(FileKey, Risk)>,
     /// The unnamed files that end with `sessions`.
     unnamed: HashSet<InodeId>,
@@ -41,7 +41,7 @@ struct Inherited {
     paused: Vec<Paused>,
 }
 
-/// What the kernel may have cached without this process's invalidation stream.
+/// The kernel's cache entries that this process's invalidation stream does not cover.
 pub struct StaleCaches {
     names: Names,
     /// The open files, with their attributes unless they are lost.

@@ -13,7 +13,7 @@ static NEXT: AtomicU64 = AtomicU64::new(1);
 
 /// An open object that the mount's next process can open again.
 pub trait Reopenable {
-    /// What that process needs.
+    /// The entry from which that process reopens it.
     fn entry(&self, handle: u64) -> Entry;
 }
 

@@ -112,7 +112,7 @@ pub struct MountState {
     pub interrupts: Arc<Interrupts>,
     /// The tasks of those that wait.
     pub tasks: RequestTasks,
-    /// What the next process needs.
+    /// The state for a takeover or crash recovery.
     pub restart: Restart,
     /// Counts requests and data.
     pub metrics: Arc<Metrics>,
