@@ -113,6 +113,7 @@ features! {
     RequiredEncryption: V3, "requiring encrypted disks";
     AuthorityReplacement: V3, "replacing the certificate authority";
     SchedulePatterns: V4, "excluding files from scheduled backups";
+    ProtectedHardlinks: V4, "protected hard links, and recording who moves a file into a bucket";
 }
 
 /// What a program tells its peers about itself when it connects.

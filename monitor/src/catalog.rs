@@ -190,6 +190,8 @@ metrics! {
     GATEWAY_WRITTEN_BYTES: Counter = "quarry_gateway_written_bytes_total";
     /// Transfers that failed with an I/O or checksum error.
     GATEWAY_TRANSFER_ERRORS: Counter = "quarry_gateway_transfer_errors_total";
+    /// Objects and directories that a pass of an S3 lifecycle rule had to skip.
+    GATEWAY_LIFECYCLE_SKIPPED: Counter = "quarry_gateway_lifecycle_skipped_total";
 
     /// The time to answer a request from the kernel.
     MOUNT_REQUEST_DURATION: Histogram = "quarry_mount_request_duration_seconds";

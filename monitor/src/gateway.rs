@@ -19,6 +19,8 @@ pub struct Metrics {
     pub written_bytes: Counter,
     /// Transfers that ended with a network or protocol error.
     pub transfer_errors: Counter,
+    /// Objects and directories that lifecycle rules have skipped.
+    pub lifecycle_skipped: Counter,
     reached_at: Mutex<Instant>,
 }
 
@@ -30,6 +32,7 @@ impl Metrics {
             read_bytes: Counter::default(),
             written_bytes: Counter::default(),
             transfer_errors: Counter::default(),
+            lifecycle_skipped: Counter::default(),
             reached_at: Mutex::new(Instant::now()),
         })
     }
@@ -79,6 +82,10 @@ impl Source for Published {
             (&catalog::GATEWAY_READ_BYTES, &metrics.read_bytes),
             (&catalog::GATEWAY_WRITTEN_BYTES, &metrics.written_bytes),
             (&catalog::GATEWAY_TRANSFER_ERRORS, &metrics.transfer_errors),
+            (
+                &catalog::GATEWAY_LIFECYCLE_SKIPPED,
+                &metrics.lifecycle_skipped,
+            ),
         ] {
             out.set(metric, counter.get());
         }

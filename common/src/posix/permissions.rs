@@ -22,6 +22,7 @@ const SET_UID: u16 = 0o4000;
 const SET_GID: u16 = 0o2000;
 const STICKY: u16 = 0o1000;
 const GROUP_EXECUTES: u16 = 0o010;
+const READ: u16 = 4;
 const WRITE: u16 = 2;
 
 /// The attributes of an inode that decide who may do what with it.
@@ -122,6 +123,15 @@ impl Ownership {
             }
         }
         false
+    }
+
+    /// Whether Linux's `fs.protected_hardlinks` lets the caller make a hard link to this inode.
+    #[doc(hidden)]
+    pub fn may_link(self, caller: &Caller, acl: Option<&Acl>) -> bool {
+        let runs_as_group = SET_GID | GROUP_EXECUTES;
+        let is_privileged = self.mode & SET_UID != 0 || self.mode & runs_as_group == runs_as_group;
+        let is_plain = self.kind == FileKind::File && !is_privileged;
+        self.is_owned_by(caller) || is_plain && self.permits(caller, acl, READ | WRITE)
     }
 
     /// Whether this is a sticky directory that the caller does not own.

@@ -15,6 +15,12 @@ pub fn set_program(name: &str) {
     PROGRAM.get_or_init(|| name.to_owned());
 }
 
+/// The name of this machine.
+#[doc(hidden)]
+pub fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
 /// The process behind a connection. Nothing verifies this, so no permission depends on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
@@ -37,7 +43,7 @@ impl Origin {
         };
         let origin = Origin {
             process,
-            machine: rustix::system::uname().nodename().to_string_lossy().into(),
+            machine: host_name(),
             program: PROGRAM
                 .get()
                 .cloned()

@@ -11,6 +11,7 @@ use quarry_client::Client;
 use quarry_common::acl;
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::object::OWNER_XATTRS;
 use quarry_common::wire::meta::{Op, XattrMode};
 use rustix::thread::CapabilitySet;
 use std::time::Instant;
@@ -174,7 +175,9 @@ impl MountState {
                 client.list_xattr_inode(inode).await?
             }
         };
-        let seen = names.iter().filter(|name| {
+        // Programs copy the attributes that are listed, and S3's settings belong to one bucket or object.
+        let portable = names.iter().filter(|name| !name.starts_with(OWNER_XATTRS));
+        let seen = portable.filter(|name| {
             !name.starts_with(TRUSTED)
                 || requester.is_root()
                 || requester.has(CapabilitySet::SYS_ADMIN)
@@ -205,6 +208,10 @@ impl MountState {
         value: &[u8],
         flags: i32,
     ) -> FsResult<()> {
+        // An archive or a local copy may still have S3's settings.
+        if name.starts_with(OWNER_XATTRS) {
+            return Err(Errno::EOPNOTSUPP.into());
+        }
         let _busy = self.mark_busy(number, None);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,

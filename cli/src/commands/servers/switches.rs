@@ -45,6 +45,11 @@ impl Setting {
                 "new buckets are private\n",
                 "new buckets can be read by every user\n",
             ),
+            Switch::ProtectedHardlinks => (
+                "protected_hardlinks",
+                "users can link only files that they own, or may read and write\n",
+                "users can link every file that they can reach\n",
+            ),
             Switch::RequireEncryption => (
                 "require_encryption",
                 "servers refuse directories that are not encrypted\n",

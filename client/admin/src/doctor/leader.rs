@@ -34,7 +34,7 @@ pub struct View {
     /// Advice, if the client file lists too few of the current metaservers.
     outdated: Option<String>,
     checkpoints: Vec<Finding>,
-    buckets: Option<Finding>,
+    access: Vec<Finding>,
     encryption: Option<Finding>,
 }
 
@@ -56,7 +56,7 @@ impl View {
                 certificates: Box::pin(client.certificates()).await.ok(),
                 schedules: Box::pin(client.schedules(None)).await,
                 checkpoints: Box::pin(super::checkpoints::check(&client)).await,
-                buckets: Box::pin(super::buckets::check(&client)).await,
+                access: Box::pin(super::access::check(&client)).await,
                 encryption: Box::pin(super::encryption::check(&client)).await,
                 file: client.renewed_file(),
                 renewal: client.renewal_status(),
@@ -120,7 +120,7 @@ impl View {
         std::iter::once(health)
             .chain(outdated)
             .chain(self.checkpoints.clone())
-            .chain(self.buckets.clone())
+            .chain(self.access.clone())
             .chain(self.encryption.clone())
             .collect()
     }

@@ -3,7 +3,7 @@
 //! `leader` and `probe` collect the facts. The modules named after checks turn them into findings, which `report`
 //! renders.
 
-mod buckets;
+mod access;
 mod certificates;
 mod checkpoints;
 mod clocks;

@@ -31,6 +31,7 @@ pub enum Check {
     Backups,
     Buckets,
     Encryption,
+    HardLinks,
 }
 
 impl Check {
@@ -50,6 +51,7 @@ impl Check {
             Check::Backups => "backups",
             Check::Buckets => "buckets",
             Check::Encryption => "encryption",
+            Check::HardLinks => "hard-links",
         }
     }
 }

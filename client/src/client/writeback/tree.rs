@@ -361,6 +361,10 @@ impl Tree {
             return Ok(None);
         }
         self.node(place.0).inode.check_add(caller)?;
+        // Only the metaserver knows whether hard links are protected.
+        if !caller.superuser && caller.uid != self.node(subject).inode.attr.uid {
+            return Ok(None);
+        }
         self.node_mut(subject).inode.linked(time)?;
         self.memory += NODE_LEN;
         self.insert(place, subject, time);

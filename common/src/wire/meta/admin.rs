@@ -133,6 +133,14 @@ impl AdminOp {
                 | WorkersOp::Encryption,
             ) => Revision::V3,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
+            AdminOp::Account(AccountOp::Switch(super::account::Switch::ProtectedHardlinks)) => {
+                Revision::V4
+            }
+            AdminOp::Account(AccountOp::Change { change, .. })
+                if change.level() >= crate::version::FeatureLevel::V4 =>
+            {
+                Revision::V4
+            }
             AdminOp::Account(
                 AccountOp::Page { .. }
                 | AccountOp::LimitedKeys(_)

@@ -44,6 +44,8 @@ pub use gateway::{
     CallKey, FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo, GatewayOp, GatewayRead,
     GatewayReply, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp, SAMPLED_EXTENTS_MAX, WriteLease,
 };
+#[doc(hidden)]
+pub use gateway::{Mover, PathEntry};
 pub use history::removed::{Policy, Removed};
 pub use history::schedule::{Plan, Schedule, ScheduleChange, When};
 pub use lock::{HeldLock, Lock, LockWait};
@@ -194,6 +196,10 @@ impl MetaBody {
             MetaBody::Admin(op) => op.revision(),
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
             MetaBody::GroupCodedChunks { .. } => Revision::V2,
+            MetaBody::Read(Read::Gateway {
+                read: GatewayRead::Entries { .. },
+                ..
+            }) => Revision::V4,
             MetaBody::Read(Read::Gateway {
                 read: GatewayRead::Describe { .. } | GatewayRead::Leases { .. },
                 ..

@@ -35,6 +35,7 @@ impl Read {
             Read::Gateway { read, .. } => match read {
                 GatewayRead::Lease(inode)
                 | GatewayRead::Leases { after: inode }
+                | GatewayRead::Entries { dir: inode, .. }
                 | GatewayRead::Describe { base: inode, .. }
                 | GatewayRead::LeaseForBlock { inode, .. } => Some(*inode),
                 GatewayRead::Applied(_) => None,

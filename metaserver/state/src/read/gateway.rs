@@ -15,11 +15,12 @@ use crate::ops::gateway::{calls, leases};
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::wire::meta::border::Goal;
 use quarry_common::wire::meta::gateway::{Description, Detail};
 use quarry_common::wire::meta::{
-    Attr, FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, ReadReply,
-    SAMPLED_EXTENTS_MAX,
+    Attr, FileKind, FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, PathEntry,
+    ReadReply, SAMPLED_EXTENTS_MAX,
 };
 use quarry_metaserver_store::Family;
 
@@ -48,6 +49,9 @@ impl Reader<'_> {
             GatewayRead::Leases { after } => {
                 GatewayAnswer::Leases(leases::page(self.state, *after)?)
             }
+            GatewayRead::Entries { dir, path } => {
+                GatewayAnswer::Entries(self.path_entries(*dir, path)?)
+            }
             GatewayRead::Applied(key) => {
                 GatewayAnswer::Applied(calls::is_applied(self.state, self.caller.uid, *key)?)
             }
@@ -67,6 +71,28 @@ impl Reader<'_> {
                 return self.list_keys(Walk::new(query.base, &query.path), query);
             }
         }))
+    }
+
+    fn path_entries(&self, mut dir: InodeId, path: &[u8]) -> Result<Vec<PathEntry>> {
+        let (mut entries, mut record) = (Vec::new(), self.directory(dir)?);
+        for name in path.split(|byte| *byte == b'/').take(PATH_LEN_MAX / 2) {
+            let Some(dentry) = self.dentry(dir, &record, name)? else {
+                break;
+            };
+            let is_directory = dentry.kind == FileKind::Directory;
+            entries.push(PathEntry {
+                dir: record.attr(dir, None),
+                inode: dentry.inode,
+                is_directory,
+                named_at: dentry.modified_at,
+                mover: dentry.mover(),
+            });
+            if !is_directory || dentry.inode.shard() != dir.shard() {
+                break;
+            }
+            (dir, record) = (dentry.inode, self.found(dentry.inode)?);
+        }
+        Ok(entries)
     }
 
     pub(super) fn description(&self, walk: Walk<'_>, detail: Detail) -> Result<ReadReply> {

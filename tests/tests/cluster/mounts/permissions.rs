@@ -364,9 +364,21 @@ pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()>
     as_uid(4322, || set_mode(&one.at("given"), 0o600))?.context("the new owner may")
 }
 
+fn s3_settings_are_not_copied(dev: &Dev, mount: &Mount) -> Result<()> {
+    const NAME: &str = "user.s3.owner.acl";
+    dev.ok(["mkdir", "/bucket"])?;
+    dev.ok(["xattr", "set", "/bucket", NAME, "public-read"])?;
+    let bucket = mount.at("bucket");
+    ensure!(rustix::fs::listxattr(&bucket, &mut [0u8; 64][..])? == 0);
+    let set = rustix::fs::setxattr(&bucket, NAME, b"public-read-write", XattrFlags::empty());
+    ensure!(set == Err(rustix::io::Errno::OPNOTSUPP), "{set:?}");
+    dev.ok(["rmdir", "/bucket"]).map(drop)
+}
+
 /// All of it, in a cluster with a mount for everybody.
 pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Result<()> {
     lists_are_understood_as_on_a_local_disk(dev, local)?;
+    s3_settings_are_not_copied(dev, everybodys)?;
     let file = scratch.join("eve.toml");
     let shown = file.to_str().context("utf-8")?;
     dev.ok([

@@ -102,6 +102,14 @@ enum Action {
     /// It is on in new clusters, and off in those that began with release 0.2.0 or earlier.
     #[command(verbatim_doc_comment)]
     PrivateBuckets(Setting),
+    /// Show or switch whether hard links to other users' files are restricted
+    ///
+    /// With 'on', a user can link another user's file only if it is a regular file without
+    /// set-ID bits that the user may read and write, as with Linux's fs.protected_hardlinks.
+    ///
+    /// It is on in new clusters, and off in those that began with release 0.3.0 or earlier.
+    #[command(verbatim_doc_comment)]
+    ProtectedHardlinks(Setting),
     /// Show or change whether servers refuse directories that are not encrypted
     ///
     /// A directory is encrypted if it uses fscrypt or is on LUKS. The setting can be
@@ -172,6 +180,9 @@ impl Cluster {
             Action::ReadEncryption(setting) => run_client(setting.read_encryption(context)),
             Action::RequireEncryption(setting) => {
                 run_client(setting.switch(Switch::RequireEncryption, context))
+            }
+            Action::ProtectedHardlinks(setting) => {
+                run_client(setting.switch(Switch::ProtectedHardlinks, context))
             }
             Action::PrivateBuckets(setting) => {
                 run_client(setting.switch(Switch::PrivateBuckets, context))

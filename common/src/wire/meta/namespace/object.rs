@@ -37,6 +37,14 @@ pub const OWNER_XATTRS: &[u8] = b"user.s3.owner.";
 #[doc(hidden)]
 pub const ACL_XATTR: &[u8] = b"user.s3.owner.acl";
 
+/// The extended attribute that holds the policy of a bucket. Every policy grants something to everybody.
+#[doc(hidden)]
+pub const POLICY_XATTR: &[u8] = b"user.s3.owner.policy";
+
+/// The protocol under which S3 gateways announce themselves.
+#[doc(hidden)]
+pub const S3_PROTOCOL: &str = "s3";
+
 /// Marks a directory that is not an object even while it is empty.
 pub const IMPLICIT: &[u8] = b"implicit";
 

@@ -68,6 +68,8 @@ pub enum Switch {
     PrivateBuckets,
     /// Servers refuse directories that are not encrypted.
     RequireEncryption,
+    /// Hard links follow the rule of Linux's `fs.protected_hardlinks`.
+    ProtectedHardlinks,
 }
 
 /// The restrictions of an access key, in addition to the permissions of its user.
@@ -194,6 +196,10 @@ impl AccountChange {
     #[doc(hidden)]
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::SetSwitch {
+                switch: Switch::ProtectedHardlinks,
+                ..
+            } => FeatureLevel::V4,
             Self::SetSuperuser { .. }
             | Self::SetProxy { .. }
             | Self::Import { .. }

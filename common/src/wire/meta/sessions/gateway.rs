@@ -155,6 +155,34 @@ pub enum GatewayRead {
     /// Up to [`GATEWAY_READS_MAX`] write leases in the shard of `after`, by inode. Needs protocol revision 3.
     #[doc(hidden)]
     Leases { after: InodeId },
+    /// The entries along a relative path, up to one that is missing, is no directory, or leads to another shard. Needs
+    /// protocol revision 4.
+    #[doc(hidden)]
+    Entries { dir: InodeId, path: Vec<u8> },
+}
+
+/// A directory entry on a path, and how it came there.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct PathEntry {
+    /// The directory that has the entry.
+    pub dir: Attr,
+    pub inode: InodeId,
+    pub is_directory: bool,
+    /// Since when the name refers to this inode.
+    pub named_at: Version,
+    pub mover: Mover,
+}
+
+/// Who has moved, linked or undeleted an inode to one of its names.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Mover {
+    /// The name is older than feature level 4.
+    Unknown,
+    /// The inode was created with this name, or a superuser has moved it.
+    Unrestricted,
+    User(Uid),
 }
 
 /// The level of detail of [`GatewayRead::Describe`].
@@ -191,6 +219,8 @@ pub enum GatewayAnswer {
     Describe(Box<Description<(PoolId, ChunkId, u64)>>),
     #[doc(hidden)]
     Leases(Vec<(InodeId, WriteLease)>),
+    #[doc(hidden)]
+    Entries(Vec<PathEntry>),
 }
 
 /// A running gateway.
@@ -239,6 +269,7 @@ pub enum GatewayOp {
 }
 
 /// The security settings of an HDFS gateway, and the URL of its WebHDFS. Those that it lacks are empty.
+/// An S3 gateway publishes the path of its root as `url`.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientSettings {

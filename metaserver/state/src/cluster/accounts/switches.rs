@@ -10,6 +10,7 @@ fn key(switch: Switch) -> &'static [u8] {
     match switch {
         Switch::PrivateBuckets => b"accounts/switch/private_buckets",
         Switch::RequireEncryption => b"accounts/switch/require_encryption",
+        Switch::ProtectedHardlinks => b"accounts/switch/protected_hardlinks",
     }
 }
 

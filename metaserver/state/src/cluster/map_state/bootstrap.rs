@@ -55,6 +55,9 @@ pub fn bootstrap_at(txn: &mut Txn<'_>, begin: Bootstrap, at: FeatureLevel) -> Op
     if at >= FeatureLevel::V3 {
         accounts::set_switch(txn, Switch::PrivateBuckets, true);
     }
+    if at >= FeatureLevel::V4 {
+        accounts::set_switch(txn, Switch::ProtectedHardlinks, true);
+    }
     level::raise(txn, at)
 }
 

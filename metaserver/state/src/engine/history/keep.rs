@@ -99,8 +99,8 @@ pub fn name_removed(
 
 /// Drops the index entry of a name's creation, once the name is visible neither in the live tree nor in a snapshot.
 pub fn forget_made(txn: &mut Txn<'_>, key: &[u8], dentry: &DentryRecord) {
-    if !dentry.filed.is_empty() {
-        let dead = keys::new_name(&dentry.filed, key, dentry.modified_at);
+    if !dentry.index_prefix().is_empty() {
+        let dead = keys::new_name(dentry.index_prefix(), key, dentry.modified_at);
         txn.delete(Family::Dead, dead);
     }
 }

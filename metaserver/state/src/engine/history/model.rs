@@ -58,7 +58,7 @@ impl Made {
             _ => return,
         };
         let record = DentryRecord::from_bytes(&record).unwrap();
-        let name = keys::new_name(&record.filed, dentry, record.modified_at);
+        let name = keys::new_name(record.index_prefix(), dentry, record.modified_at);
         self.names.insert(name);
     }
 }

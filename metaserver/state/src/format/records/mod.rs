@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 mod chunk;
 #[cfg(test)]
 mod golden;
+mod mover;
 mod previous;
 #[cfg(test)]
 mod released;
@@ -350,8 +351,8 @@ pub struct DentryRecord {
     pub kind: FileKind,
     /// The version at which the name was made, or got this inode.
     pub modified_at: Version,
-    /// The [`dead_since`](super::keys::dead_since) prefix under which `dead` indexes the creation of this name. Empty
-    /// if no snapshot held the directory.
+    /// Trailing bytes: the [`dead_since`](super::keys::dead_since) prefix if a snapshot held the directory, and from
+    /// level 4 on the mover.
     #[serde(skip)]
     pub filed: Vec<u8>,
 }

@@ -4,13 +4,15 @@
 
 use super::miscounted;
 use crate::engine::history;
-use crate::engine::txn::Txn;
+use crate::engine::txn::{Actor, Txn};
 use crate::format::keys;
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, InodeRecord};
+use crate::namespace::subtrees;
 use quarry_common::ids::{InodeId, Version};
-use quarry_common::wire::meta::FileKind;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::{FileKind, Mover};
 use quarry_metaserver_store::Family;
 
 /// Adds an entry under a free name. The caller writes the directory's record.
@@ -53,13 +55,38 @@ pub fn relocate(
     put_dentry(txn, to, inode, kind)
 }
 
+/// Records who has just given this name to an existing inode, if the directory is in this shard. S3's policies and
+/// lifecycle rules select by name, and reach no further than that user's permissions.
+pub(crate) fn record_mover(txn: &mut Txn<'_>, actor: &Actor<'_>, at: Place<'_>) -> OpResult<()> {
+    if txn.level() < FeatureLevel::V4 || at.parent.shard() != txn.shard() {
+        return Ok(());
+    }
+    // A mount for containers sends every request as a superuser, with the ids of the real caller.
+    let caller = actor.caller;
+    let uid = match caller.creates_as() {
+        Some((uid, _)) => uid,
+        None if subtrees::contains(txn.state(), caller, at.parent).map_err(OpError::Broken)? => {
+            return Ok(());
+        }
+        None => caller.uid,
+    };
+    if let Some(mut dentry) = txn.dentry(at.parent, at.name)? {
+        dentry.set_mover(Mover::User(uid));
+        txn.put(Family::Dentries, keys::dentry(at.parent, at.name), &dentry);
+    }
+    Ok(())
+}
+
 fn put_dentry(txn: &mut Txn<'_>, at: Place<'_>, inode: InodeId, kind: FileKind) -> OpResult<()> {
-    let dentry = DentryRecord {
+    let mut dentry = DentryRecord {
         inode,
         kind,
         modified_at: txn.version(),
         filed: history::name_made(txn, at.parent, at.name)?,
     };
+    if txn.level() >= FeatureLevel::V4 {
+        dentry.set_mover(Mover::Unrestricted);
+    }
     txn.put(Family::Dentries, keys::dentry(at.parent, at.name), &dentry);
     Ok(())
 }

@@ -1,15 +1,20 @@
 //! Creates a hard link to a file.
 
+use crate::cluster::accounts;
 use crate::engine::audit::Target;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::keys::{self, SessionKey};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
+use crate::format::records::InodeRecord;
 use crate::format::refusal::{Refusal, Subject};
 use crate::namespace::subtrees;
-use crate::namespace::{depth, names};
+use crate::namespace::{access, acls, depth, names};
 use quarry_common::ids::InodeId;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::OpReply;
+use quarry_common::wire::meta::account::Switch;
+use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
 /// A file that has no name gets its first one from the session that holds it, and from nobody
@@ -39,19 +44,50 @@ pub fn link(
             return Err(Refusal::LinkToUnlinked { inode }.into());
         }
         txn.delete(Family::Sessions, held);
+    } else {
+        check_protected(txn, actor, inode, &record)?;
     }
     names::insert(txn, parent, &mut parent_record, name, inode, &mut record)?;
+    if record.links > 1 {
+        names::entry::record_mover(txn, actor, Place { parent, name })?;
+    }
     txn.put_inode(parent, &mut parent_record)?;
     txn.put_inode(inode, &mut record)?;
     txn.audit("link", Target::Name(Place { parent, name }, inode), &[]);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
+/// Applies the rule of Linux's `fs.protected_hardlinks`, if the cluster has it on.
+fn check_protected(
+    txn: &Txn<'_>,
+    actor: &Actor<'_>,
+    inode: InodeId,
+    record: &InodeRecord,
+) -> OpResult<()> {
+    // The holder of a delegation has created the file, and has already reported the link as made.
+    if txn.level() < FeatureLevel::V4 || txn.delegations.root_of(inode).is_some() {
+        return Ok(());
+    }
+    let caller = subtrees::effective(txn, actor.caller, inode)?;
+    let acl = acls::access(txn.state(), inode, record).map_err(OpError::Broken)?;
+    if access::ownership(record).may_link(&caller, acl.as_ref())
+        || !accounts::is_on(txn.state(), Switch::ProtectedHardlinks).map_err(OpError::Broken)?
+    {
+        return Ok(());
+    }
+    let text = format!(
+        "hard links are protected: {} belongs to user {}, so it must be a regular file without set-ID bits \
+         that you may read and write",
+        access::shown(record),
+        record.uid
+    );
+    Err(Error::new(Code::NotPermitted, text).into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{on_both, refusal, root};
-    use quarry_common::Code;
     use quarry_common::wire::meta::Op;
 
     const ROOT: InodeId = InodeId::ROOT;

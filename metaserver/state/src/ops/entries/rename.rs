@@ -82,6 +82,10 @@ pub fn rename(
             relocate(txn, from, to, source)
         }
     }?;
+    names::entry::record_mover(txn, actor, to)?;
+    if mode == RenameMode::Exchange {
+        names::entry::record_mover(txn, actor, from)?;
+    }
     let (op, other) = match mode {
         RenameMode::Exchange => ("exchange", ("to_inode", other)),
         RenameMode::Replace | RenameMode::NoReplace => ("rename", ("replaced", other)),

@@ -64,6 +64,7 @@ pub fn undelete(
         txn.put_inode(to.parent, &mut target)?;
     }
     txn.put_inode(inode, &mut record)?;
+    names::entry::record_mover(txn, actor, to)?;
     let fields = [("from", Value::Path(from))];
     txn.audit("undelete", Target::Name(to, inode), &fields);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))

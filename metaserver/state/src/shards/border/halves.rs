@@ -104,15 +104,22 @@ fn run_step(txn: &mut Txn<'_>, actor: &Actor<'_>, step: &Step) -> OpResult<()> {
             relocate(txn, from, to, target)?;
             let replaced = ("replaced", Value::of(*replaced, Value::Inode));
             audit_move(txn, "rename", (from, to), target.inode, replaced);
-            Ok(())
+            entry::record_mover(txn, actor, to.place())
         }
-        Step::Exchange { first, second } => exchange(txn, first, second),
+        Step::Exchange { first, second } => {
+            exchange(txn, first, second)?;
+            entry::record_mover(txn, actor, first.0.place())?;
+            entry::record_mover(txn, actor, second.0.place())
+        }
         Step::Undelete {
             from,
             at,
             to,
             target,
-        } => restore(txn, (from, *at), to, target),
+        } => {
+            restore(txn, (from, *at), to, target)?;
+            entry::record_mover(txn, actor, to.place())
+        }
         Step::Purge { from, at, inode } => {
             let (key, _) = find_removed(txn, (from, *at), *inode)?;
             require(txn.referred_inode(*inode)?.shadowed_by().is_empty())?;

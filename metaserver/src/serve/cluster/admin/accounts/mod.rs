@@ -113,6 +113,10 @@ impl ClusterService {
                 (Feature::Gateways, "an access key")
             }
             AccountChange::AddLimitedKey { .. } => (Feature::S3Access, "a limited access key"),
+            AccountChange::SetSwitch {
+                switch: Switch::ProtectedHardlinks,
+                ..
+            } => (Feature::ProtectedHardlinks, "protecting hard links"),
             AccountChange::SetSwitch { .. } => (Feature::S3Access, "this setting"),
             _ if change.level() >= Feature::Roles.level() => {
                 (Feature::Roles, "a role or an import of accounts")
