@@ -5,6 +5,7 @@ use super::{once, paths};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
+use quarry_common::wire::meta::object::OWNER_XATTRS;
 use quarry_common::wire::meta::{LAYOUT_XATTR, Op, XattrMode};
 use quarry_common::{Code, Error};
 
@@ -33,13 +34,26 @@ fn stored_name(xattr: &Xattr) -> Result<Vec<u8>> {
     Ok(name.into_bytes())
 }
 
+/// Like [`stored_name`], for an attribute that is to be set or removed.
+fn writable_name(xattr: &Xattr) -> Result<Vec<u8>> {
+    let name = stored_name(xattr)?;
+    if name.starts_with(OWNER_XATTRS) {
+        return Err(Class::AccessControl.error(format!(
+            "the attribute user.{} is an S3 setting: change it through the S3 gateway",
+            xattr.name
+        )));
+    }
+    Ok(name)
+}
+
 /// Returns the attribute with this stored name, without a value, or `None` if Hadoop does not see it.
 fn visible(stored: &[u8]) -> Option<Xattr> {
     let text = std::str::from_utf8(stored).ok()?;
     let (namespace, name) = NAMESPACES
         .iter()
         .find_map(|(namespace, prefix)| Some((*namespace, text.strip_prefix(prefix)?)))?;
-    (!RESERVED.contains(&stored)).then(|| Xattr {
+    // With S3's settings, a copy would become public or expire.
+    (!RESERVED.contains(&stored) && !stored.starts_with(OWNER_XATTRS)).then(|| Xattr {
         namespace: namespace as i32,
         name: name.to_owned(),
         value: None,
@@ -112,7 +126,7 @@ pub(super) async fn set_xattr(call: &Call, request: SetXattrRequest) -> Result<S
         .flag
         .and_then(|flag| XattrSetFlag::from_number(flag.cast_signed()));
     let op = Op::SetXattr {
-        name: stored_name(&xattr)?,
+        name: writable_name(&xattr)?,
         inode: paths::find_live(call, path).await?.inode,
         value: xattr.value.unwrap_or_default(),
         mode: match flag {
@@ -135,7 +149,7 @@ pub(super) async fn remove_xattr(
         return Ok(RemoveXattrResponse {});
     }
     let path = &request.src;
-    let name = stored_name(&required(request.xattr)?)?;
+    let name = writable_name(&required(request.xattr)?)?;
     let inode = paths::find_live(call, path).await?.inode;
     match once::apply(call, Vec::new(), vec![Op::RemoveXattr { inode, name }]).await {
         Ok(()) => Ok(RemoveXattrResponse {}),
@@ -160,6 +174,7 @@ mod tests {
         let hidden = [
             quarry_common::acl::ACCESS,
             b"security.selinux",
+            b"user.s3.owner.policy",
             b"user.\xff",
         ];
         for name in hidden.into_iter().chain(RESERVED) {
@@ -167,6 +182,7 @@ mod tests {
         }
         for (namespace, name) in [
             (XattrNamespace::User, "quarry.layout"),
+            (XattrNamespace::User, "s3.owner.policy"),
             (XattrNamespace::System, "posix_acl_access"),
         ] {
             let xattr = Xattr {
@@ -174,7 +190,10 @@ mod tests {
                 name: name.to_owned(),
                 value: None,
             };
-            assert_eq!(stored_name(&xattr).unwrap_err().class, Class::AccessControl);
+            assert_eq!(
+                writable_name(&xattr).unwrap_err().class,
+                Class::AccessControl
+            );
         }
     }
 }
