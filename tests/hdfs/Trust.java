@@ -4,6 +4,7 @@ import java.io.InputStreamReader;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.security.PrivilegedExceptionAction;
+import java.util.Arrays;
 import java.util.HashMap;
 import java.util.Map;
 import org.apache.hadoop.conf.Configuration;
@@ -11,6 +12,7 @@ import org.apache.hadoop.fs.FSDataInputStream;
 import org.apache.hadoop.fs.FSDataOutputStream;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.hdfs.DFSOutputStream;
 import org.apache.hadoop.hdfs.DistributedFileSystem;
 import org.apache.hadoop.io.Text;
 import org.apache.hadoop.ipc.RemoteException;
@@ -90,6 +92,9 @@ public final class Trust {
       }
       case "gateways" -> {
         return Integer.toString(((DistributedFileSystem) fs).getDataNodeStats().length);
+      }
+      case "pipeline" -> {
+        return Arrays.toString(((DFSOutputStream) log.getWrappedStream()).getPipeline());
       }
       case "log" -> {
         log = log == null ? fs.create(new Path("/log")) : log;

@@ -9,5 +9,5 @@ mod token;
 pub(crate) use id::BlockId;
 pub(crate) use layout::{BLOCK_SIZES, DEFAULT_LAYOUT, layout, layouts, reported_layout};
 pub(crate) use located::{located_block, located_blocks, located_listing};
-pub(crate) use nodes::{Nodes, PIPELINE_LEN, datanode_info};
-pub(crate) use token::{Access, BlockToken, opened_version, set_opened_version, token_user};
+pub(crate) use nodes::{Nodes, PIPELINE_LEN, datanode_info, needs_standby, replication_for_writer};
+pub(crate) use token::{Access, BlockToken, opened_version, set_opened_version};

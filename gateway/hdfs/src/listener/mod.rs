@@ -62,6 +62,8 @@ async fn serve(
             byte if byte == 0 || byte == datanode::MAGIC[0] => {
                 let serving = datanode::serve(gateway, streams, peer, Arc::clone(&slot));
                 tokio::select! {
+                    // A write gets the chance to announce the restart to its client.
+                    biased;
                     served = Box::pin(serving) => served,
                     () = stop.stopped() => Ok(()),
                 }

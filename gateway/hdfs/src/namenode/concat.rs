@@ -2,7 +2,7 @@
 //!
 //! Blocks are only ranges of a file here, so the sources may have any length, block size and directory.
 
-use super::{once, paths};
+use super::{links, once, paths};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
@@ -80,9 +80,7 @@ async fn find_parts(call: &Call, request: &ConcatRequest) -> Result<Vec<Part>> {
     let (mut parts, mut seen, mut offset) = (Vec::new(), HashSet::new(), 0);
     for shown in std::iter::once(&request.trg).chain(&request.srcs) {
         let path = paths::live_path(call, shown).await?;
-        // A source's name is removed, so it cannot be a symbolic link.
-        let follow = parts.is_empty();
-        let found = paths::if_present(call.client.resolve(&path, follow).await)?;
+        let found = paths::if_present(links::resolve_file(&call.client, &path).await)?;
         let found = found.ok_or_else(|| paths::not_found(shown))?;
         let attr = found.attr.ok_or_else(|| paths::not_found(shown))?;
         paths::ensure_file(shown, &attr)?;

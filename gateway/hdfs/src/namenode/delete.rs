@@ -24,9 +24,16 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
         },
         force: false,
     };
-    let result = match once::transact(call, None, step).await {
+    let result = match once::transact(call, &[&path], None, step).await {
         Ok(()) => true,
-        Err(error) if error.code == Code::NotFound => false,
+        Err(error)
+            if matches!(
+                error.code,
+                Code::NotFound | Code::NotDirectory | Code::Changed
+            ) =>
+        {
+            false
+        }
         Err(error)
             if matches!(error.code, Code::TooBig | Code::CrossDevice) && request.recursive =>
         {

@@ -1,16 +1,15 @@
 //! Lists directories and their snapshots, a page at a time.
 
+use super::links;
 use super::names::{from_hadoop, to_hadoop};
 use super::paths::{self, Found, Node};
 use super::snapshots::snapshot_status;
-use super::status::file_status;
+use super::status::entry_status;
 use crate::blocks;
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
 use quarry_client::Client;
-use quarry_common::Code;
-use quarry_common::byte_path;
 use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::object::uploader;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -37,7 +36,7 @@ pub(super) async fn get_listing(
         }
         Some(Node::Entry(found)) => {
             let page = match found.attr.kind {
-                FileKind::Directory => read_page(&found, after).await?,
+                FileKind::Directory => read_page(call, &found, after).await?,
                 // A file lists itself, without a name.
                 _ => Page {
                     entries: vec![(Vec::new(), found.attr.clone())],
@@ -52,7 +51,7 @@ pub(super) async fn get_listing(
 
 /// Reads the visible entries after a name. Only the last page can be empty, since clients continue from a page's last
 /// name.
-async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
+async fn read_page(call: &Call, directory: &Found, mut after: Vec<u8>) -> Result<Page> {
     let (client, inode) = (&directory.client, directory.attr.inode);
     loop {
         let start = (!after.is_empty()).then_some(after.as_slice());
@@ -69,10 +68,12 @@ async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
             let attr = match attr.kind {
                 // Unfinished S3 uploads are not data, and most users may not read them.
                 _ if uploader(&entry.name).is_some() => None,
-                FileKind::Symlink => link_target(directory, &entry.name).await?,
-                _ => Some(attr),
+                FileKind::Symlink => {
+                    Box::pin(links::listed(call, directory, &entry.name, attr)).await?
+                }
+                kind => paths::is_visible(kind).then_some(attr),
             };
-            match attr.filter(|attr| paths::is_visible(attr.kind)) {
+            match attr {
                 Some(attr) => entries.push((entry.name, attr)),
                 None => after = entry.name,
             }
@@ -82,28 +83,6 @@ async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
             return Ok(Page { entries, more });
         }
     }
-}
-
-/// Returns what a symbolic link leads to, unless that is out of reach or is a directory on the listed path. Recursive
-/// tools would loop through such a link.
-async fn link_target(directory: &Found, name: &[u8]) -> Result<Option<Attr>> {
-    let client = &directory.client;
-    let target = match client.stat(&byte_path::join(&directory.path, name)).await {
-        Err(error) if matches!(error.code, Code::AccessDenied | Code::NameTooLong) => None,
-        result => paths::if_present(result)?,
-    };
-    let Some(target) = target else {
-        return Ok(None);
-    };
-    let mut above = (target.kind == FileKind::Directory).then_some(directory.path.as_slice());
-    while let Some(path) = above {
-        let attr = paths::if_present(client.stat(path).await)?;
-        if attr.is_some_and(|attr| attr.inode == target.inode) {
-            return Ok(None);
-        }
-        above = paths::split(path).map(|(parent, _)| parent);
-    }
-    Ok(Some(target))
 }
 
 /// Converts a page. With locations, it may end earlier, to bound the number of blocks.
@@ -126,7 +105,7 @@ async fn describe(
         statuses.push(FileStatus {
             path: to_hadoop(name).into_bytes(),
             locations,
-            ..file_status(call, attr, layout)
+            ..entry_status(call, client, attr, layout).await?
         });
     }
     Ok(DirectoryListing {

@@ -1,7 +1,7 @@
 //! Creates directories, with all missing parents in one transaction.
 
-use super::paths;
 use super::status::new_mode;
+use super::{links, paths};
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
@@ -43,12 +43,16 @@ pub(super) async fn mkdirs(call: &Call, request: MkdirsRequest) -> Result<Mkdirs
         return Ok(MkdirsResponse { result: true });
     };
     // Jobs often ask for directories that exist, and a read costs much less than a command.
-    let existing = match request.create_parent {
-        true => paths::if_present(call.client.stat(&path).await)?,
-        false => match call.client.resolve_parent(&path).await?.attr {
-            Some(_) => paths::if_present(call.client.stat(&path).await)?,
-            None => None,
-        },
+    let found = links::resolve_entry(&call.client, &path).await;
+    let entry = match request.create_parent {
+        true => paths::if_present(found)?.and_then(|found| found.attr),
+        false => found?.attr,
+    };
+    let existing = match entry {
+        Some(link) if link.kind == FileKind::Symlink => {
+            paths::if_present(call.client.stat(&path).await)?.or(Some(link))
+        }
+        entry => entry,
     };
     match existing {
         Some(attr) if attr.kind == FileKind::Directory => {}

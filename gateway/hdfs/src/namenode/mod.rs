@@ -9,6 +9,7 @@ mod concat;
 mod delete;
 mod diff;
 mod erasure;
+pub(crate) mod links;
 mod listing;
 mod mkdirs;
 mod names;

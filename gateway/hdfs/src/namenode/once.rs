@@ -1,5 +1,6 @@
 //! Applies a change once, even if the client repeats its call at another gateway.
 
+use super::links;
 use crate::call::Call;
 use crate::error::Result;
 use quarry_common::Error;
@@ -20,14 +21,28 @@ pub(super) async fn apply(
     }
 }
 
-/// Applies a step by path in one round trip. Fails with `Changed` if there is an entry at `absent`.
-pub(super) async fn transact(call: &Call, absent: Option<&[u8]>, step: Step) -> Result<(), Error> {
+/// Applies a step that changes the entries at `paths`. Fails with `Changed` if there is an entry at `absent`, or if the
+/// directory of a path is replaced meanwhile.
+pub(super) async fn transact(
+    call: &Call,
+    paths: &[&[u8]],
+    absent: Option<&[u8]>,
+    step: Step,
+) -> Result<(), Error> {
+    let pins: Vec<_> = paths
+        .iter()
+        .map(|path| links::pin(&call.client, path))
+        .collect();
+    let pins: Result<Vec<_>, Error> = futures::future::join_all(pins).await.into_iter().collect();
+    if pins.is_err() && call.is_retry && call.client.was_applied(call.key).await? {
+        return Ok(());
+    }
     let condition = absent.map(|path| Condition {
         path: path.to_vec(),
         expected: Expected::Absent,
     });
     let transaction = Transaction {
-        conditions: Vec::from_iter(condition),
+        conditions: pins?.into_iter().chain(condition).collect(),
         steps: vec![step],
         dry_run: false,
     };

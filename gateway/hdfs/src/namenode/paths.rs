@@ -1,8 +1,9 @@
 //! Validates and resolves the paths of requests, including those through `.snapshot` and `/.reserved`.
 //!
-//! Hadoop has symbolic links disabled, so the gateway follows them and shows their targets. Links that lead nowhere,
-//! pipes, sockets and devices do not exist for it.
+//! Reads follow symbolic links, and changes obey the rules in [`links`]. Links that lead nowhere, pipes, sockets and
+//! devices do not exist for Hadoop.
 
+use super::links;
 use super::names::from_hadoop;
 use crate::blocks::reported_layout;
 use crate::call::Call;
@@ -207,12 +208,13 @@ pub(super) fn ensure_file(path: &str, attr: &Attr) -> Result<()> {
 
 /// Resolves the path of a file or directory that is to be modified.
 pub(crate) async fn find_live(call: &Call, path: &str) -> Result<Attr> {
-    let attr = if_present(call.client.stat(&live_path(call, path).await?).await)?;
+    let found = links::resolve_file(&call.client, &live_path(call, path).await?).await;
+    let attr = if_present(found)?.and_then(|found| found.attr);
     attr.filter(|attr| is_visible(attr.kind))
         .ok_or_else(|| not_found(path))
 }
 
-/// Returns the absolute Quarry path of an entry that is to be created, moved or removed.
+/// Returns the absolute Quarry path of an entry that is to be created, moved or removed. Resolve it with [`links`].
 pub(crate) async fn live_path(call: &Call, path: &str) -> Result<Vec<u8>> {
     let parsed = parse(path)?;
     if parsed.names.iter().any(|name| name == SNAPSHOT_FOLDER) {

@@ -1,4 +1,4 @@
-//! Both renames of HDFS. Each takes one round trip in the common case, and looks for the cause only after a failure.
+//! Both renames of HDFS. Each is one transaction, and looks for the cause only after a failure.
 
 use super::{once, paths, trash};
 use crate::call::Call;
@@ -17,7 +17,7 @@ async fn move_entry(call: &Call, from: &[u8], to: &[u8], replace: bool) -> Resul
             name_in_directory: None,
         },
     };
-    once::transact(call, (!replace).then_some(to), step).await
+    once::transact(call, &[from, to], (!replace).then_some(to), step).await
 }
 
 async fn entry(call: &Call, path: &[u8]) -> Result<Option<Attr>> {

@@ -13,9 +13,10 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind, Op, Read, ReadReply, Snapshot, SnapshotChange};
 use quarry_common::{Code, Error};
 
-/// Resolves a directory whose snapshots are wanted.
+/// Resolves a directory whose snapshots are wanted. It follows links, since no recursive command handles snapshots.
 pub(super) async fn directory(call: &Call, path: &str) -> Result<Attr> {
-    let attr = paths::find_live(call, path).await?;
+    let found = call.client.stat(&paths::live_path(call, path).await?).await;
+    let attr = paths::if_present(found)?.ok_or_else(|| paths::not_found(path))?;
     match attr.kind {
         FileKind::Directory => Ok(attr),
         _ => Err(Class::PathIsNotDirectory.error(format!("{path} is not a directory"))),

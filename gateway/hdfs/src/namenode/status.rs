@@ -6,6 +6,7 @@ use crate::blocks::{self, DEFAULT_LAYOUT};
 use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
+use quarry_client::Client;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::{Attr, FileKind, Layout, NewMode};
@@ -79,6 +80,24 @@ pub(crate) fn file_status(call: &Call, attr: &Attr, layout: Layout) -> FileStatu
     }
 }
 
+/// Like [`file_status`], for an entry that may be a symbolic link.
+pub(super) async fn entry_status(
+    call: &Call,
+    client: &Client,
+    attr: &Attr,
+    layout: Layout,
+) -> Result<FileStatus> {
+    let mut status = file_status(call, attr, layout);
+    if attr.kind == FileKind::Symlink {
+        let target = client.read_link_inode(attr.inode).await?;
+        status.file_type = FileType::IsSymlink as i32;
+        // A job that takes the link for a file must fail to open it, not skip it as empty.
+        status.length = target.len() as u64;
+        status.symlink = Some(to_hadoop(&target).into_bytes());
+    }
+    Ok(status)
+}
+
 /// Returns the status of a directory under a name.
 pub(super) fn directory_status(call: &Call, attr: &Attr, name: &[u8]) -> FileStatus {
     FileStatus {
@@ -102,18 +121,9 @@ async fn describe(call: &Call, node: Option<Node>, is_located: bool) -> Result<O
         Some(Node::Entry(found)) => found,
     };
     let (client, attr) = (&found.client, &found.attr);
-    let mut status = file_status(call, attr, found.layout);
-    match attr.kind {
-        FileKind::File if is_located => {
-            status.locations = Some(blocks::located_blocks(call, &found, 0, u64::MAX).await?);
-        }
-        FileKind::Symlink => {
-            let target = client.read_link_inode(attr.inode).await?;
-            status.file_type = FileType::IsSymlink as i32;
-            status.length = 0;
-            status.symlink = Some(to_hadoop(&target).into_bytes());
-        }
-        _ => {}
+    let mut status = entry_status(call, client, attr, found.layout).await?;
+    if is_located && attr.kind == FileKind::File {
+        status.locations = Some(blocks::located_blocks(call, &found, 0, u64::MAX).await?);
     }
     Ok(Some(status))
 }
@@ -136,7 +146,7 @@ pub(super) async fn get_located_file_info(
     Ok(GetLocatedFileInfoResponse { fs })
 }
 
-/// Only this call and `getLinkTarget` reveal symbolic links.
+/// Does not follow a final symbolic link.
 pub(super) async fn get_file_link_info(
     call: &Call,
     request: GetFileLinkInfoRequest,

@@ -8,6 +8,7 @@ use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
 use quarry_common::Code;
+use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::quota::{LimitChange, Quota, QuotaChange};
 use quarry_common::wire::meta::{FileKind, Op, View};
 
@@ -23,7 +24,10 @@ fn signed(number: u64) -> u64 {
 }
 
 async fn summary(call: &Call, path: &str) -> Result<ContentSummary> {
-    let found = paths::find(call, path).await?;
+    // `-du` asks for each entry of a directory, so a final link is not followed.
+    let Some(paths::Node::Entry(found)) = paths::lookup(call, path, Detail::Entry).await? else {
+        return Err(paths::not_found(path));
+    };
     let mut quota = Quota::NONE;
     let (bytes, files, directories) = match found.attr.kind {
         FileKind::Directory => {
@@ -33,6 +37,7 @@ async fn summary(call: &Call, path: &str) -> Result<ContentSummary> {
             let usage = found.client.usage(&found.path).await?;
             (usage.bytes, usage.files, usage.directories + 1)
         }
+        FileKind::Symlink => (0, 1, 0),
         _ => (found.attr.size, 1, 0),
     };
     let replicated = |bytes: u64| signed(bytes.saturating_mul(replicas(call)));

@@ -30,6 +30,10 @@ fn status(status: &FileStatus) -> Value {
         "childrenNum": status.children_num.unwrap_or(0),
         "storagePolicy": 0,
     });
+    if let Some(target) = &status.symlink {
+        value["type"] = "SYMLINK".into();
+        value["symlink"] = String::from_utf8_lossy(target).into();
+    }
     if status.flags.unwrap_or(0) & FileFlag::HasAcl as u32 != 0 {
         value["aclBit"] = true.into();
     }
@@ -100,7 +104,13 @@ pub(super) async fn list(request: Request) -> Result<Response> {
 pub(super) async fn run(request: &Request, op: &str) -> Result<Response> {
     let (params, src) = (&request.params, request.path.clone());
     Ok(json(&match op {
-        "GETFILESTATUS" | "GETFILELINKSTATUS" => {
+        "GETFILELINKSTATUS" => {
+            let found: GetFileLinkInfoResponse = request
+                .rpc("getFileLinkInfo", GetFileLinkInfoRequest { src })
+                .await?;
+            json!({ "FileStatus": status(&found.fs.ok_or_else(|| not_found(&request.path))?) })
+        }
+        "GETFILESTATUS" => {
             let found: GetFileInfoResponse = request
                 .rpc("getFileInfo", GetFileInfoRequest { src })
                 .await?;

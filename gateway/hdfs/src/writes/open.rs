@@ -5,20 +5,24 @@ use crate::blocks::{self, Access, BLOCK_SIZES, BlockId, Nodes, located_block};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::namenode::status::{file_status, new_mode};
-use crate::namenode::{make_parents, paths};
+use crate::namenode::{links, make_parents, paths};
 use crate::proto::{
     AppendRequest, AppendResponse, CreateFlag, CreateRequest, CreateResponse, FileStatus,
 };
 use quarry_common::Code;
-use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved, WriteLease};
+use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved};
 
 /// The largest replication that HDFS accepts.
 const REPLICATION_MAX: u32 = 512;
 
-/// Reports the length of a pipeline as the replication. With less than 3, Java's writer would not replace failed nodes.
-fn status_for_writer(call: &Call, attr: &Attr, layout: Layout) -> FileStatus {
+fn status_for_writer(
+    call: &Call,
+    attr: &Attr,
+    layout: Layout,
+    continues_block: bool,
+) -> FileStatus {
     let layout = Layout {
-        replication: blocks::PIPELINE_LEN as u16,
+        replication: blocks::replication_for_writer(continues_block),
         ..layout
     };
     file_status(call, attr, layout)
@@ -32,18 +36,6 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
     let path = paths::live_path(call, src).await?;
     let replace = request.create_flag & CreateFlag::Overwrite as u32 != 0;
     let holder = (request.client_name.as_str(), call.key);
-    let respond = |(attr, lease): (Attr, WriteLease)| {
-        call.gateway.recent_leases.insert(attr.inode, lease);
-        CreateResponse {
-            fs: Some(status_for_writer(call, &attr, layout)),
-        }
-    };
-    let direct = call
-        .client
-        .try_create_leased_at(&path, mode, replace, Some(layout), holder);
-    if let Some(created) = direct.await? {
-        return Ok(respond(created));
-    }
     let place = find_place(call, &request, &path).await?;
     if let Some(other) = place.attr.as_ref().filter(|old| old.kind != FileKind::File) {
         let what = match other.kind {
@@ -61,7 +53,11 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
         holder,
     );
     match created.await {
-        Ok(created) => Ok(respond(created)),
+        Ok((attr, lease)) => {
+            call.gateway.recent_leases.insert(attr.inode, lease);
+            let fs = Some(status_for_writer(call, &attr, layout, false));
+            Ok(CreateResponse { fs })
+        }
         Err(error) if error.code == Code::Exists => {
             if let Some(old) = &place.attr
                 && let Ok(Some(lease)) = live_lease(call, old.inode).await
@@ -95,10 +91,10 @@ fn requested_layout(request: &CreateRequest) -> Result<Layout> {
 
 /// Resolves the directory and name of a new file, and creates the directory if the request allows it.
 async fn find_place(call: &Call, request: &CreateRequest, path: &[u8]) -> Result<Resolved> {
-    match call.client.resolve_through(path).await {
+    match links::resolve_file(&call.client, path).await {
         Err(error) if error.code == Code::NotFound && request.create_parent => {
             make_parents(call, path).await?;
-            Ok(call.client.resolve_through(path).await?)
+            Ok(links::resolve_file(&call.client, path).await?)
         }
         Err(error) if error.code == Code::NotFound => Err(Class::FileNotFound.error(format!(
             "{}: the parent directory does not exist",
@@ -140,7 +136,7 @@ pub(crate) async fn append(call: &Call, request: AppendRequest) -> Result<Append
         located_block(call, (block, used), Access::Write { generation }, nodes)
     });
     Ok(AppendResponse {
+        stat: Some(status_for_writer(call, &attr, layout, block.is_some())),
         block,
-        stat: Some(status_for_writer(call, &attr, layout)),
     })
 }

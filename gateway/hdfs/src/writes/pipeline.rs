@@ -92,7 +92,7 @@ pub(crate) async fn abandon_block(
     Ok(AbandonBlockResponse {})
 }
 
-/// Adds gateways to a pipeline.
+/// Replaces the nodes that a pipeline has lost.
 pub(crate) async fn get_additional_datanode(
     call: &Call,
     request: GetAdditionalDatanodeRequest,
@@ -108,12 +108,10 @@ pub(crate) async fn get_additional_datanode(
         return Err(Class::FileNotFound.error(format!("File does not exist: {}", request.src)));
     }
     let count = PIPELINE_LEN.min(request.num_additional_nodes as usize);
-    let pipeline = Nodes::of(call).extended(
-        bounded(&request.existings),
-        count,
-        bounded(&request.excludes),
-        &[],
-    );
+    // Gateways are stopping and starting, so the cached list is probably out of date.
+    call.gateway.peers.reload().await?;
+    let (existing, failed) = (bounded(&request.existings), bounded(&request.excludes));
+    let pipeline = Nodes::of(call).repaired(existing, count, failed);
     let block = renewed(call, &request.blk, &request.client_name, pipeline).await?;
     Ok(GetAdditionalDatanodeResponse { block })
 }

@@ -78,6 +78,21 @@ fn a_writer_survives_restarts_of_all_gateways() -> Result<()> {
 }
 
 #[test]
+fn a_gateway_that_starts_later_joins_an_open_pipeline() -> Result<()> {
+    let site = Site::start(1)?;
+    let mut clients = Clients::start(&site)?;
+    clients.expect("writer simple hdfs://quarry hadoop", "ok")?;
+    clients.expect("writer log a", "flushed")?;
+    let second = Gateway::start(site.dev.quarry(["gateway", "hdfs"]), "127.0.0.1:8030")?;
+    wait_until("the pipeline has a standby", || {
+        Ok(clients.ask("writer pipeline")?.contains(second.address()))
+    })?;
+    clients.expect("writer log b", "flushed")?;
+    ensure!(site.dev.ok(["cat", "/log"])?.stdout == b"ab");
+    Ok(())
+}
+
+#[test]
 fn an_erasure_coding_policy_becomes_a_redundancy_policy() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let dev = Dev::start_with(&scratch.path().join("cluster"), 4, &["--hdfs", "8020"])?;

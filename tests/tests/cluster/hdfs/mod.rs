@@ -3,6 +3,7 @@
 mod commands;
 mod contract;
 mod daily_work;
+mod links;
 mod long;
 mod namespace;
 mod protocols;

@@ -4,19 +4,25 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-use self::stream::{Committing, Sink, Stream};
+use self::stream::{Committing, Handover, Sink, Stream};
 use super::Connection;
 use super::batch::BATCH_LEN;
 use super::failure::{Failure, Result};
 use super::packet::Crcs;
-use crate::blocks::Access;
+use crate::blocks::{Access, needs_standby};
+use crate::gateway::Gateway;
 use crate::proto::{BlockConstructionStage, BlockOpResponse, OpWriteBlock, TransferStatus};
 use bytes::Bytes;
 use quarry_client::LeasedWriter;
 use quarry_monitor::Counter;
+use std::future::pending;
+use std::time::Duration;
 
 /// Nodes in a pipeline. Every acknowledgement has a reply for each.
 const NODES_MAX: usize = 32;
+
+/// How often a write checks its standbys against the cached list of gateways.
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves a write, for all nodes of its pipeline.
 pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -> Result<()> {
@@ -65,8 +71,34 @@ pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -
             &mut connection.streams.reader,
             &mut connection.streams.writer,
             file,
+            handover(&connection.gateway, &op),
         )
         .await
+}
+
+fn handover<'a>(gateway: &'a Gateway, op: &'a OpWriteBlock) -> Handover<'a> {
+    // Other clients may take any error for the end of the stream.
+    let can_recover = op.header.client_name.starts_with("DFSClient_") && !op.targets.is_empty();
+    let has_recovered = op.stage == BlockConstructionStage::PipelineSetupStreamingRecovery as i32;
+    let no_standby = async {
+        let peers = &gateway.peers;
+        loop {
+            tokio::time::sleep(STANDBY_CHECK_INTERVAL).await;
+            if needs_standby(&op.targets, &peers.own(), &peers.live()) {
+                break;
+            }
+        }
+    };
+    Handover {
+        restart: match can_recover && has_recovered {
+            true => Box::pin(gateway.stop.stopped()),
+            false => Box::pin(pending()),
+        },
+        no_standby: match can_recover {
+            true => Box::pin(no_standby),
+            false => Box::pin(pending()),
+        },
+    }
 }
 
 /// The file that a block is written to.

@@ -8,7 +8,7 @@ use crate::datanode::wire::within;
 use crate::proto::{PipelineAck, TransferStatus};
 use bytes::Bytes;
 use prost::Message;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
@@ -51,6 +51,14 @@ struct Pending {
     commit: JoinHandle<quarry_common::Result<()>>,
 }
 
+/// Events on which the client is asked to rebuild its pipeline.
+pub(super) struct Handover<'a> {
+    /// The gateway is stopping.
+    pub restart: BoxFuture<'a, ()>,
+    /// No other node of the pipeline could take over.
+    pub no_standby: BoxFuture<'a, ()>,
+}
+
 /// The settings of one write.
 pub(super) struct Stream {
     /// The file offset of the block.
@@ -70,6 +78,7 @@ impl Stream {
         input: &mut (impl AsyncBufRead + Unpin),
         output: &mut (impl AsyncWrite + Unpin),
         sink: impl Sink,
+        handover: Handover<'_>,
     ) -> Result<()> {
         let (received, to_commit) = mpsc::channel(1);
         let (committing, to_acknowledge) = mpsc::channel(QUEUED_COMMITS_MAX);
@@ -77,10 +86,10 @@ impl Stream {
         let outcome = tokio::try_join!(
             self.receive(input, received, &heartbeat),
             self.commit(sink, to_commit, committing),
-            self.acknowledge(output, to_acknowledge, &heartbeat),
+            self.acknowledge(output, to_acknowledge, &heartbeat, handover),
         );
         if let Some(status) = outcome.as_ref().err().and_then(Failure::status) {
-            let _sent = self.send_acks(output, &[NO_PACKET], status).await;
+            let _sent = self.send_acks(output, &[NO_PACKET], 0, status).await;
         }
         outcome.map(drop)
     }
@@ -189,34 +198,48 @@ impl Stream {
         output: &mut (impl AsyncWrite + Unpin),
         mut commits: mpsc::Receiver<Pending>,
         heartbeat: &Notify,
+        mut handover: Handover<'_>,
     ) -> Result<()> {
-        let mut oldest = None;
+        let (mut oldest, mut is_idle) = (None, true);
         loop {
             let seqnos = tokio::select! {
                 biased;
+                // Java's writer allows few recoveries without an acknowledged packet between them, but does not count
+                // an announced restart. A busy writer is not told, since it would wait for a gateway on its own host.
+                () = &mut handover.restart, if is_idle => {
+                    return Err(Failure::new(TransferStatus::OobRestart, "the gateway is stopping"));
+                }
+                () = &mut handover.no_standby => {
+                    self.send_acks(output, &[NO_PACKET], self.nodes - 1, TransferStatus::Error).await?;
+                    // The client closes first. A failed write would make it blame this gateway instead.
+                    while next_committed(&mut commits, &mut oldest).await?.is_some() {}
+                    return Ok(());
+                }
                 () = heartbeat.notified() => vec![HEARTBEAT],
                 committed = next_committed(&mut commits, &mut oldest) => match committed? {
                     Some(seqnos) => seqnos,
                     None => return Ok(()),
                 },
             };
-            self.send_acks(output, &seqnos, TransferStatus::Success)
+            is_idle &= seqnos == [HEARTBEAT];
+            self.send_acks(output, &seqnos, 0, TransferStatus::Success)
                 .await?;
         }
     }
 
-    /// Sends `status` for this gateway, and success for the rest of the pipeline, at which the client may continue.
+    /// Sends `status` for one node, and success for the rest of the pipeline, at which the client may continue.
     async fn send_acks(
         &self,
         output: &mut (impl AsyncWrite + Unpin),
         seqnos: &[i64],
+        node: usize,
         status: TransferStatus,
     ) -> Result<()> {
         let mut ack = PipelineAck {
             reply: vec![TransferStatus::Success as i32; self.nodes],
             ..PipelineAck::default()
         };
-        ack.reply[0] = status as i32;
+        ack.reply[node] = status as i32;
         let mut bytes = Vec::new();
         for seqno in seqnos {
             ack.seqno = *seqno;

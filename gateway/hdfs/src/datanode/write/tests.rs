@@ -1,4 +1,4 @@
-use super::stream::{Committing, Sink, Stream};
+use super::stream::{Committing, Handover, Sink, Stream};
 use crate::datanode::budget::{Budget, FREE_LEN, UPLOADS_MAX};
 use crate::datanode::failure::{Failure, Result};
 use crate::datanode::packet::{Crcs, HEARTBEAT, frame};
@@ -6,6 +6,7 @@ use crate::datanode::wire::read_message;
 use crate::proto::{PacketHeader, PipelineAck, TransferStatus};
 use bytes::Bytes;
 use quarry_common::{Code, Error};
+use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufReader, DuplexStream};
@@ -52,6 +53,10 @@ impl Writer {
     }
 
     fn sharing(budget: Budget, commits: usize) -> Writer {
+        Writer::with(budget, commits, no_handover())
+    }
+
+    fn with(budget: Budget, commits: usize, handover: Handover<'static>) -> Writer {
         let (socket, other) = tokio::io::duplex(1 << 20);
         let file = FakeFile {
             data: Arc::default(),
@@ -69,7 +74,7 @@ impl Writer {
         let stream = tokio::spawn(async move {
             let (input, mut output) = tokio::io::split(other);
             stream
-                .run(&mut BufReader::new(input), &mut output, sink)
+                .run(&mut BufReader::new(input), &mut output, sink, handover)
                 .await
         });
         Writer {
@@ -101,6 +106,32 @@ impl Writer {
     async fn expect_ack(&mut self, seqno: i64) {
         let ack = self.ack().await;
         assert_eq!((ack.seqno, ack.reply), (seqno, vec![0; 3]));
+    }
+}
+
+fn no_handover() -> Handover<'static> {
+    Handover {
+        restart: Box::pin(pending()),
+        no_standby: Box::pin(pending()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_idle_writer_is_told_of_a_restart_and_any_of_a_lost_standby() {
+    let after = |seconds| Box::pin(tokio::time::sleep(Duration::from_secs(seconds)));
+    let (restart, error) = (
+        TransferStatus::OobRestart as i32,
+        TransferStatus::Error as i32,
+    );
+    for (seqno, data, reply) in [(HEARTBEAT, "", [restart, 0, 0]), (0, "abc", [0, 0, error])] {
+        let handover = Handover {
+            restart: after(10),
+            no_standby: after(20),
+        };
+        let mut writer = Writer::with(Budget::default(), 1, handover);
+        writer.send(seqno, 0, data.as_bytes()).await;
+        writer.expect_ack(seqno).await;
+        assert_eq!(writer.ack().await.reply, reply);
     }
 }
 

@@ -10,6 +10,7 @@ use super::snapshots;
 use crate::call::Call;
 use crate::error::Result;
 use crate::proto::*;
+use quarry_common::wire::meta::{Attr, FileKind};
 
 /// Returns the changes from the earlier state to the later one, and whether `from` is the earlier. An empty name stands
 /// for the present.
@@ -26,7 +27,12 @@ async fn compare(call: &Call, path: &str, from: &str, to: &str) -> Result<(Repor
         (None, Some(to)) => (to, None, false),
         _ => return Ok((Report::new(), true)),
     };
-    let differences = Box::pin(call.client.diff_by_inode(older, newer)).await?;
+    let mut differences = Box::pin(call.client.diff_by_inode(older, newer)).await?;
+    if newer.is_none() {
+        // distcp would copy the tree behind a new link. In a snapshot, no link leads out of the directory.
+        let is_link = |attr: &Attr| attr.kind == FileKind::Symlink;
+        differences.retain(|one| one.from.is_some() || !one.new.as_ref().is_some_and(is_link));
+    }
     Ok((report::build(&differences), is_forward))
 }
 

@@ -131,6 +131,10 @@ fn site_files(name: &str, gateways: &[String]) -> [SiteFile; 2] {
     hdfs.push(failover("proxy.provider", PROXY_PROVIDER));
     // All gateways are active, so this spreads the clients over them.
     hdfs.push(failover("random.order", "true"));
+    // Each killed gateway costs an idle stream one retry, and the default is 5. The limit also ends a write that
+    // fails at every gateway, so it stays finite.
+    let retries = "dfs.client.pipeline.recovery.max-retries";
+    hdfs.push((retries.to_owned(), "100".to_owned()));
     [
         SiteFile {
             name: "core-site.xml",

@@ -1,5 +1,8 @@
 //! Chooses the gateways that are named as the DataNodes of a block.
 
+#[cfg(test)]
+mod streamer_tests;
+
 use crate::call::Call;
 use crate::peers::Peer;
 use crate::proto::{DatanodeId, DatanodeInfo};
@@ -81,7 +84,7 @@ impl Nodes {
     /// Shortens or extends the nodes of a block to the fixed number.
     pub(super) fn fit(&self, mut nodes: Vec<DatanodeInfo>) -> Vec<DatanodeInfo> {
         let count = self.count.unwrap_or(nodes.len());
-        nodes.resize_with(count, || alias(&self.own));
+        nodes.resize_with(count, || alias(datanode_info(&self.own)));
         // With few nodes, a reader needs one that is certain to be alive.
         if self.count.is_some_and(|count| count < HOSTS_MAX)
             && !nodes.iter().any(|node| is_at(node, &self.own))
@@ -104,46 +107,78 @@ impl Nodes {
         peers
     }
 
-    /// Returns the `existing` nodes and `count` more: gateways that are not excluded, those in `favored` (`HOST:PORT`)
-    /// first, and then aliases. A writer fails if it gets too few, and it excludes a gateway for good after one restart.
-    pub fn extended(
-        &self,
-        existing: &[DatanodeInfo],
-        count: usize,
-        excluded: &[DatanodeInfo],
-        favored: &[String],
-    ) -> Vec<DatanodeInfo> {
+    /// Returns the live gateways for a writer, the best first. `favored` has names of the form `HOST:PORT`.
+    ///
+    /// Excluded gateways come last but are not left out, because a writer excludes one for good after a restart.
+    fn candidates(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<&Peer> {
         let mut peers = self.ranked();
-        peers.retain(|peer| {
-            !existing
-                .iter()
-                .chain(excluded)
-                .any(|node| is_at(node, peer))
+        peers.sort_by_cached_key(|peer| {
+            let last_failure = excluded.iter().rposition(|node| is_at(node, peer));
+            (
+                last_failure.map(|at| (**peer != self.own, at)),
+                !favored.iter().any(|name| is_named(name, peer)),
+            )
         });
-        peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
-        let mut nodes = existing.to_vec();
-        nodes.extend(peers.into_iter().take(count).map(datanode_info));
-        while nodes.len() < existing.len() + count {
-            nodes.push(alias(self.successor(nodes.last())));
+        peers
+    }
+
+    /// Returns a pipeline of `len` nodes with as many different gateways as `candidates` has.
+    ///
+    /// A writer fails if it gets too few nodes, so gateways then repeat in turn. Any two neighbours still differ.
+    fn fill(
+        &self,
+        candidates: impl Iterator<Item = DatanodeInfo>,
+        len: usize,
+        excluded: &[DatanodeInfo],
+    ) -> Vec<DatanodeInfo> {
+        let mut distinct: Vec<DatanodeInfo> = Vec::new();
+        for node in candidates {
+            if distinct.len() == len {
+                break;
+            }
+            if !distinct
+                .iter()
+                .any(|other| address(other) == address(&node))
+            {
+                distinct.push(node);
+            }
+        }
+        if distinct.len() == 1 {
+            // It gets no data until this gateway stops, and is probably back by then.
+            distinct.extend(self.departed.as_ref().map(datanode_info));
+        }
+        let mut nodes: Vec<DatanodeInfo> = Vec::with_capacity(len);
+        for node in distinct.into_iter().cycle().take(len) {
+            let mut taken = nodes.iter().chain(excluded);
+            let is_taken = taken.any(|other| other.id.datanode_uuid == node.id.datanode_uuid);
+            nodes.push(if is_taken { alias(node) } else { node });
         }
         nodes
     }
 
-    /// Returns the gateway for an alias that follows `previous` in a pipeline.
-    ///
-    /// When Java's writer has lost its first node, it fails unless one of the other two answers. Neighbours are therefore
-    /// different gateways, even if one is excluded or down: it gets no data until the one before it stops.
-    fn successor(&self, previous: Option<&DatanodeInfo>) -> &Peer {
-        if !previous.is_some_and(|node| is_at(node, &self.own)) {
-            return &self.own;
-        }
-        let mut peers = self.ranked().into_iter().chain(&self.departed);
-        peers.find(|peer| **peer != self.own).unwrap_or(&self.own)
+    /// Returns the pipeline for a new block.
+    pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
+        let live = self.candidates(excluded, favored).into_iter();
+        self.fill(live.map(datanode_info), PIPELINE_LEN, excluded)
     }
 
-    /// Returns the pipeline for a writer.
-    pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
-        self.extended(&[], PIPELINE_LEN, excluded, favored)
+    /// Returns a pipeline that is `count` nodes longer than `existing`. The writer adopts the whole list, so stopped
+    /// and repeated gateways give way to live ones.
+    pub fn repaired(
+        &self,
+        existing: &[DatanodeInfo],
+        count: usize,
+        failed: &[DatanodeInfo],
+    ) -> Vec<DatanodeInfo> {
+        let is_live = |node: &&DatanodeInfo| self.live.iter().any(|peer| is_at(node, peer));
+        let kept = existing.iter().filter(is_live).cloned();
+        let live = self.candidates(failed, &[]).into_iter().map(datanode_info);
+        let restarting = existing.iter().chain(failed.last()).cloned();
+        self.fill(
+            kept.chain(live).chain(restarting),
+            existing.len() + count,
+            failed,
+        )
     }
 
     /// Returns the nodes for a reader, of which at least one is a gateway under its own name.
@@ -152,7 +187,8 @@ impl Nodes {
     /// with the address of another gateway, after the holders that have one.
     pub(super) fn for_reading(&self, mut holders: Vec<Holder<'_>>) -> Vec<DatanodeInfo> {
         if holders.is_empty() {
-            return self.extended(&[], self.live.len().clamp(1, HOSTS_MAX), &[], &[]);
+            let peers = self.ranked().into_iter().take(HOSTS_MAX);
+            return peers.map(datanode_info).collect();
         }
         let is_remote = |holder: &Holder<'_>| {
             let local = self.local.as_ref();
@@ -173,20 +209,47 @@ impl Nodes {
         }
         let needs_gateway = nodes.is_empty();
         // Different addresses let the reader survive the death of one gateway.
-        let address = |at: usize| unused.get(at).copied().unwrap_or(&self.own);
+        let spare = |at: usize| unused.get(at).copied().unwrap_or(&self.own);
         for (at, holder) in without_gateway.into_iter().enumerate() {
-            nodes.push(node(address(at), holder.host, holder.rack));
+            nodes.push(node(spare(at), holder.host, holder.rack));
         }
         if needs_gateway {
             // For clients that connect by host name.
-            nodes.push(datanode_info(address(0)));
+            nodes.push(datanode_info(spare(0)));
+        }
+        // A killed gateway can stay listed for longer than a reader retries, so it must not be the only choice.
+        if let [only] = holders.as_slice()
+            && !is_at(&nodes[0], &self.own)
+        {
+            nodes.push(node(&self.own, only.host, only.rack));
         }
         nodes
     }
 }
 
+/// Returns the replication factor that makes Java's writer replace every failed node at once.
+///
+/// Unless it has flushed or continues a block, it waits until no more than half of the factor is left. A writer that
+/// continues a block would start by extending its pipeline to a higher factor.
+pub(crate) fn replication_for_writer(continues_block: bool) -> u16 {
+    match continues_block {
+        true => PIPELINE_LEN as u16,
+        false => 2 * (PIPELINE_LEN as u16 - 1),
+    }
+}
+
+/// Whether none of the `standbys` of a pipeline could take over from `own`, although another gateway could.
+pub(crate) fn needs_standby(standbys: &[DatanodeInfo], own: &Peer, live: &[Peer]) -> bool {
+    let mut others = live.iter().filter(|peer| *peer != own).peekable();
+    others.peek().is_some() && !others.any(|peer| standbys.iter().any(|node| is_at(node, peer)))
+}
+
+fn address(node: &DatanodeInfo) -> (&str, u32) {
+    (&node.id.ip_addr, node.id.xfer_port)
+}
+
 fn is_at(node: &DatanodeInfo, peer: &Peer) -> bool {
-    node.id.ip_addr == peer.ip && node.id.xfer_port == u32::from(peer.port)
+    address(node) == (peer.ip.as_str(), peer.port.into())
 }
 
 fn is_named(name: &str, peer: &Peer) -> bool {
@@ -195,9 +258,8 @@ fn is_named(name: &str, peer: &Peer) -> bool {
 }
 
 /// A gateway under a new id, which clients take for a further node.
-fn alias(peer: &Peer) -> DatanodeInfo {
-    let mut node = datanode_info(peer);
-    node.id.datanode_uuid += &format!("#{:x}", rand::random::<u64>());
+fn alias(mut node: DatanodeInfo) -> DatanodeInfo {
+    node.id.datanode_uuid = format!("{}#{:x}", node.id.host_name, rand::random::<u64>());
     node
 }
 
@@ -271,32 +333,7 @@ mod tests {
         assert_eq!(hosts(&named), ["h2", "x"]);
         assert_eq!(named[1].id.ip_addr, "10.0.0.3");
         assert_eq!(named[1].location.as_deref(), Some("/r"));
-        assert_eq!(hosts(&read("10.0.0.3", &[("x", 9)])), ["x", "h3"]);
-    }
-
-    #[test]
-    fn neighbours_in_a_pipeline_differ_whichever_gateway_answers() {
-        let all = nodes("10.0.0.9").live;
-        // Each step takes two bits: which gateway answers, and whether the other one has withdrawn.
-        for (count, steps) in
-            (2..=4).flat_map(|count| (0..1 << 12).map(move |steps| (count, steps)))
-        {
-            let (mut pipeline, mut failed) = (Vec::new(), Vec::new());
-            for step in 0..6 {
-                let bits: usize = steps >> (2 * step);
-                let mut live = all[..count].to_vec();
-                let own = live[bits & 1].clone();
-                let nodes = Nodes {
-                    departed: (bits & 2 != 0).then(|| live.remove(1 - (bits & 1))),
-                    ..Nodes::new(live.into(), own, [10, 0, 0, 9].into())
-                };
-                pipeline = nodes.extended(&pipeline, PIPELINE_LEN - pipeline.len(), &failed, &[]);
-                let hosts = hosts(&pipeline);
-                assert!(hosts[0] != hosts[1] && hosts[1] != hosts[2], "{hosts:?}");
-                assert!(!failed.contains(&pipeline[2]));
-                failed.push(pipeline.remove(0));
-            }
-        }
+        assert_eq!(hosts(&read("10.0.0.3", &[("x", 9)])), ["x", "h3", "x"]);
     }
 
     #[test]
