@@ -24,6 +24,7 @@ from fsspec.core import get_compression
 from fsspec.spec import AbstractFileSystem
 
 from . import _native, connections
+from .links import Trees
 from .paths import SNAPSHOT_FOLDER, Path, check_removable, decode, encode, native, normalize, umask
 from .reading import ReadFile
 from .transaction import Transaction
@@ -418,10 +419,29 @@ class QuarryFileSystem(AbstractFileSystem):
                 with suppress(FileExistsError):
                     self.pipe_file(path, b"", mode="create")
 
+    # The inherited versions of the next three pass their keywords on to the method for one file.
+
+    def put(self, lpath: Any, rpath: Any, recursive: bool = False, *args: Any, **kwargs: Any) -> None:
+        if recursive:
+            kwargs["_destinations"] = Trees(self._connection(), rpath)
+        super().put(lpath, rpath, recursive, *args, **kwargs)
+
+    def get(self, rpath: Any, lpath: Any, recursive: bool = False, *args: Any, **kwargs: Any) -> None:
+        if recursive:
+            kwargs["_sources"] = Trees(self._connection(), rpath)
+        super().get(rpath, lpath, recursive, *args, **kwargs)
+
+    def copy(self, path1: Any, path2: Any, recursive: bool = False, *args: Any, **kwargs: Any) -> None:
+        if recursive:
+            kwargs.update(_sources=Trees(self._connection(), path1), _destinations=Trees(self._connection(), path2))
+        super().copy(path1, path2, recursive, *args, **kwargs)
+
     def put_file(
         self, lpath: Path, rpath: Path, callback: Any = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
     ) -> None:
         """Uploads a file atomically, with its permissions, modification time and holes."""
+        if destinations := kwargs.get("_destinations"):
+            destinations.check_destination(rpath)
         if os.path.isdir(lpath):
             self.makedirs(rpath, exist_ok=True)
             return
@@ -437,6 +457,8 @@ class QuarryFileSystem(AbstractFileSystem):
         self, rpath: Path, lpath: Any = None, callback: Any = DEFAULT_CALLBACK, outfile: Any = None, **kwargs: Any
     ) -> None:
         """Downloads a file atomically, with its permissions, modification time and holes."""
+        if sources := kwargs.get("_sources"):
+            sources.check_source(rpath)
         if outfile is not None or not isinstance(lpath, str | os.PathLike):
             super().get_file(rpath, lpath, callback=callback, outfile=outfile, **kwargs)
             return
@@ -450,6 +472,10 @@ class QuarryFileSystem(AbstractFileSystem):
 
     def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
         """Copies a file. Outside of a transaction no data is moved, because the copy shares it."""
+        if sources := kwargs.get("_sources"):
+            sources.check_source(path1)
+        if destinations := kwargs.get("_destinations"):
+            destinations.check_destination(path2)
         if self.info(path1)["type"] == "directory":
             self.makedirs(path2, exist_ok=True)
         elif self._intrans:

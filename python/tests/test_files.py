@@ -216,6 +216,22 @@ def test_rm_removes_only_what_it_is_given(fs: QuarryFileSystem, root: str) -> No
     assert fs.find(root) == [f"{root}/a1", f"{root}/kept/f"]
 
 
+def test_recursive_copies_do_not_write_through_links(fs: QuarryFileSystem, root: str, tmp_path) -> None:
+    fs.pipe({f"{root}/source/d/f": b"new", f"{root}/kept/f": b"old", f"{root}/b/d/other": b""})
+    fs.makedirs(f"{root}/a")
+    with fs.transaction as transaction:
+        transaction.symlink("../kept", f"{root}/a/d")
+        transaction.symlink("../../kept/f", f"{root}/b/d/f")
+    fs.get(f"{root}/source/", str(tmp_path), recursive=True)
+    for copy, source in [(fs.copy, f"{root}/source/"), (fs.put, f"{tmp_path}/")]:
+        for destination in "ab":
+            with pytest.raises(OSError, match="symbolic link"):
+                copy(source, f"{root}/{destination}", recursive=True)
+    assert fs.cat(f"{root}/kept/f") == b"old"
+    fs.copy(f"{root}/source/d/", f"{root}/a/d", recursive=True)
+    assert fs.cat(f"{root}/kept/f") == b"new"
+
+
 def test_mv_renames(fs: QuarryFileSystem, root: str) -> None:
     fs.pipe({f"{root}/a/f": b"a", f"{root}/b/f": b"b"})
     inode = fs.info(f"{root}/a/f")["ino"]
