@@ -3,9 +3,11 @@
 use super::records;
 use crate::cluster::map_state::users::{check_group_count, check_name, check_name_of, put_user};
 use crate::engine::txn::{Txn, load};
+use crate::engine::{callers, level};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
 use quarry_common::ids::Uid;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, GATEWAY_GROUP, Group};
 use quarry_common::wire::meta::roles::{Imported, USERS_MAX};
@@ -69,6 +71,14 @@ pub(super) fn import(txn: &mut Txn<'_>, groups: Vec<Group>, users: Vec<User>) ->
         let is_unnamed = |gid: &&_| !gids.contains(*gid);
         if marks.users.contains(&user.uid) {
             marks.groups.extend(user.gids.iter().filter(is_unnamed));
+        }
+        // A later import must be able to withdraw a membership, even if the directory has deleted the group by then.
+        if level::of(txn)? >= FeatureLevel::V4 {
+            let old = callers::user(txn.state(), &user.name).map_err(OpError::Broken)?;
+            let held = old.map(|old| old.gids).unwrap_or_default();
+            marks
+                .groups
+                .extend(user.gids.iter().filter(|gid| !held.contains(gid)));
         }
         put_user(
             txn,

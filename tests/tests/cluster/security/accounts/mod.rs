@@ -3,6 +3,7 @@
 mod access_keys;
 mod gateway;
 mod groups;
+mod import;
 mod revocation;
 mod roles;
 

@@ -1,4 +1,4 @@
-//! Subtree superusers, and accounts that are imported through NSS.
+//! Subtree superusers, and large numbers of accounts.
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile, Options};
@@ -8,8 +8,6 @@ use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Caller, User};
 use quarry_tests::cluster::Dev;
 use quarry_tests::run::ok;
-use serde_json::{Value, json};
-use std::fs;
 use std::path::Path;
 
 async fn connect(path: &Path) -> Result<Client> {
@@ -73,55 +71,6 @@ async fn a_superuser_has_every_right_in_its_subtree_and_none_elsewhere() -> Resu
     );
     run("user superuser hdfs --remove")?;
     ensure!(run("--cluster hdfs.toml ls /lake").is_err());
-    Ok(())
-}
-
-#[test]
-fn an_import_follows_the_directory_and_removes_nobody_after_a_failure() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let dev = Dev::start_with(&scratch.path().join("cluster"), 1, &[])?;
-    dev.ok(["group", "add", "payroll", "--gid", "7002"])?;
-    let users = "root:x:0:0:::\nanna:x:5001:7001:::\nbob:x:5002:7001:::\ncarl:x:5003:7000:::\n";
-    fs::write(scratch.path().join("passwd"), users)?;
-    let sync = |groups: &str| -> Result<(bool, Value)> {
-        fs::write(scratch.path().join("group"), groups)?;
-        let quarry = dev.quarry(["user", "sync", "--group", "lake", "--remove", "--json"]);
-        let script =
-            r#"mount --bind passwd /etc/passwd && mount --bind group /etc/group && exec "$@""#;
-        let mut command = std::process::Command::new("unshare");
-        command
-            .args(["--mount", "sh", "-c", script, "sh"])
-            .arg(quarry.get_program())
-            .args(quarry.get_args());
-        command.envs(
-            quarry
-                .get_envs()
-                .filter_map(|(key, value)| Some((key, value?))),
-        );
-        let output = command.current_dir(scratch.path()).output()?;
-        Ok((
-            output.status.success(),
-            serde_json::from_slice(&output.stdout).unwrap_or_default(),
-        ))
-    };
-    let gids = |name| -> Result<Value> {
-        Ok(serde_json::from_slice::<Value>(&dev.ok(["user", "show", name, "--json"])?.stdout)?["gids"].take())
-    };
-    let (is_done, report) = sync(
-        "lake:x:7000:anna,bob,root\ndomain users:x:7001:\nchess:x:7002:anna\nops:x:7003:anna\n",
-    )?;
-    ensure!(
-        is_done && report["added"] == json!(["anna", "bob", "carl"]),
-        report
-    );
-    ensure!(gids("anna")? == json!([7001, 7000, 7003]));
-    for broken in ["", "lake:x:7000:anna,unknown\n"] {
-        ensure!(!sync(broken)?.0);
-        ensure!(gids("bob").is_ok() && gids("anna")? == json!([7001, 7000, 7003]));
-    }
-    dev.ok(["group", "add-member", "payroll", "anna"])?;
-    ensure!(sync("lake:x:7000:anna\n")?.1["removed"] == json!(["bob"]));
-    ensure!(gids("bob").is_err() && gids("anna")? == json!([7001, 7000, 7002]));
     Ok(())
 }
 

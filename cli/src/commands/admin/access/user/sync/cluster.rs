@@ -52,7 +52,7 @@ impl Origin {
             groups: private
                 .chain(groups.iter().map(|group| (group.gid, group.name.clone())))
                 .collect(),
-            failures: Vec::new(),
+            ..Found::default()
         }
     }
 

@@ -29,6 +29,9 @@ pub struct Import {
     /// Import the members of this group, as 'getent group' knows it; repeat for more groups
     #[arg(long = "group", value_name = "NAME", value_delimiter = ',', value_parser = name, required_unless_present = "from")]
     groups: Vec<String>,
+    /// Also check whether these users are members, for a directory that does not list them
+    #[arg(long = "user", value_name = "NAME", value_delimiter = ',', value_parser = name, conflicts_with = "from")]
+    users: Vec<String>,
     /// Import the ordinary users and the access keys of the cluster with this admin's client file
     #[arg(long, value_name = "CLIENT_FILE", conflicts_with = "groups")]
     from: Option<std::path::PathBuf>,
@@ -42,32 +45,19 @@ pub struct Import {
 
 impl Import {
     pub async fn run(self, context: &Context, client: &Client) -> Result<()> {
-        let (registry, groups) = (client.registry().await?, self.groups);
+        let (registry, groups, named) = (client.registry().await?, self.groups, self.users);
         let origin = match &self.from {
             Some(file) => Some(Box::pin(cluster::Origin::read(file, client)).await?),
             None => None,
         };
         let given = origin.as_ref().map(cluster::Origin::found);
         let compare = move || -> Result<_> {
-            let earlier = registry
-                .accounts
-                .users
-                .iter()
-                .filter(|user| registry.imported.users.contains(&user.uid));
-            let look_up = || {
-                nss::look_up(
-                    &groups,
-                    &earlier.map(|user| &*user.name).collect::<Vec<_>>(),
-                )
-            };
+            let look_up = || nss::look_up(&groups, &named, &registry);
             let found = given.map_or_else(look_up, Ok)?;
-            Ok((
-                Plan::new(&registry, &found),
-                found.failures,
-                registry.accounts.users,
-            ))
+            Ok((Plan::new(&registry, &found), found, registry.accounts.users))
         };
-        let (plan, failures, users) = tokio::task::spawn_blocking(compare).await??;
+        let (plan, found, users) = tokio::task::spawn_blocking(compare).await??;
+        let failures = [&found.failures[..], &found.gaps].concat();
         let removed = if self.remove { &plan.absent[..] } else { &[] };
         let [new_keys, mut old_keys] = match &origin {
             Some(origin) => {
@@ -136,8 +126,12 @@ impl Import {
             ),
         )?;
         ensure!(
-            failures.is_empty(),
+            found.failures.is_empty(),
             "some lookups have failed, so nobody was removed"
+        );
+        ensure!(
+            found.gaps.is_empty(),
+            "the known users are up to date, but members may be missing"
         );
         Ok(())
     }

@@ -42,6 +42,12 @@ impl Plan {
                 .map(|user| (user.uid, &*user.name)),
         );
         let is_special = |user: &User| user.admin || accounts.is_gateway(&user.name);
+        // Memberships in the cluster's own groups stay, and after a failure all do.
+        let is_managed = |gid: &Gid| {
+            found.failures.is_empty()
+                && (imported.groups.contains(gid)
+                    || found.groups.contains_key(gid) && !foreign.contains(gid))
+        };
         for user in &found.users {
             let old = by_name.get(&*user.name);
             let problem = if !is_valid_name(&user.name) {
@@ -55,12 +61,6 @@ impl Plan {
             } else {
                 let mut new = user.clone();
                 new.gids.retain(|gid| !foreign.contains(gid));
-                // Memberships in the cluster's own groups stay, and after a failure all do.
-                let is_managed = |gid| {
-                    found.failures.is_empty()
-                        && (imported.groups.contains(gid)
-                            || found.groups.contains_key(gid) && !foreign.contains(gid))
-                };
                 for gid in old.iter().flat_map(|old| &old.gids) {
                     if !is_managed(gid) && !new.gids.contains(gid) {
                         new.gids.push(*gid);
@@ -79,7 +79,8 @@ impl Plan {
         let is_absent = |user: &&User| {
             found.failures.is_empty()
                 && imported.users.contains(&user.uid)
-                && !present.contains(&*user.name)
+                && !found.suspects_outage
+                && (!present.contains(&*user.name) || found.former.contains(&user.uid))
                 && !is_special(user)
         };
         plan.absent = accounts
@@ -128,6 +129,11 @@ impl Plan {
             .flat_map(|user| user.gids.iter().copied())
             .collect();
         let mut foreign = HashSet::from([Gid(0)]);
+        for (gid, name) in &found.groups {
+            if names.get(gid).is_some_and(|own| own != name) && !imported.groups.contains(gid) {
+                foreign.insert(*gid);
+            }
+        }
         for gid in used.into_iter().filter(|gid| *gid != Gid(0)) {
             let name = found.groups.get(&gid).map_or("", String::as_str);
             match names.get(&gid) {
