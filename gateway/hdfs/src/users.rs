@@ -3,8 +3,10 @@
 use crate::error::{Class, Result};
 use crate::reload::Reloader;
 use quarry_client::Client;
+use quarry_common::identity::Role;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::sync::{read_lock, write_lock};
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::roles::{Registry, Roles};
 use std::collections::HashMap;
@@ -88,6 +90,11 @@ impl Directory {
 
     pub fn roles(&self) -> &Roles {
         &self.registry.roles
+    }
+
+    /// The time of a user's latest revocation or removal.
+    pub fn revoked_until(&self, name: &str) -> Option<Nanos> {
+        self.registry.accounts.revocations.get(Role::User, name)
     }
 
     pub fn was_removed(&self, name: &str) -> bool {

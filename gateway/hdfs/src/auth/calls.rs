@@ -1,5 +1,6 @@
 //! The calls that get, renew and cancel delegation tokens.
 
+use super::Grant;
 use super::session::{self, Proof};
 use super::token::{DelegationToken, Identifier, NAME_LEN_MAX, TOKEN_LIFETIME, millis};
 use crate::call::Call;
@@ -26,7 +27,7 @@ pub(crate) async fn get_delegation_token(
         return Err(Class::IllegalArgument.error(text));
     }
     let token = match &call.proof {
-        Proof::Name(_) | Proof::BlockToken(_) => None,
+        Proof::Name(_) | Proof::BlockToken(_) | Proof::DataUrl(_) => None,
         Proof::DelegationToken(held) if held.identifier.is_renewable => {
             return Err(
                 Class::Io.error("a delegation token can be issued only after a Kerberos login")
@@ -42,10 +43,11 @@ pub(crate) async fn get_delegation_token(
         }
         Proof::Ticket => {
             let ends_at = millis(Nanos::now()) + TOKEN_LIFETIME.as_millis() as i64;
+            let grant = Grant::issue(call).await?;
             let identifier = Identifier {
-                real_user: call
-                    .caller
-                    .real_user()
+                issued_at: grant.issued_at,
+                real_user: grant
+                    .real_user
                     .map(|uid| call.user_name(uid))
                     .unwrap_or_default(),
                 is_renewable: true,
@@ -90,6 +92,7 @@ pub(crate) async fn renew_delegation_token(
             );
             return Err(Class::AccessControl.error(text));
         }
+        session::check_proxy(&call.gateway, &identifier).await?;
         let renew = TokenChange::Renew {
             until: next_expiry(call),
         };

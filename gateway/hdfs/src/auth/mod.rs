@@ -1,6 +1,7 @@
 //! Authentication: SIMPLE, Kerberos, proxy users, delegation tokens, and the MAC of block tokens.
 
 mod calls;
+mod grant;
 pub(crate) mod kerberos;
 mod network;
 pub(crate) mod policy;
@@ -11,6 +12,7 @@ mod token;
 pub(crate) mod writable;
 
 pub(crate) use calls::{cancel_delegation_token, get_delegation_token, renew_delegation_token};
+pub(crate) use grant::{Grant, GrantWatch};
 pub use network::Network;
 pub(crate) use session::{Proof, Session};
 pub(crate) use signer::Signer;

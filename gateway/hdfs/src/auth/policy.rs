@@ -105,12 +105,12 @@ pub(crate) fn ticket_caller(directory: &Directory, name: &str) -> Result<Caller>
     Err(Class::AccessControl.error(text))
 }
 
-/// Returns the rights of the user `name`, if a rule lets `service` impersonate that user from this address.
+/// Returns the rights of the user `name`, if a rule lets `service` impersonate that user, and from `peer` if it is given.
 pub(crate) fn proxied_caller(
     directory: &Directory,
     service: &str,
     name: &str,
-    peer: IpAddr,
+    peer: Option<IpAddr>,
 ) -> Result<Caller> {
     let check = || {
         let real = directory
@@ -125,7 +125,7 @@ pub(crate) fn proxied_caller(
         let is_from = |network: &String| {
             network
                 .parse::<Network>()
-                .is_ok_and(|network| network.contains(peer))
+                .is_ok_and(|network| peer.is_none_or(|peer| network.contains(peer)))
         };
         if !rule.networks.is_empty() && !rule.networks.iter().any(is_from) {
             return Err("its rule does not allow this address");
@@ -231,7 +231,7 @@ mod tests {
                 .superusers
                 .insert(Uid(1005), vec![InodeId::ROOT]);
             registry.roles.proxies.insert(Uid(1002), rule);
-            let (directory, peer) = (Directory::new(registry), [10, 0, 0, 1].into());
+            let (directory, peer) = (Directory::new(registry), Some([10, 0, 0, 1].into()));
             assert!(proxied_caller(&directory, "anna", "guest", peer).is_err());
             let mut names = vec!["anna", "boss", "root", "wheel", "hdfs", "gone"];
             names.retain(|name| proxied_caller(&directory, "guest", name, peer).is_ok());

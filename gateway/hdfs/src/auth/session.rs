@@ -1,8 +1,8 @@
 //! The authenticated user of an IPC connection, who is checked again before every call.
 
-use super::policy;
 use super::token::{self, DelegationToken, Identifier};
-use crate::blocks;
+use super::{Grant, policy};
+use crate::blocks::BlockToken;
 use crate::error::{Class, RemoteError, Result};
 use crate::gateway::Gateway;
 use crate::proto::Token;
@@ -10,7 +10,6 @@ use crate::sasl::digest::{DigestResponse, Verified};
 use crate::users::Directory;
 use aws_lc_rs::constant_time;
 use quarry_common::Code;
-use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::gateway::{TokenChange, TokenId};
 use quarry_common::wire::meta::roles::Claim;
@@ -28,6 +27,20 @@ pub(crate) enum Proof {
     DelegationToken(Arc<DelegationToken>),
     /// The identifier of a block token.
     BlockToken(Arc<[u8]>),
+    /// The URL to which WebHDFS has redirected a read or a write.
+    DataUrl(Grant),
+}
+
+impl Proof {
+    /// Returns the grant of a credential that derives from an earlier login.
+    pub fn grant(&self, directory: &Directory) -> Result<Option<Grant>> {
+        match self {
+            Proof::Name(_) | Proof::Ticket => Ok(None),
+            Proof::DelegationToken(token) => proxy_grant(directory, &token.identifier),
+            Proof::BlockToken(identifier) => block_grant(identifier).map(Some),
+            Proof::DataUrl(grant) => Ok(Some(*grant)),
+        }
+    }
 }
 
 /// A user on a connection.
@@ -109,8 +122,36 @@ pub(super) async fn check_recorded(gateway: &Gateway, identifier: &Identifier) -
     Err(Class::InvalidToken.error(format!("the token of '{}' {why}", identifier.owner)))
 }
 
-fn block_token_user(identifier: &[u8]) -> Result<Uid> {
-    blocks::token_user(identifier)
+/// Returns the grant of a token that a proxy has obtained. Any other token depends only on its password.
+fn proxy_grant(directory: &Directory, identifier: &Identifier) -> Result<Option<Grant>> {
+    if identifier.real_user.is_empty() {
+        return Ok(None);
+    }
+    let uid =
+        |name| match directory.user(name) {
+            Some(user) => Ok(user.uid),
+            None => Err(Class::InvalidToken
+                .error(format!("the token has ended: user '{name}' was removed"))),
+        };
+    Ok(Some(Grant {
+        uid: uid(&identifier.owner)?,
+        real_user: Some(uid(&identifier.real_user)?),
+        issued_at: identifier.issued_at,
+    }))
+}
+
+/// Refuses a token whose proxy has lost the right to it, according to the leader's current accounts.
+pub(super) async fn check_proxy(gateway: &Gateway, identifier: &Identifier) -> Result<()> {
+    if !identifier.real_user.is_empty() {
+        Box::pin(gateway.users.reload()).await?;
+    }
+    let directory = gateway.users.directory();
+    proxy_grant(&directory, identifier)?.map_or(Ok(()), |grant| grant.check(&directory))
+}
+
+fn block_grant(identifier: &[u8]) -> Result<Grant> {
+    BlockToken::decode(identifier, Nanos::now())
+        .map(|token| token.grant())
         .ok_or_else(|| Class::InvalidToken.error("the block token is malformed or has expired"))
 }
 
@@ -118,6 +159,10 @@ fn block_token_user(identifier: &[u8]) -> Result<Uid> {
 async fn resolve(gateway: &Gateway, proof: &Proof, claimed: &str) -> Result<(Arc<str>, Caller)> {
     let users = &gateway.users;
     let exists = |directory: &Directory| directory.user(claimed).map(drop);
+    let grant = proof.grant(&users.directory())?;
+    if let Some(grant) = grant {
+        grant.verify(users).await?;
+    }
     let user = match proof {
         Proof::Ticket => {
             users.find(exists).await?;
@@ -137,19 +182,15 @@ async fn resolve(gateway: &Gateway, proof: &Proof, claimed: &str) -> Result<(Arc
             let look_up = |directory: &Directory| directory.user(token.user()).cloned();
             users.find(look_up).await?
         }
-        Proof::BlockToken(identifier) => {
-            let uid = block_token_user(identifier)?;
-            let look_up = |directory: &Directory| directory.user_with_uid(uid).cloned();
-            users.find(look_up).await?
+        Proof::BlockToken(_) | Proof::DataUrl(_) => {
+            grant.and_then(|grant| users.directory().user_with_uid(grant.uid).cloned())
         }
     };
     let user = user.ok_or_else(invalid_token)?;
     let directory = users.directory();
     let mut caller = policy::token_caller(&directory, &gateway.own_user, &user)?;
-    if let Proof::DelegationToken(token) = proof
-        && let Some(real) = directory.user(&token.identifier.real_user)
-    {
-        caller.add_claim(Claim::RealUser(real.uid));
+    if let Some(real_user) = grant.and_then(|grant| grant.real_user) {
+        caller.add_claim(Claim::RealUser(real_user));
     }
     Ok((user.name.into(), caller))
 }
@@ -179,7 +220,7 @@ impl Session {
             return Session::by_delegation(gateway, &bytes, |password| response.verify(password))
                 .await;
         }
-        block_token_user(&bytes)?;
+        block_grant(&bytes)?;
         let verified = gateway
             .signer
             .find(&bytes, |mac| response.verify(mac))
@@ -211,6 +252,7 @@ impl Session {
         let password = current_password(gateway, &identifier).await?;
         let verified = verify(&password).ok_or_else(invalid_token)?;
         check_recorded(gateway, &identifier).await?;
+        check_proxy(gateway, &identifier).await?;
         let proof = Proof::DelegationToken(Arc::new(DelegationToken {
             identifier,
             password,
@@ -235,8 +277,9 @@ impl Session {
         }
         let name = gateway.short_name(name).await?;
         if name != *self.user {
-            let proxied =
-                |directory: &Directory| policy::proxied_caller(directory, &self.user, &name, peer);
+            let proxied = |directory: &Directory| {
+                policy::proxied_caller(directory, &self.user, &name, Some(peer))
+            };
             // The rule may just have been added.
             gateway
                 .users
@@ -268,19 +311,19 @@ impl Session {
         let directory = gateway.users.directory();
         let has_changed = !Arc::ptr_eq(&directory, &self.verified_with);
         match &self.proof {
-            Proof::Name(_) | Proof::Ticket => {}
+            Proof::Name(_) | Proof::Ticket | Proof::DataUrl(_) => {}
             Proof::DelegationToken(token) if has_changed => {
                 verify(gateway, &token.identifier, &token.password).await?;
             }
             Proof::DelegationToken(token) => check_expiry(&token.identifier)?,
             Proof::BlockToken(identifier) => {
-                block_token_user(identifier)?;
+                block_grant(identifier)?;
             }
         }
         if has_changed {
             self.caller = match &self.proxy {
                 Some((service, peer)) => {
-                    policy::proxied_caller(&directory, service, &self.user, *peer)?
+                    policy::proxied_caller(&directory, service, &self.user, Some(*peer))?
                 }
                 None => resolve(gateway, &self.proof, &self.user).await?.1,
             };

@@ -3,8 +3,8 @@
 //! A token proves who asked for the block. The metaserver still checks that user's permission or lease.
 
 use super::BlockId;
-use crate::auth::Signer;
 use crate::auth::writable::{put_number, take_number};
+use crate::auth::{Grant, Signer};
 use crate::gateway::Gateway;
 use crate::proto::Token;
 use base64::Engine;
@@ -57,8 +57,25 @@ impl BlockToken {
         }
     }
 
+    /// Returns the identity that the token carries.
+    pub fn grant(&self) -> Grant {
+        let issued_at = self
+            .expires_at
+            .saturating_sub(LIFETIME_SECONDS)
+            .cast_signed();
+        Grant {
+            uid: self.uid,
+            real_user: self.real_user,
+            issued_at: issued_at.saturating_mul(1_000),
+        }
+    }
+
     /// Returns the token as clients carry it.
-    pub fn sign(&self, gateway: &Gateway) -> Token {
+    pub fn sign(mut self, gateway: &Gateway) -> Token {
+        // The token must postdate a revocation in the same second, or by a clock that is ahead.
+        let revoked_until = self.grant().revoked_until(&gateway.users.directory());
+        let earliest = revoked_until.unsigned_abs() / 1_000 + 1;
+        self.expires_at = self.expires_at.max(earliest + LIFETIME_SECONDS);
         // Gateways of release 0.2.0, which cannot be secured, read only the bare layout.
         let identifier = match gateway.config.is_secured() {
             true => self.encode_for_handshake(),
@@ -161,11 +178,6 @@ pub(crate) fn set_opened_version(token: &mut Token, version: Version) {
 /// Reads [`set_opened_version`].
 pub(crate) fn opened_version(token: &Token) -> Option<Version> {
     token.service.parse().ok().map(Version)
-}
-
-/// Returns the user of a token's identifier, unless it is malformed or has expired. The caller checks the MAC.
-pub(crate) fn token_user(identifier: &[u8]) -> Option<Uid> {
-    BlockToken::decode(identifier, Nanos::now()).map(|token| token.uid)
 }
 
 #[cfg(test)]

@@ -19,8 +19,9 @@ use self::budget::Budget;
 use self::failure::{Failure, Result};
 use self::readers::Readers;
 use self::wire::{read_message, within, write_message};
-use crate::auth::refusals;
+use crate::auth::{GrantWatch, refusals};
 use crate::blocks::{BlockId, BlockToken};
+use crate::error::RemoteError;
 use crate::gateway::Gateway;
 use crate::listener::Slot;
 use crate::proto::{BaseHeader, BlockOpResponse, OpTransferBlock, TransferStatus};
@@ -52,6 +53,7 @@ struct Connection {
     slot: Arc<Slot>,
     streams: Streams,
     peer: SocketAddr,
+    grant: Arc<GrantWatch>,
     /// Whether the current operation has had its response. A later failure can only close the connection.
     has_responded: bool,
 }
@@ -63,14 +65,19 @@ pub(crate) async fn serve(
     peer: SocketAddr,
     slot: Arc<Slot>,
 ) -> io::Result<()> {
+    let grant = Arc::new(GrantWatch::default());
     let mut connection = Connection {
-        gateway,
+        gateway: Arc::clone(&gateway),
+        grant: Arc::clone(&grant),
         slot,
         streams,
         peer,
         has_responded: false,
     };
-    let served = Box::pin(connection.serve_operations()).await;
+    let served = tokio::select! {
+        served = Box::pin(connection.serve_operations()) => served,
+        cause = grant.ended(&gateway.users) => Err(grant_ended(cause)),
+    };
     match served {
         Ok(()) => {}
         Err(Failure::Connection(error)) => return Err(error),
@@ -94,6 +101,10 @@ pub(crate) async fn serve(
     }
     connection.close().await;
     Ok(())
+}
+
+fn grant_ended(cause: RemoteError) -> Failure {
+    Failure::new(TransferStatus::ErrorAccessToken, cause.message)
 }
 
 impl Connection {
@@ -167,6 +178,9 @@ impl Connection {
                 "is missing, has expired or is not for this block",
             ));
         };
+        let (grant, users) = (token.grant(), &self.gateway.users);
+        grant.verify(users).await.map_err(grant_ended)?;
+        self.grant.set(grant);
         self.slot.establish();
         let client = self.gateway.client_of(token.uid, token.real_user).await;
         let client = client.map_err(|error| Failure::new(TransferStatus::Error, error.message))?;

@@ -1,46 +1,55 @@
-//! Authenticates an HTTP request: by a delegation token, SPNEGO, the cookie of an earlier SPNEGO login, or a name.
+//! Authenticates an HTTP request: by a data URL, a delegation token, SPNEGO, the cookie of an earlier SPNEGO login, or a name.
 
-use super::Connection;
 use super::params::Params;
-use crate::auth::{Proof, Session, Signer, policy};
+use super::{Connection, data_url};
+use crate::auth::{Grant, Proof, Session, policy};
 use crate::error::{Class, Result};
+use crate::gateway::Gateway;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use http::HeaderMap;
 use http::header::{self, AUTHORIZATION, SET_COOKIE, WWW_AUTHENTICATE};
+use http::request::Parts;
 use quarry_common::time::Nanos;
 
-/// The name of the cookie, and of the parameter that carries it through a redirect.
-pub(super) const COOKIE: &str = "hadoop.auth";
+const COOKIE: &str = "hadoop.auth";
 
 /// As in Hadoop.
-const COOKIE_LIFETIME_SECONDS: u64 = 10 * 3_600;
+const COOKIE_LIFETIME_MILLIS: i64 = 10 * 3_600_000;
 
 /// An authenticated user.
 pub(super) struct Login {
     pub session: Session,
-    /// The proof of a Kerberos login.
-    pub cookie: Option<String>,
     /// For the response.
     pub headers: HeaderMap,
 }
 
 /// Hadoop's clients parse these fields. Nothing else that the gateway signs starts with `u=`.
-fn new_cookie(signer: &Signer, user: &str) -> String {
-    let expiry = (Nanos::now().seconds() + COOKIE_LIFETIME_SECONDS) * 1_000;
+fn new_cookie(gateway: &Gateway, session: &Session) -> String {
+    let grant = Grant::new(&gateway.users.directory(), session.caller.uid, None);
+    let (user, expiry) = (&session.user, grant.issued_at + COOKIE_LIFETIME_MILLIS);
     let fields = format!("u={user}&p={user}&t=kerberos&e={expiry}");
     format!(
         "{fields}&s={}",
-        URL_SAFE_NO_PAD.encode(signer.sign(fields.as_bytes()))
+        URL_SAFE_NO_PAD.encode(gateway.signer.sign(fields.as_bytes()))
     )
 }
 
-async fn cookie_user<'a>(signer: &Signer, cookie: &'a str) -> Option<&'a str> {
+/// Returns `None` for a cookie that is malformed, expired or revoked, so that the client logs in again.
+async fn cookie_user<'a>(gateway: &Gateway, cookie: &'a str) -> Option<&'a str> {
     let (fields, mac) = cookie.rsplit_once("&s=")?;
     let (user, _) = fields.strip_prefix("u=")?.split_once('&')?;
-    let expiry: u64 = fields.rsplit_once("&e=")?.1.parse().ok()?;
-    let is_valid = Nanos::now().seconds() < expiry / 1_000
-        && signer
+    let expiry: i64 = fields.rsplit_once("&e=")?.1.parse().ok()?;
+    let directory = gateway.users.directory();
+    let grant = Grant {
+        uid: directory.user(user)?.uid,
+        real_user: None,
+        issued_at: expiry.checked_sub(COOKIE_LIFETIME_MILLIS)?,
+    };
+    let is_valid = Nanos::now().seconds().cast_signed() < expiry / 1_000
+        && grant.check(&directory).is_ok()
+        && gateway
+            .signer
             .verify(fields.as_bytes(), &URL_SAFE_NO_PAD.decode(mac).ok()?)
             .await;
     is_valid.then_some(user)
@@ -61,23 +70,25 @@ fn sent_ticket(headers: &HeaderMap) -> Option<Vec<u8>> {
 
 pub(super) async fn log_in(
     connection: &Connection,
-    sent: &HeaderMap,
+    head: &Parts,
     params: &Params,
 ) -> Result<Login> {
     let (gateway, peer) = (&connection.gateway, connection.peer.ip());
-    let (mut cookie, mut headers) = (None, HeaderMap::new());
-    let session = if params.get("delegation").is_some() {
+    let (sent, mut headers) = (&head.headers, HeaderMap::new());
+    let session = if params.get(data_url::PARAMETER).is_some() {
+        let grant = data_url::grant(&gateway.signer, head, params).await?;
+        Session::new(gateway, Proof::DataUrl(grant), "").await?
+    } else if params.get("delegation").is_some() {
         Session::by_bearer(gateway, &params.token("delegation")?).await?
     } else if gateway.kerberos.is_some()
-        && let Some(sent) = params.get(COOKIE).or_else(|| sent_cookie(sent))
-        && let Some(user) = cookie_user(&gateway.signer, sent).await
+        && let Some(sent) = sent_cookie(sent)
+        && let Some(user) = cookie_user(gateway, sent).await
     {
-        cookie = Some(sent.to_owned());
         Session::new(gateway, Proof::Ticket, user).await?
     } else if let (Some(acceptor), Some(token)) = (&gateway.kerberos, sent_ticket(sent)) {
         let ticket = acceptor.accept(token).await?;
         let session = Session::new(gateway, Proof::Ticket, &ticket.user).await?;
-        let value = cookie.insert(new_cookie(&gateway.signer, &session.user));
+        let value = new_cookie(gateway, &session);
         let secure = if connection.tls.is_some() {
             "; Secure"
         } else {
@@ -109,15 +120,13 @@ pub(super) async fn log_in(
     };
     let name = policy::check_name(params.get("doas").unwrap_or(""))?;
     let session = session.act_as(gateway, name, peer).await?;
-    if matches!(session.proof, Proof::DelegationToken(_))
+    if matches!(session.proof, Proof::DelegationToken(_) | Proof::DataUrl(_))
         && !name.is_empty()
         && name != &*session.user
     {
-        return Err(Class::Authorization.error("a delegation token does not allow doas"));
+        return Err(
+            Class::Authorization.error("a delegation token or a data URL does not allow doas")
+        );
     }
-    Ok(Login {
-        session,
-        cookie,
-        headers,
-    })
+    Ok(Login { session, headers })
 }

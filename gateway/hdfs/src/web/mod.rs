@@ -1,6 +1,7 @@
 //! WebHDFS, and the page behind `hdfs fsck`. Each request becomes calls of the [`namenode`](crate::namenode).
 
 mod changes;
+mod data_url;
 mod fsck;
 mod login;
 mod params;

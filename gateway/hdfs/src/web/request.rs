@@ -2,18 +2,18 @@
 
 use super::params::{Params, invalid};
 use super::pending::PendingFiles;
-use super::{Connection, changes, fsck, login, queries, scheme, transfer};
-use crate::auth::refusals;
+use super::{Connection, changes, data_url, fsck, login, queries, transfer};
+use crate::auth::{Grant, refusals};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::namenode;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use futures::StreamExt;
 use http::header::{
-    CACHE_CONTROL, CONTENT_TYPE, HOST, LOCATION, ORIGIN, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_TYPE, LOCATION, ORIGIN, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use http::request::Parts;
-use http::uri::Authority;
 use http::{HeaderValue, Method, StatusCode};
 use prost::Message;
 use quarry_common::wire::meta::CallKey;
@@ -69,7 +69,7 @@ fn exception(error: &RemoteError) -> Response {
 pub(super) async fn answer(connection: &Connection, request: http::Request<Body>) -> Response {
     let (gateway, (head, body)) = (&connection.gateway, request.into_parts());
     let params = Params::parse(head.uri.query().unwrap_or(""));
-    let mut response = match Box::pin(login::log_in(connection, &head.headers, &params)).await {
+    let mut response = match Box::pin(login::log_in(connection, &head, &params)).await {
         Ok(login) => {
             connection.slot.establish();
             let call = Call::new(
@@ -85,7 +85,7 @@ pub(super) async fn answer(connection: &Connection, request: http::Request<Body>
                 has_tls: connection.tls.is_some(),
                 pending: Arc::clone(&connection.pending),
             };
-            let routed = Box::pin(route(request, &head, body, login.cookie)).await;
+            let routed = Box::pin(route(request, &head, body)).await;
             (
                 login.headers,
                 routed.unwrap_or_else(|error| exception(&error)),
@@ -116,12 +116,7 @@ pub(super) async fn answer(connection: &Connection, request: http::Request<Body>
     response
 }
 
-async fn route(
-    mut request: Request,
-    head: &Parts,
-    body: Body,
-    cookie: Option<String>,
-) -> Result<Response> {
+async fn route(mut request: Request, head: &Parts, body: Body) -> Result<Response> {
     // A browser would add its user's ticket to a form of any site.
     if head.headers.contains_key(ORIGIN) {
         return Err(Class::AccessControl.error("requests from web pages are not allowed"));
@@ -155,13 +150,6 @@ async fn route(
         ("CREATE", true) => {}
         _ => request.pending.wait(&request.path).await,
     }
-    let redirect = || -> Result<Response> {
-        let url = data_url(&request, head, cookie.as_deref())?;
-        Ok(match wants_url {
-            true => json(&json!({ "Location": url })),
-            false => (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, url)]).into_response(),
-        })
-    };
     match (head.method.as_str(), op.as_str()) {
         ("PUT", "CREATE") | ("POST", "APPEND") | ("GET", "OPEN" | "GETFILECHECKSUM")
             if !has_data =>
@@ -169,9 +157,14 @@ async fn route(
             if head.method == Method::GET {
                 transfer::check_readable(&request).await?;
             }
-            redirect()
+            let url = data_url::new(&request, head).await?;
+            Ok(match wants_url {
+                true => json(&json!({ "Location": url })),
+                false => (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, url)]).into_response(),
+            })
         }
         ("PUT", "CREATE") | ("POST", "APPEND") => {
+            let body = while_granted(&request.call, body)?;
             // The task closes the file even if the client disconnects.
             let upload =
                 quarry_common::task::spawn(transfer::upload(request, op == "CREATE", body));
@@ -179,7 +172,13 @@ async fn route(
                 .await
                 .map_err(|error| Class::Io.error(error.to_string()))?
         }
-        ("GET", "OPEN") => transfer::download(&request).await,
+        ("GET", "OPEN") => {
+            let (head, body) = transfer::download(&request).await?.into_parts();
+            Ok(Response::from_parts(
+                head,
+                while_granted(&request.call, body)?,
+            ))
+        }
         ("GET", "GETFILECHECKSUM") => Ok(json(&transfer::checksum(&request).await?)),
         ("GET", "LISTSTATUS") => queries::list(request).await,
         ("GET", op) => queries::run(&request, op).await,
@@ -187,25 +186,16 @@ async fn route(
     }
 }
 
-/// The URL of the second step, at this gateway. Clients do not log in again there, so it carries a Kerberos login.
-fn data_url(request: &Request, head: &Parts, cookie: Option<&str>) -> Result<String> {
-    let host = head
-        .headers
-        .get(HOST)
-        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let host =
-        host.ok_or_else(|| Class::BadParameter.error("the request needs a valid Host header"))?;
-    let mut added = form_urlencoded::Serializer::new(String::new());
-    added
-        .append_pair("data", "true")
-        .extend_pairs(cookie.map(|cookie| (login::COOKIE, cookie)));
-    let (scheme, path, query) = (
-        scheme(request.has_tls),
-        head.uri.path(),
-        head.uri.query().unwrap_or(""),
-    );
-    Ok(format!(
-        "{scheme}://{host}{path}?{query}&{}",
-        added.finish()
-    ))
+/// Breaks off an upload or a download when the caller's [`Grant`] ends.
+fn while_granted(call: &Call, body: Body) -> Result<Body> {
+    let (gateway, directory) = (Arc::clone(&call.gateway), call.gateway.users.directory());
+    let of_login = || Grant::new(&directory, call.caller.uid, call.caller.real_user());
+    let grant = call.proof.grant(&directory)?.unwrap_or_else(of_login);
+    Ok(Body::from_stream(body.into_data_stream().map(
+        move |piece| {
+            let checked = grant.check(&gateway.users.directory());
+            checked.map_err(|error| axum::Error::new(error.message))?;
+            piece
+        },
+    )))
 }

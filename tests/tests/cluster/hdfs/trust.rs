@@ -87,7 +87,12 @@ fn names_are_trusted_only_where_allowed(site: &Site, clients: &mut Clients) -> R
     clients.log_in("allowed", ["proxy", STRICT, "anna"], "anna")?;
     clients.log_in("superuser", ["simple", STRICT, "hdfs"], DENIED)?;
     clients.log_in("indirect", ["proxy", STRICT, "hdfs"], DENIED)?;
+    site.dev.ok(["chmod", "777", "/"])?;
+    clients.expect("allowed log x", "flushed")?;
     site.dev.ok(["user", "proxy", "hive", "--remove"])?;
+    wait_until("the open stream ends", || {
+        Ok(clients.ask("allowed log x")? != "flushed")
+    })?;
     wait_until("the rule ends", || {
         Ok(clients.ask("allowed mkdir /all")? == "AuthorizationException")
     })?;

@@ -25,6 +25,12 @@ pub struct ProxyRule {
     pub networks: Vec<String>,
 }
 
+/// The id under which the tokens that a proxy user has obtained are revoked, from feature level 4 on. No user has it.
+#[doc(hidden)]
+pub fn proxy_revocation_id(service: &str) -> String {
+    format!("{service}/proxy")
+}
+
 /// The rights that admins have granted to ordinary users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roles {

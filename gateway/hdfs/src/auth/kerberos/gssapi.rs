@@ -59,7 +59,6 @@ macro_rules! functions {
 functions! {
     gss_import_name(&Buffer, &Oid, &mut Raw);
     gss_display_name(Raw, &mut Buffer, Raw);
-    gss_localname(Raw, &Oid, &mut Buffer);
     gss_acquire_cred_from(Raw, u32, Raw, c_int, &Store, &mut Raw, Raw, Raw);
     gss_accept_sec_context(&mut Raw, Raw, &Buffer, Raw, &mut Raw, &mut *const Oid, &mut Buffer, Raw, Raw, Raw);
     gss_wrap(Raw, c_int, u32, &Buffer, &mut c_int, &mut Buffer);
@@ -135,22 +134,13 @@ handle!(Credentials, gss_release_cred);
 handle!(Context, gss_delete_sec_context, null_mut());
 
 impl Name {
-    pub fn parse(principal: &str) -> Result<Name> {
+    fn parse(principal: &str) -> Result<Name> {
         let (mut name, text) = (Name(null_mut()), buffer(principal.as_bytes()));
         // SAFETY: The text outlives the call.
         call(|api, minor, _| unsafe {
             (api.gss_import_name)(minor, &text, &oid(PRINCIPAL_NAME), &mut name.0)
         })?;
         Ok(name)
-    }
-
-    /// The user to whom the `auth_to_local` rules of `krb5.conf` map this name.
-    pub fn local(&self) -> Option<String> {
-        // SAFETY: The name is valid.
-        let local = call(|api, minor, out| unsafe {
-            (api.gss_localname)(minor, self.0, &oid(KERBEROS), out)
-        });
-        String::from_utf8(local.ok()?).ok()
     }
 }
 

@@ -1,14 +1,18 @@
 //! Verifies Kerberos tickets with a keytab. The gateway never contacts the KDC.
 
 mod gssapi;
+mod krb5;
+mod mapping;
 mod principal;
+mod regex;
+mod rule;
 
 pub use principal::Principal;
 
 use crate::config::Kerberos;
 use crate::error::{Class, RemoteError, Result};
 use crate::sasl::{Layer, Protection, rejected};
-use gssapi::{Context, Credentials, Name};
+use gssapi::{Context, Credentials};
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error};
 use std::ffi::CString;
@@ -40,7 +44,7 @@ fn failed(cause: impl std::fmt::Display) -> RemoteError {
 }
 
 impl Acceptor {
-    /// Checks that the keytab has a key of the principal.
+    /// Checks that the keytab has a key of the principal, and that the `auth_to_local` rules are valid.
     pub fn new(settings: &Kerberos, own_host: &str) -> quarry_common::Result<Arc<Acceptor>> {
         let mut principal = settings.principal.clone();
         if principal.host == "_HOST" {
@@ -60,6 +64,8 @@ impl Acceptor {
             );
             Error::new(Code::Configuration, text)
         })?;
+        mapping::check_rules(&principal.realm)
+            .map_err(|text| Error::new(Code::Configuration, text))?;
         Ok(Arc::new(Acceptor {
             principal,
             keytab,
@@ -102,18 +108,11 @@ impl Acceptor {
             .await
     }
 
-    /// Without a rule in `krb5.conf`, a principal of the gateway's realm maps to its first component, as in Hadoop.
     fn local_name(&self, principal: &str) -> Result<String> {
-        let by_rule = Name::parse(principal).ok().and_then(|name| name.local());
-        let name = by_rule.or_else(|| {
-            let (name, _) = principal
-                .split_once('@')
-                .filter(|(_, realm)| *realm == self.principal.realm)?;
-            name.split('/').next().map(str::to_owned)
-        });
-        name.ok_or_else(|| Class::AccessControl.error(format!(
-            "no user is known for the principal {principal:?}: add an auth_to_local rule to the gateway's krb5.conf"
-        )))
+        mapping::local_name(principal, &self.principal.realm).map_err(|cause| {
+            let text = format!("no user is known for the principal {principal:?}: {cause}");
+            Class::AccessControl.error(text)
+        })
     }
 }
 

@@ -6,6 +6,7 @@
 mod access_keys;
 mod groups;
 mod import;
+mod networks;
 mod read_encryption;
 mod records;
 mod roles;

@@ -1,11 +1,15 @@
 //! Grants and withdraws the roles of subtree superuser and proxy user. They are one record, `accounts/roles`.
 
+use super::networks;
 use super::users::find;
+use crate::engine::level;
 use crate::engine::txn::{Txn, load};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
+use quarry_common::identity::Role;
 use quarry_common::ids::{InodeId, Uid};
-use quarry_common::wire::meta::roles::{ProxyRule, Roles, SUBTREES_MAX};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::roles::{ProxyRule, Roles, SUBTREES_MAX, proxy_revocation_id};
 use quarry_common::{Code, Error, Result, codec};
 use quarry_metaserver_store::{Family, KvRead};
 
@@ -55,6 +59,17 @@ pub(super) fn set_superuser(txn: &mut Txn<'_>, name: &str, dirs: Vec<InodeId>) -
 
 pub(super) fn set_proxy(txn: &mut Txn<'_>, name: &str, rule: Option<ProxyRule>) -> OpResult<()> {
     let uid = find(txn, name)?.uid;
+    // Gateways check a token's user against the current rule. They cannot tell from which address the token was
+    // obtained, or that the rule was removed in between.
+    let old = roles(txn.state()).map_err(OpError::Broken)?;
+    let ends_tokens = match (old.proxies.get(&uid), &rule) {
+        (Some(old), Some(new)) => !networks::covers(&new.networks, &old.networks),
+        (Some(_), None) => true,
+        (None, _) => false,
+    };
+    if ends_tokens && level::of(txn)? >= FeatureLevel::V4 {
+        super::revoke(txn, Role::User, &proxy_revocation_id(name), txn.time())?;
+    }
     update(txn, |roles| match rule {
         None => drop(roles.proxies.remove(&uid)),
         Some(rule) => drop(roles.proxies.insert(uid, rule)),

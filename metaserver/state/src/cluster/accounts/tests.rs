@@ -8,6 +8,7 @@ use quarry_common::identity::{Authority, PeerName, USER_VALID};
 use quarry_common::ids::{ClusterId, Gid, InodeId, ServerId, Uid};
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, Accounts, GATEWAY_GROUP};
+use quarry_common::wire::meta::roles::{ProxyRule, proxy_revocation_id};
 use quarry_common::{Code, Result};
 use std::time::SystemTime;
 
@@ -310,5 +311,36 @@ fn revoking_or_removing_a_user_removes_the_access_keys() {
         }
         cluster.change(change).unwrap();
         assert_eq!(key_owners(&cluster), ["ann"]);
+    }
+}
+
+#[test]
+fn removing_a_proxy_or_one_of_its_networks_revokes_its_tokens_from_level_4_on() {
+    for (level, old, new, revokes) in [
+        (3, "", None, false),
+        (4, "", None, true),
+        (4, "", Some(""), false),
+        (4, "", Some("10.0.0.0/8"), true),
+        (4, "10.0.0.0/8", Some("10.0.0.0/9"), true),
+        (4, "10.0.0.1 ::1", Some("0.0.0.0/0"), true),
+        (4, "10.0.0.1 ::1", Some("::1/128 10.0.0.0/8"), false),
+        (4, "10.0.0.1", Some(""), false),
+    ] {
+        let mut cluster = Cluster::new();
+        for level in 3..=level {
+            cluster.world.act(Action::RaiseFeatureLevel(level)).unwrap();
+        }
+        for networks in [Some(old), new] {
+            let rule = networks.map(|list| ProxyRule {
+                networks: list.split_whitespace().map(str::to_owned).collect(),
+                ..ProxyRule::default()
+            });
+            let user = "ann".to_owned();
+            cluster.change(SetProxy { user, rule }).unwrap();
+        }
+        let revocations = cluster.accounts().revocations;
+        let until = revocations.get(Role::User, &proxy_revocation_id("ann"));
+        assert_eq!(until.is_some(), revokes, "{old} to {new:?}");
+        assert_eq!(revocations.get(Role::User, "ann"), None);
     }
 }

@@ -1,5 +1,6 @@
 //! Gateways with Kerberos and protected connections.
 
+mod identities;
 mod long;
 mod site;
 mod web;

@@ -39,8 +39,8 @@ fn curl_works_over_tls_with_tickets_and_with_tokens_until_they_expire() -> Resul
         (&[], "op=OPEN&doas=hdfs", 403),
         (&[], "op=OPEN&user.name=anna", 403),
         (
-            &[],
-            "op=OPEN&hadoop.auth=u%3Danna%26e%3D9999999999999%26s%3DAAAA",
+            &["-b", "hadoop.auth=u=anna&e=9999999999999&s=AAAA"],
+            "op=OPEN",
             403,
         ),
         (&["-H", "Origin: null"], "op=OPEN&doas=anna", 403),

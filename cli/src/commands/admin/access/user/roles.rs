@@ -33,7 +33,9 @@ pub struct Superuser {
 /// Let a service, such as Hive, impersonate users at HDFS gateways
 ///
 /// Admins are never impersonated, and a superuser only if --user names it. This
-/// replaces the service's earlier rule.
+/// replaces the service's earlier rule, and ends its tokens for users who are no
+/// longer allowed. --remove, or a narrower --from, ends all tokens it has obtained
+/// for others.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment, group = clap::ArgGroup::new("whom").required(true).multiple(true))]
 pub struct Proxy {
