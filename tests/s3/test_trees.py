@@ -180,3 +180,42 @@ def test_parts_for_a_private_directory_stay_private(bucket: Bucket, guest: Bucke
     public.complete()
     assert quarry("stat", "-c", "%a", bucket.path("public")).strip() == b"644"
     assert b"olga" not in quarry("acl", "get", bucket.path("public"))
+
+
+@pytest.mark.parametrize("way", ["775", "2775", "u:anna:rwx", "u:anna:rwx,d:u:anna:rwx"])
+def test_a_shared_bucket_is_shared_at_every_depth(
+    way: str, bucket: Bucket, guest: Bucket, owner: User, reader: User, gateway: Gateway
+) -> None:
+    if way.isdigit():
+        # The owner is not in this group.
+        quarry("chgrp", "anna", bucket.path())
+        quarry("chmod", way, bucket.path())
+    else:
+        owner.run("acl", "set", way, bucket.path())
+    stranger = Bucket(gateway.client(reader.key), bucket.name)
+    for top, (first, second) in enumerate([(bucket, guest), (guest, bucket)] * 2):
+        first.put(f"{top}/a/first")
+        upload = Upload.create(second, f"{top}/a/b/second")
+        upload.add(1, b"data")
+        upload.complete()
+        with refused("AccessDenied"):
+            stranger.put(f"{top}/a/b/third")
+        assert first.get(upload.key) == second.get(f"{top}/a/first")
+        first.delete_object(Key=upload.key)
+        second.delete_object(Key=f"{top}/a/first")
+    assert bucket.keys() == []
+    # With a default ACL, a directory has its creator's group, and only that user prunes it.
+    assert "d:" in way or quarry("ls", "-A", bucket.path()) == b""
+
+
+def test_sharing_a_bucket_opens_no_existing_directory(bucket: Bucket, guest: Bucket, owner: User) -> None:
+    bucket.put("old/a")
+    owner.run("acl", "set", "user:anna:rwx", bucket.path())
+    bucket.delete_object(Key="old/a")
+    with refused("AccessDenied"):
+        guest.put("old/b")
+    owner.run("acl", "set", "-R", "user:anna:rwX", bucket.path())
+    guest.put("old/new/b")
+    owner.run("chmod", "700", bucket.path())
+    with refused("AccessDenied"):
+        guest.put("old/new/c")

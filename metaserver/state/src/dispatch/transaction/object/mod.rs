@@ -4,6 +4,7 @@
 //! concurrent delete, and a failed put leaves no directory behind.
 
 mod prune;
+mod sharing;
 #[cfg(test)]
 mod tests;
 
@@ -161,12 +162,6 @@ impl Run<'_, '_> {
         // Only the owner gets past this step.
         self.op(Op::SetAttr { inode, set })?;
         self.attach(inode, &[], &[(ACL_XATTR, &access.acl)])
-    }
-
-    fn make_directory(&mut self, parent: InodeId, name: &[u8], umask: u16) -> OpResult<InodeId> {
-        let (name, mode) = (name.to_vec(), NewMode { bits: 0o777, umask });
-        let made = self.op(Op::Mkdir { parent, name, mode })?;
-        Ok(attr_of(made)?.inode)
     }
 
     fn make_file(&mut self, parent: InodeId, name: &[u8], put: &ObjectPut) -> OpResult<InodeId> {

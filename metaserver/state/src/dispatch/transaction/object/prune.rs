@@ -93,17 +93,31 @@ impl Run<'_, '_> {
                 known_names_len += name.len() + 1;
             }
         }
-        Ok(
-            record.mode == new.masked(inherited.as_ref(), candidate.umask)
-                && [new.uid, above.uid].contains(&record.uid)
-                && [new.gid, above.gid].contains(&record.gid)
-                && acls::default(state, dir, record)? == inherited
-                && acls::access(state, dir, record)? == inherited.filter(|acl| !acl.is_a_mode())
-                && record.xattr_names_len as usize == known_names_len
-                && settings::of(state, dir, record)?.is_empty()
-                && (dir.shard() == parent.shard()
-                    || xattr_or_empty(state, parent, PLACEMENT_XATTR)? == PLACEMENT_SPREAD),
-        )
+        let (access, default) = (
+            acls::access(state, dir, record)?,
+            acls::default(state, dir, record)?,
+        );
+        let has_usual_group = [new.gid, above.gid].contains(&record.gid);
+        let is_as_from_mkdir = record.mode == new.masked(inherited.as_ref(), candidate.umask)
+            && [new.uid, above.uid].contains(&record.uid)
+            && has_usual_group
+            && default == inherited
+            && access == inherited.filter(|acl| !acl.is_a_mode());
+        let has_usual_permissions =
+            match self.shared((parent, above), record.uid, candidate.umask)? {
+                None => is_as_from_mkdir,
+                Some(shared) if shared.default.is_some() && is_as_from_mkdir => true,
+                // A directory that is closed to the other writers stays, or the next put would open it.
+                Some(shared) => {
+                    (record.mode, access, default) == (shared.mode, shared.access, shared.default)
+                        && shared.gid.map_or(has_usual_group, |gid| gid == record.gid)
+                }
+            };
+        Ok(has_usual_permissions
+            && record.xattr_names_len as usize == known_names_len
+            && settings::of(state, dir, record)?.is_empty()
+            && (dir.shard() == parent.shard()
+                || xattr_or_empty(state, parent, PLACEMENT_XATTR)? == PLACEMENT_SPREAD))
     }
 
     /// Makes a change unless it is refused, and returns whether it was made.

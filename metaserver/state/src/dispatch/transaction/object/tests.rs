@@ -337,3 +337,31 @@ fn from_level_3_plain_directories_are_pruned_regardless_of_creator() {
         assert_eq!(faults(&*world.kv), Vec::<String>::new());
     }
 }
+
+#[test]
+fn from_level_4_the_writers_of_a_bucket_write_at_every_depth() {
+    let (ann, bob, reader) = (user(1, &[1, 9]), user(2, &[2, 9]), user(3, &[3]));
+    for (level, mode) in [(3, 0o775), (4, 0o775), (4, 0o2775), (4, 0o3775)] {
+        let (mut world, inode) = at_level(level);
+        let set = SetAttr {
+            mode: Some(mode),
+            gid: Some(Gid(9)),
+            ..SetAttr::default()
+        };
+        world.op(&root(), Op::SetAttr { inode, set }).unwrap();
+        world.op(&ann, object("d/e/ann").into()).unwrap();
+        assert_eq!(
+            refusal(world.op(&reader, object("d/e/f").into())),
+            Code::AccessDenied
+        );
+        assert_eq!(world.op(&bob, object("d/e/bob").into()).is_ok(), level == 4);
+        delete_as(&mut world, &bob, "d/e/bob", None).unwrap();
+        let may_delete = level == 4 && mode & 0o1000 == 0;
+        assert_eq!(
+            delete_as(&mut world, &bob, "d/e/ann", None).is_ok(),
+            may_delete
+        );
+        assert_eq!(world.names(inode).is_empty(), may_delete);
+        assert_eq!(faults(&*world.kv), Vec::<String>::new());
+    }
+}
