@@ -34,6 +34,11 @@ quarry mkdir /share
 quarry mount -o export,subdir=/share /srv/share
 quarry mount /mnt/other
 rpcbind
+# The recipe serves only NFS 4. The rest of the test also covers clients that have only NFS 3.
+systemctl start nfs-server
+grep -e '-3 +4' /proc/fs/nfsd/versions
+systemctl stop nfs-server
+rm /etc/nfs.conf.d/quarry.conf
 rpc.mountd
 systemctl start nfs-server
 mount -t nfs -o vers=3,nolock,timeo=20 127.0.0.1:/srv/share /mnt/3

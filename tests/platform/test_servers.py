@@ -17,6 +17,8 @@ def test_nfs(tmp_path):
     assert os.environ["ENCLOSED"], "the guest kernel can write to every file"
     Path("/etc/exports").write_text(block("text").replace("10.0.0.0/24", "127.0.0.1").replace("rw,", "rw,no_root_squash,"))
     (tmp_path / "restart.sh").write_text(block("sh"))
+    Path("/etc/nfs.conf.d").mkdir(exist_ok=True)
+    Path("/etc/nfs.conf.d/quarry.conf").write_text(block("conf"))
     in_guest("nfs.sh", tmp_path)
 
 
