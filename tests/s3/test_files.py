@@ -42,7 +42,7 @@ def test_a_file_from_elsewhere_is_an_object(bucket: Bucket) -> None:
     assert quarry("ls", bucket.path()).split() == [b"directory"]
 
 
-@pytest.mark.parametrize("name", ["a//b", "/a", "a/./b", "a/../b", "a/.snapshot/b", ".quarry-uploads-1/a", "x" * 256])
+@pytest.mark.parametrize("name", ["a//b", "/", "a/./b", "a/../b", "a/.snapshot/b", ".quarry-uploads-1/a", "x" * 256])
 def test_a_key_that_cannot_be_a_path_is_refused(bucket: Bucket, name: str) -> None:
     with pytest.raises(ClientError) as caught:
         bucket.put(name)

@@ -3,7 +3,8 @@
 use crate::access::{Action, CannedAcl};
 use crate::context::Context;
 use crate::listing::owner;
-use crate::{error, key, multipart};
+use crate::request::Document;
+use crate::{error, key, multipart, settings};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::account::Switch;
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyPage, KeyQuery, LISTED_KEYS_MAX};
@@ -180,6 +181,10 @@ pub(crate) async fn create_bucket(
         Ok(attr) => {
             if let Some(acl) = acl.filter(|acl| *acl != CannedAcl::Private) {
                 acl.apply(context, &attr).await?;
+            }
+            let document = request.extensions.get::<Document>();
+            if let Some(tags) = document.and_then(|document| document.element("Tags")) {
+                settings::tag_new_bucket(context, &input.bucket, &tags).await?;
             }
             context.gateway.settings.invalidate();
         }

@@ -11,6 +11,16 @@ pub(crate) fn is_reserved(name: &[u8]) -> bool {
     name == SNAPSHOT_FOLDER || name.starts_with(UPLOADS_PREFIX.as_bytes())
 }
 
+/// A key or a prefix without its leading slashes, which mean nothing, as in MinIO.
+///
+/// Slashes alone stay, and match no key: a script that deletes `"$unset/"` must not reach the whole bucket.
+pub(crate) fn canonical(key: &str) -> &str {
+    match key.trim_start_matches('/') {
+        "" => key,
+        rest => rest,
+    }
+}
+
 /// Refuses a key that cannot be a path. A final slash names a directory.
 pub(crate) fn check(key: &str) -> S3Result<()> {
     if key.len() > OBJECT_KEY_LEN_MAX {
@@ -30,7 +40,7 @@ pub(crate) fn check(key: &str) -> S3Result<()> {
             ));
         }
         let rule = match name {
-            "" => "be empty, start with '/' or contain '//'",
+            "" => "be empty, be only '/' or contain '//'",
             "." | ".." => "have '.' or '..' as a component",
             _ if name.contains('\0') => "contain a NUL character",
             _ if is_reserved(name.as_bytes()) => {

@@ -32,6 +32,15 @@ const UPLOADS: [&str; 2] = ["PutObject", "UploadPart"];
 #[derive(Clone)]
 pub(crate) struct AsGuest;
 
+/// In the extensions of a request that s3s gets twice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pass {
+    /// The request must not execute. It is admitted if its [`Exchange`] has an operation afterwards.
+    AdmitOnly,
+    /// The request already has its turn.
+    Admitted,
+}
+
 /// In a request's extensions: its bucket.
 #[derive(Clone)]
 pub(crate) struct BucketName(pub String);
@@ -142,6 +151,7 @@ impl S3Access for Admission {
             extensions.remove::<Signer>(),
             extensions.remove::<AsGuest>().is_some(),
         );
+        let pass = extensions.remove::<Pass>();
         if signer.is_some() {
             exchange.peer.slot.establish();
         }
@@ -158,9 +168,11 @@ impl S3Access for Admission {
         // s3s refuses a parameter that occurs twice, so this is the prefix that will be listed.
         let key = match action.is_on_object() {
             true => request.s3_path().get_object_key(),
-            false => Some(query.get("prefix").unwrap_or_default()),
+            false => Some(key::canonical(query.get("prefix").unwrap_or_default())),
         };
-        exchange.take_turn(&self.0).await?;
+        if pass != Some(Pass::Admitted) {
+            exchange.take_turn(&self.0).await?;
+        }
         let mut context = self
             .context(
                 signer,
@@ -172,7 +184,15 @@ impl S3Access for Admission {
                 },
             )
             .await?;
+        if let (Action::Put, Some(key), Some(_)) = (action, key, &context.scope.guest) {
+            let path = key::path(context.root(), &bucket, key)?;
+            Box::pin(super::movers::check_change(&context, &path)).await?;
+        }
         exchange.operation.set(operation).ok();
+        if pass == Some(Pass::AdmitOnly) {
+            // Only an error stops s3s. The client never sees it.
+            return Err(s3_error!(InternalError));
+        }
         context.exchange = Some(exchange);
         request.extensions_mut().insert(context);
         request.extensions_mut().insert(BucketName(bucket));

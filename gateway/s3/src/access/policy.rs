@@ -202,6 +202,23 @@ impl Policy {
         Ok(Policy(grants))
     }
 
+    /// Refuses a new policy with a resource that no [canonical](crate::key::canonical) key can match.
+    pub fn check_new(&self) -> S3Result<()> {
+        let on_objects = self
+            .0
+            .iter()
+            .filter(|grant| grant.actions.iter().any(|action| action.is_on_object()));
+        match on_objects
+            .flat_map(|grant| &grant.texts)
+            .find(|key| key.starts_with('/'))
+        {
+            Some(key) => Err(malformed(format_args!(
+                "keys are stored without a leading slash: remove it from {key:?} in the Resource"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Whether everybody may take an action on a key, or on the prefix of a listing.
     pub fn allows(&self, action: Action, key: &str) -> bool {
         let mut grants = self

@@ -187,7 +187,7 @@ impl Keys {
     }
 
     /// Returns when the cache has every change that was made before `since`. Cancel-safe.
-    async fn refresh(&self, since: Instant) -> Result<()> {
+    pub async fn refresh(&self, since: Instant) -> Result<()> {
         let _turn = self.refreshing.lock().await;
         let (known, as_of) = {
             let cache = self.cache();

@@ -1,7 +1,6 @@
 //! Validates lifecycle rules, and decides which objects they expire.
 
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::Attr;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleRule, LifecycleRuleAndOperator,
     Timestamp, TimestampFormat,
@@ -13,6 +12,8 @@ use std::time::{Duration, SystemTime};
 /// As in S3.
 const RULES_MAX: usize = 1_000;
 const ID_LEN_MAX: usize = 255;
+
+const MIDNIGHT: &str = "T00:00:00.000Z";
 
 /// The unit of ages. Tests of a debug build can shorten it.
 pub(super) fn day() -> Duration {
@@ -45,9 +46,20 @@ fn age(days: Option<i32>) -> S3Result<Duration> {
     }
 }
 
-fn is_midnight(date: &Timestamp) -> bool {
+/// A date as in S3's XML, or nothing if it is out of range.
+fn date_text(date: &Timestamp) -> String {
     let mut text = Vec::new();
-    date.format(TimestampFormat::DateTime, &mut text).is_ok() && text.ends_with(b"T00:00:00.000Z")
+    match date.format(TimestampFormat::DateTime, &mut text) {
+        Ok(()) => String::from_utf8_lossy(&text).into_owned(),
+        Err(_) => String::new(),
+    }
+}
+
+/// s3s formats a time as UTC without converting it, so the text must also mean the same instant.
+fn is_midnight(date: &Timestamp) -> bool {
+    let text = date_text(date);
+    text.ends_with(MIDNIGHT)
+        && Timestamp::parse(TimestampFormat::DateTime, &text).is_ok_and(|stored| stored == *date)
 }
 
 /// Joins the three places in which a rule can have conditions. Dropping one would expire too much.
@@ -79,7 +91,55 @@ fn filter(rule: &LifecycleRule) -> S3Result<LifecycleRuleAndOperator> {
     })
 }
 
+/// Why a rule cannot do what its author meant, if so.
+fn contradiction(rule: &LifecycleRule, filter: &LifecycleRuleAndOperator) -> Option<&'static str> {
+    let (least, most) = (
+        filter.object_size_greater_than,
+        filter.object_size_less_than,
+    );
+    let (mut tags, mut keys) = (filter.tags.iter().flatten(), HashSet::new());
+    let expiration = rule.expiration.clone().unwrap_or_default();
+    if filter
+        .prefix
+        .as_ref()
+        .is_some_and(|prefix| prefix.starts_with('/'))
+    {
+        Some("keys are stored without a leading slash: remove it from the Prefix")
+    } else if least.is_some_and(|least| least < 0) {
+        Some("ObjectSizeGreaterThan cannot be negative")
+    } else if most.is_some_and(|most| most <= least.unwrap_or(0)) {
+        Some("ObjectSizeLessThan must be above 0 and above ObjectSizeGreaterThan")
+    } else if !tags.all(|tag| {
+        tag.key
+            .as_ref()
+            .is_some_and(|key| !key.is_empty() && keys.insert(key))
+    }) {
+        Some("each Tag needs a Key of its own")
+    } else if expiration.expired_object_delete_marker == Some(true)
+        && (expiration.days.is_some() || expiration.date.is_some())
+    {
+        Some("ExpiredObjectDeleteMarker cannot be combined with Days or a Date")
+    } else {
+        None
+    }
+}
+
 impl Rule {
+    /// Validates a configuration before it is stored. This is stricter than [`Rule::enabled`], which must accept all that
+    /// earlier releases have stored.
+    pub fn check_new(configuration: &BucketLifecycleConfiguration) -> S3Result<()> {
+        Rule::enabled(configuration)?;
+        for (rule, number) in configuration.rules.iter().zip(1_usize..) {
+            if let Some(cause) = contradiction(rule, &filter(rule)?) {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "invalid lifecycle rule {number}: {cause}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Validates all rules, and returns those that are enabled.
     pub fn enabled(configuration: &BucketLifecycleConfiguration) -> S3Result<Vec<Rule>> {
         if !(1..=RULES_MAX).contains(&configuration.rules.len()) {
@@ -172,13 +232,44 @@ impl Rule {
         self.filter.prefix.as_deref().unwrap_or_default()
     }
 
-    pub(super) fn expires_objects(&self) -> bool {
+    /// Which objects expire and when, in words.
+    pub fn describe(&self) -> String {
+        let filter = &self.filter;
+        let mut words = vec![match self.prefix() {
+            "" => "all keys".to_owned(),
+            prefix => format!("prefix {prefix:?}"),
+        }];
+        words.extend(
+            filter
+                .object_size_greater_than
+                .map(|size| format!("over {size} bytes")),
+        );
+        words.extend(
+            filter
+                .object_size_less_than
+                .map(|size| format!("under {size} bytes")),
+        );
+        words.extend(filter.tags.iter().flatten().map(|tag| {
+            let [key, value] =
+                [&tag.key, &tag.value].map(|text| text.as_deref().unwrap_or_default());
+            format!("if tagged {key:?}={value:?}")
+        }));
+        words.push(match &self.expiry {
+            Expiry::Never => "never".to_owned(),
+            Expiry::After(age) if *age == day() => "after 1 day".to_owned(),
+            Expiry::After(age) => format!("after {} days", age.div_duration_f64(day())),
+            Expiry::From(date) => format!("from {}", date_text(date).trim_end_matches(MIDNIGHT)),
+        });
+        format!("lifecycle rule: {}", words.join(", "))
+    }
+
+    pub fn expires_objects(&self) -> bool {
         !matches!(self.expiry, Expiry::Never)
     }
 
-    /// Whether a file has the key, size and age to expire. One that was copied in with an old time counts from its arrival.
-    pub(super) fn is_due(&self, key: &str, attr: &Attr, now: Nanos) -> bool {
-        let size = attr.size as i64;
+    /// Whether a file has the key, size and age to expire. The age counts from `since`.
+    pub fn is_due(&self, key: &str, size: u64, since: Nanos, now: Nanos) -> bool {
+        let size = size as i64;
         key.starts_with(self.prefix())
             && self
                 .filter
@@ -190,7 +281,7 @@ impl Rule {
                 .is_none_or(|most| size < most)
             && match &self.expiry {
                 Expiry::Never => false,
-                Expiry::After(age) => now.since(attr.mtime.max(attr.btime)) >= *age,
+                Expiry::After(age) => now.since(since) >= *age,
                 Expiry::From(date) => Timestamp::from(SystemTime::from(now)) >= *date,
             }
     }

@@ -3,7 +3,7 @@
 use crate::key;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::key_listing::KeyEntry;
-use quarry_common::wire::meta::object::{EMPTY, IMPLICIT, MARKER};
+use quarry_common::wire::meta::object::{EMPTY, IMPLICIT, MARKER, OBJECT_KEY_LEN_MAX};
 use s3s::{S3Result, s3_error};
 
 /// The parameters of a listing.
@@ -18,7 +18,22 @@ pub(crate) struct Selection<'a> {
     pub limit: usize,
 }
 
-impl Selection<'_> {
+impl<'a> Selection<'a> {
+    /// Splits off the leading slashes of the prefix. The listed keys get them back, because clients rely on each key
+    /// starting with the prefix that they sent.
+    pub(crate) fn without_slashes(mut self) -> (&'a str, Selection<'a>) {
+        // A longer prefix matches no key, and its slashes would be repeated throughout the response.
+        if self.prefix.len() > OBJECT_KEY_LEN_MAX {
+            return ("", self);
+        }
+        let len = self.prefix.len() - key::canonical(self.prefix).len();
+        let (slashes, prefix) = self.prefix.split_at(len);
+        if len > 0 {
+            (self.prefix, self.after) = (prefix, self.after.trim_start_matches('/'));
+        }
+        (slashes, self)
+    }
+
     /// Returns the common prefix that stands for `key`, if the delimiter occurs in it after the prefix.
     pub(crate) fn common_prefix<'k>(&self, key: &'k str) -> Option<&'k str> {
         if self.delimiter.is_empty() {

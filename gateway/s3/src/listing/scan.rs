@@ -28,6 +28,20 @@ pub(super) async fn list(
     bucket: &str,
     selection: Selection<'_>,
 ) -> S3Result<Page> {
+    let (slashes, selection) = selection.without_slashes();
+    let mut page = list_canonical(context, bucket, selection).await?;
+    let objects = page.objects.iter_mut().map(|(key, _)| key);
+    for key in objects.chain(&mut page.prefixes) {
+        key.insert_str(0, slashes);
+    }
+    Ok(page)
+}
+
+async fn list_canonical(
+    context: &Context,
+    bucket: &str,
+    selection: Selection<'_>,
+) -> S3Result<Page> {
     let dir_len = selection.prefix.rfind('/').map_or(0, |slash| slash + 1);
     let (dir, name_prefix) = selection.prefix.split_at(dir_len);
     let can_match =
@@ -52,6 +66,9 @@ pub(super) async fn list(
             Err(error) if matches!(error.code, Code::NotFound | Code::NameTooLong) => break,
             Err(error) => return Err(error::in_bucket(error, bucket)),
         };
+        if context.scope.guest.is_some() {
+            Box::pin(check_movers(context, bucket, dir, &page.entries)).await?;
+        }
         if !query.is_recursive {
             let dropped = Box::pin(drop_keyless(&context.client, &mut page.entries)).await;
             dropped.map_err(error::from_cluster)?;
@@ -70,6 +87,26 @@ pub(super) async fn list(
         buckets::find(context, bucket).await?;
     }
     Ok(collector.finish())
+}
+
+/// Refuses a guest the names in a private directory that somebody has moved here who may not list it. The first key of
+/// the page, and that of each such directory, stand for the others.
+async fn check_movers(
+    context: &Context,
+    bucket: &str,
+    dir: &str,
+    entries: &[KeyEntry],
+) -> S3Result<()> {
+    let mut is_in_doubt = true;
+    for entry in entries.iter().filter(|entry| is_key(entry)) {
+        let key = [dir, &String::from_utf8_lossy(&entry.key)].concat();
+        if is_in_doubt && let Ok(path) = key::path(context.root(), bucket, &key) {
+            crate::access::movers::check_listed(context, &path).await?;
+        }
+        let attr = &entry.attr;
+        is_in_doubt = key.ends_with('/') && (attr.has_acl || attr.mode & 0o055 != 0o055);
+    }
+    Ok(())
 }
 
 /// Drops the directories below which there are only hidden directories and uploads.

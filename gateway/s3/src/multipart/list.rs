@@ -172,8 +172,9 @@ pub(crate) async fn list_multipart_uploads(
         after: input.key_marker.as_deref().unwrap_or_default(),
         limit: page_size("max-uploads", input.max_uploads)?,
     };
+    let (slashes, canonical) = selection.without_slashes();
     let mut first = FirstUploads {
-        selection,
+        selection: canonical,
         after_id: input
             .upload_id_marker
             .as_deref()
@@ -181,7 +182,9 @@ pub(crate) async fn list_multipart_uploads(
         items: BTreeMap::new(),
     };
     first.scan_bucket(context, &input.bucket).await?;
-    let mut items = first.items;
+    let mut items: BTreeMap<_, _> = (first.items.into_iter())
+        .map(|((key, id), details)| ((format!("{slashes}{key}"), id), details))
+        .collect();
     let has_more = items.len() > selection.limit && items.pop_last().is_some();
     let last = items.last_key_value().map(|(item, _)| item.clone());
     let last = last.filter(|_| has_more);

@@ -4,7 +4,7 @@ use super::conditions::{expectation, precondition_failed, unchanged};
 use super::digest::last_modified;
 use super::source::{Object, check_version, look_up};
 use super::store::Target;
-use crate::access::Action;
+use crate::access::{Action, movers};
 use crate::context::Context;
 use crate::error::no_such_key;
 use crate::key;
@@ -57,6 +57,7 @@ impl Required {
 }
 
 async fn delete(context: &Context, path: ObjectPath, required: Required) -> S3Result<()> {
+    Box::pin(movers::check_change(context, &path)).await?;
     let client = &context.client;
     let expected = match required.is_empty() {
         true => None,
@@ -85,9 +86,10 @@ pub(crate) async fn delete_object(
 }
 
 async fn delete_listed(context: &Context, bucket: &str, object: &ObjectIdentifier) -> S3Result<()> {
-    context.scope.check(Action::Delete, bucket, &object.key)?;
+    let key = key::canonical(&object.key);
+    context.scope.check(Action::Delete, bucket, key)?;
     check_version(object.version_id.as_deref())?;
-    let path = key::path(context.root(), bucket, &object.key)?;
+    let path = key::path(context.root(), bucket, key)?;
     let etag = object.e_tag.clone().map(|etag| match etag.value() {
         "*" => ETagCondition::Any,
         _ => ETagCondition::ETag(etag),

@@ -3,10 +3,14 @@
 //! The signature is verified first and then removed, so that the request can be normalized before s3s parses it.
 
 pub(crate) mod cors;
+mod document;
 mod form;
 mod headers;
+mod health;
 mod query;
+mod slashes;
 
+pub(crate) use document::Document;
 pub(crate) use form::FileLength;
 pub(crate) use headers::{ContentHeaders, parse_date};
 pub(crate) use query::Query;
@@ -68,7 +72,11 @@ impl Pipeline {
     async fn authenticate(&self, mut head: Parts, mut body: Body) -> S3Result<HttpResponse> {
         let (query, config) = (Query::of(&head.uri), &self.gateway.config);
         match auth::screen(&mut head.headers, &query, config.presigned_life_max)? {
-            Signing::Anonymous => {}
+            Signing::Anonymous => {
+                if let Some(probe) = health::Probe::of(&self.gateway, &head) {
+                    return probe.answer(&self.gateway).await;
+                }
+            }
             Signing::Version2 => {
                 let signer = Box::pin(version2::verify(&self.gateway, &head, &query)).await?;
                 head.extensions.insert(signer);
@@ -95,6 +103,10 @@ impl Pipeline {
     async fn execute(&self, mut head: Parts, body: Body) -> S3Result<HttpResponse> {
         headers::normalize(&mut head);
         auth::check_metadata(&head.headers)?;
+        slashes::remove(&self.gateway.domains, &mut head)?;
+        if document::is_possible(&self.gateway.domains, &head) {
+            return Box::pin(document::execute(self, head, body)).await;
+        }
         let is_signed_read = head.method.is_safe() && head.extensions.get::<Signer>().is_some();
         let again = is_signed_read.then(|| head.clone());
         let response = self.call(head, body).await;

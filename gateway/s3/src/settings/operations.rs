@@ -5,7 +5,19 @@ use crate::access::{CannedAcl, Policy};
 use crate::context::Context;
 use crate::request::cors;
 use crate::{buckets, lifecycle, xml};
+use s3s::dto::TransitionDefaultMinimumObjectSize as MinimumSize;
 use s3s::{S3Request, S3Response, S3Result, dto, s3_error};
+
+/// Ends a stored lifecycle configuration whose [`MinimumSize`] is not the default. That has no effect without
+/// transitions, but Terraform waits until it reads back what it sent. Every release skips a comment.
+const SIZE_VARIES: &[u8] = b"<!--varies_by_storage_class-->";
+
+fn minimum_size(stored: &[u8]) -> MinimumSize {
+    MinimumSize::from_static(match stored.ends_with(SIZE_VARIES) {
+        true => MinimumSize::VARIES_BY_STORAGE_CLASS,
+        false => MinimumSize::ALL_STORAGE_CLASSES_128K,
+    })
+}
 
 /// Reads a setting, or fails with `code` if it is not set.
 async fn stored(
@@ -53,7 +65,7 @@ pub(crate) async fn put_bucket_policy(
         request.input.bucket,
         request.input.policy.trim_start_matches('\u{feff}'),
     );
-    Policy::parse(text.as_bytes(), &bucket)?;
+    Policy::parse(text.as_bytes(), &bucket)?.check_new()?;
     write(context, &bucket, Kind::Policy, text.into())
         .await
         .map(done)
@@ -135,7 +147,7 @@ pub(crate) async fn get_bucket_lifecycle_configuration(
     Ok(S3Response::new(
         dto::GetBucketLifecycleConfigurationOutput {
             rules,
-            ..Default::default()
+            transition_default_minimum_object_size: Some(minimum_size(&text)),
         },
     ))
 }
@@ -150,15 +162,24 @@ pub(crate) async fn put_bucket_lifecycle_configuration(
         rule.id
             .get_or_insert_with(|| format!("{:016x}", rand::random::<u64>()));
     }
-    lifecycle::Rule::enabled(&configuration)?;
-    write(
-        context,
-        &request.input.bucket,
-        Kind::Lifecycle,
-        xml::encode(&configuration),
-    )
-    .await
-    .map(done)
+    lifecycle::Rule::check_new(&configuration)?;
+    let mut text = xml::encode(&configuration);
+    let asked = request.input.transition_default_minimum_object_size;
+    match asked.as_ref().map(MinimumSize::as_str) {
+        None | Some(MinimumSize::ALL_STORAGE_CLASSES_128K) => {}
+        Some(MinimumSize::VARIES_BY_STORAGE_CLASS) => text.extend(SIZE_VARIES),
+        Some(other) => {
+            return Err(s3_error!(
+                InvalidArgument,
+                "invalid minimum object size {other:?}: expected all_storage_classes_128K or varies_by_storage_class"
+            ));
+        }
+    }
+    let output = dto::PutBucketLifecycleConfigurationOutput {
+        transition_default_minimum_object_size: Some(minimum_size(&text)),
+    };
+    write(context, &request.input.bucket, Kind::Lifecycle, text).await?;
+    Ok(S3Response::new(output))
 }
 
 pub(crate) async fn delete_bucket_lifecycle(
@@ -191,6 +212,15 @@ pub(crate) async fn put_bucket_tagging(
     )
     .await
     .map(done)
+}
+
+/// Stores the tags of a `CreateBucket`, given as canonical `Tag` elements.
+pub(crate) async fn tag_new_bucket(context: &Context, bucket: &str, tags: &str) -> S3Result<()> {
+    if tags.is_empty() {
+        return Ok(());
+    }
+    let document = format!("<Tagging><TagSet>{tags}</TagSet></Tagging>");
+    write(context, bucket, Kind::Tags, document.into()).await
 }
 
 pub(crate) async fn delete_bucket_tagging(

@@ -78,7 +78,7 @@ pub(super) async fn upload(
             "the form needs a field 'key' before the field 'file'"
         ));
     };
-    crate::key::check(&key)?;
+    crate::key::check(crate::key::canonical(&key))?;
     fields.extend([
         ("key".to_owned(), key.clone()),
         ("bucket".to_owned(), bucket.into()),

@@ -1,5 +1,10 @@
 //! Converts the documents of S3 to and from XML.
 
+mod canonical;
+mod schema;
+
+pub(crate) use canonical::canonical;
+
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, StatusCode};
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
@@ -15,8 +20,11 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     escape_returns(&bytes).unwrap_or(bytes)
 }
 
+/// Returns `None` unless all of the document is understood.
 pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
-    let mut parser = Deserializer::new(bytes);
+    // Callers say which document is invalid.
+    let document = canonical(bytes).ok()?;
+    let mut parser = Deserializer::new(document.as_bytes());
     T::deserialize(&mut parser)
         .ok()
         .filter(|_| parser.expect_eof().is_ok())
