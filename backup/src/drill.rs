@@ -350,7 +350,11 @@ fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
     }
     // A symbolic link has none of its own.
     if attr.kind != FileKind::Symlink {
-        let mode = local::permissions(attr, copy).mode();
+        let mut mode = local::permissions(attr, copy).mode();
+        // A restore narrows the mode of a copy that cannot have its group.
+        if copy.gid() != attr.gid.0 {
+            mode &= copy.mode() | !0o077;
+        }
         compare(
             "mode",
             format!("{:04o}", copy.mode() & PERMISSIONS),

@@ -139,6 +139,8 @@ pub use sync::{
     SyncChange, SyncOptions, SyncReport, check, sync,
 };
 pub use transaction::{Committed, Transaction, TransactionError, Upload};
+#[doc(hidden)]
+pub use tree::preserve;
 pub use tree::{
     CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
     get_file, get_tree, local, move_by_copy, put_file, put_stream, put_tree,

@@ -2,7 +2,6 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::settle::{SET_IDS, Settler, is_privileged};
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -12,13 +11,15 @@ use crate::format::settings::{self, Settings};
 use crate::repository::CONFIGURATIONS;
 use crate::repository::blobs::Blobs;
 use quarry_client::local::Aspect;
+use quarry_client::preserve::{Change, Metadata, Options, Settler};
 use quarry_client::{
     Client, PublishOptions, Reader, SequentialReader, escaped, is_upload_retryable,
 };
+use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::settings::Purpose;
-use quarry_common::wire::meta::{Attr, FileKind, NodeKind};
+use quarry_common::wire::meta::{Attr, FileKind, NodeKind, SetAttr};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -44,15 +45,17 @@ pub struct Folder {
     inode: InodeId,
     /// The entries that it had before the restore.
     there: Arc<HashMap<Vec<u8>, Attr>>,
-    /// Whether its mode keeps its owner from filling it.
-    is_closed: bool,
+    /// Its attributes when it was opened.
+    attr: Arc<Attr>,
+    /// Whether this restore has created it.
+    is_new: bool,
 }
 
 impl Cluster {
     /// Restores as the client's user.
     pub fn new(client: Client) -> Cluster {
         Cluster {
-            settler: Settler::new(client.clone()),
+            settler: Settler::for_restore(),
             client,
             settings: Settings::new(),
             warnings: Warnings::default(),
@@ -117,10 +120,9 @@ impl Cluster {
     /// `NotDirectory`; those of the cluster.
     pub async fn top(&self, path: &[u8]) -> Result<Folder> {
         match self.client.stat(path).await {
-            Err(error) if error.code == Code::NotFound => Ok(folder(
-                &self.client.mkdir(path, OWNER_ALL).await?,
-                HashMap::new(),
-            )),
+            Err(error) if error.code == Code::NotFound => {
+                Ok(new_folder(&self.client.mkdir(path, OWNER_ALL).await?))
+            }
             there => self.enter(&there?).await,
         }
     }
@@ -204,11 +206,9 @@ impl Cluster {
         let mut is_same = has_contents(blobs, contents, self.read(&there, &entry.name)?).await;
         if matches!(&is_same, Err(error) if error.code == Code::AccessDenied) {
             let mode = there.mode;
-            self.settler
-                .try_chmod(&mut there, mode | OWNER_READS)
-                .await?;
+            self.try_chmod(&mut there, mode | OWNER_READS).await?;
             is_same = has_contents(blobs, contents, self.read(&there, &entry.name)?).await;
-            self.settler.try_chmod(&mut there, mode).await?;
+            self.try_chmod(&mut there, mode).await?;
         }
         if !is_same? {
             return Err(in_the_way(name, "a file with other contents"));
@@ -221,14 +221,34 @@ impl Cluster {
     }
 
     async fn settle(&self, now: Attr, entry: &Entry) -> Result<()> {
-        let mismatches = self.settler.settle(now, entry).await?;
-        self.warnings.report(shown(entry), mismatches)
+        let change = Change::read(&self.client, now, wanted(entry), Options::new(true)).await?;
+        self.apply(change, entry).await
+    }
+
+    async fn apply(&self, change: Change, entry: &Entry) -> Result<()> {
+        let settled = self.settler.settle(&self.client, change).await?;
+        self.warnings.report(shown(entry), settled.mismatches)
+    }
+
+    /// Sets the mode if the caller may.
+    async fn try_chmod(&self, now: &mut Attr, mode: u16) -> Result<()> {
+        if now.mode != mode {
+            let set = SetAttr {
+                mode: Some(mode),
+                ..SetAttr::default()
+            };
+            match self.client.set_attr_inode(now.inode, set).await {
+                Err(error) if matches!(error.code, Code::NotPermitted | Code::AccessDenied) => {}
+                changed => *now = changed?,
+            }
+        }
+        Ok(())
     }
 
     /// Lets the owner fill a directory. [`Destination::finish`] restores its mode.
     async fn reopen(&self, directory: &mut Attr) -> Result<()> {
         let mode = directory.mode | OWNER_ALL;
-        self.settler.try_chmod(directory, mode).await
+        self.try_chmod(directory, mode).await
     }
 }
 
@@ -236,8 +256,20 @@ fn folder(attr: &Attr, there: HashMap<Vec<u8>, Attr>) -> Folder {
     Folder {
         inode: attr.inode,
         there: Arc::new(there),
-        is_closed: attr.mode & OWNER_ALL != OWNER_ALL,
+        attr: Arc::new(attr.clone()),
+        is_new: false,
     }
+}
+
+fn new_folder(attr: &Attr) -> Folder {
+    Folder {
+        is_new: true,
+        ..folder(attr, HashMap::new())
+    }
+}
+
+fn wanted(entry: &Entry) -> Metadata {
+    Metadata::new(&entry.attr(), entry.xattrs.clone())
 }
 
 /// The name of an entry in warnings.
@@ -268,11 +300,7 @@ impl Destination for Cluster {
                 .mkdir_in(parent.inode, &entry.name, OWNER_ALL)
                 .await
             {
-                Ok(made) => {
-                    // Otherwise each of its entries would inherit them too.
-                    self.client.remove_inherited_acls(&made).await?;
-                    return Ok(folder(&made, HashMap::new()));
-                }
+                Ok(made) => return Ok(new_folder(&made)),
                 failed => self.made(failed, parent, entry).await?,
             },
         };
@@ -280,12 +308,20 @@ impl Destination for Cluster {
         self.enter(&there).await
     }
 
-    async fn prepare(&self, folder: &Folder, _entries: &[Entry], is_finished: bool) -> Result<()> {
-        if folder.is_closed && is_finished {
-            let mut directory = self.client.stat_inode(folder.inode).await?;
-            self.reopen(&mut directory).await?;
-        }
-        Ok(())
+    async fn restrict(&self, folder: &Folder, entry: &Entry) -> Result<()> {
+        // A placement rule comes last, so that hard links stay within one shard.
+        let acl = entry.xattrs.iter().filter(|(name, _)| name == ACCESS);
+        let wanted = Metadata::new(&entry.attr(), acl.cloned().collect());
+        let mut change = Change::read(
+            &self.client,
+            Attr::clone(&folder.attr),
+            wanted,
+            Options::new(true),
+        )
+        .await?;
+        self.settler
+            .open(&self.client, &mut change, folder.is_new)
+            .await
     }
 
     async fn peek(&self, folder: &Folder, name: &str, len: usize) -> Option<Vec<u8>> {
@@ -310,13 +346,13 @@ impl Destination for Cluster {
         if let Some(there) = self.there(parent, entry).await? {
             return self.adopt(there, entry, blobs, contents).await;
         }
-        // Set-ID bits and capabilities must wait for the owner, and a refused attribute must not cost the contents.
-        let xattrs = entry.xattrs.iter().filter(|(name, _)| !is_privileged(name));
+        let (wanted, preserved) = (wanted(entry), Options::new(true));
+        let (mode, xattrs) = self.settler.initial(parent.inode, &wanted, preserved);
         let options = PublishOptions {
-            mode: (entry.mode & !SET_IDS).into(),
+            mode: mode.into(),
             mtime: Some(entry.mtime),
             replace: false,
-            xattrs: xattrs.cloned().collect(),
+            xattrs,
             progress: None,
         };
         let mut repeats = 0;
@@ -327,7 +363,12 @@ impl Destination for Cluster {
                 .publish_at(parent.inode, &entry.name, reader, &options)
                 .await
             {
-                Ok(made) => return self.settle(made, entry).await,
+                Ok(made) => {
+                    let change =
+                        Change::created(client, (made, options.xattrs.clone()), wanted, preserved)
+                            .await?;
+                    return self.apply(change, entry).await;
+                }
                 Err(error) if is_upload_retryable(&error) && repeats < REPEATS => repeats += 1,
                 failed => {
                     let there = self.made(failed, parent, entry).await?;
@@ -350,7 +391,10 @@ impl Destination for Cluster {
                     Node::BlockDevice(device) => NodeKind::BlockDevice(*device),
                     _ => NodeKind::Fifo,
                 };
-                let made = client.make_node_in(parent.inode, name, entry.mode, kind);
+                let (mode, _) =
+                    self.settler
+                        .initial(parent.inode, &wanted(entry), Options::new(true));
+                let made = client.make_node_in(parent.inode, name, mode, kind);
                 made.await
             }
         };

@@ -2,7 +2,6 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::settle::is_privileged;
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -10,6 +9,7 @@ use crate::format::entry::{Entry, Node};
 use crate::repository::blobs::Blobs;
 use quarry_client::Source;
 use quarry_client::local::{self, Aspect, Copied, LocalFile, Mismatch, Names, NewFile, Saved};
+use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
 use std::collections::{HashMap, HashSet};
@@ -146,7 +146,9 @@ impl Disk {
                 path.symlink_metadata()
                     .is_ok_and(|meta| meta.uid() == self.uid)
             };
-            let needs_root = |(name, _): &(Vec<u8>, Vec<u8>)| is_privileged(name);
+            let needs_root = |(name, _): &(Vec<u8>, Vec<u8>)| {
+                !name.starts_with(b"user.") && name != ACCESS && name != DEFAULT
+            };
             let has_privileged = entry.xattrs.iter().any(needs_root);
             for mismatch in &mut mismatches {
                 mismatch.refused = mismatch.refused
@@ -276,6 +278,10 @@ impl Destination for Disk {
             self.ambiguous().insert(folder.clone(), Arc::new(names));
         }
         Ok(())
+    }
+
+    async fn restrict(&self, folder: &PathBuf, entry: &Entry) -> Result<()> {
+        local::restrict(folder, &self.saved(entry))
     }
 
     async fn peek(&self, folder: &PathBuf, name: &str, len: usize) -> Option<Vec<u8>> {

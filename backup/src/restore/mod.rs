@@ -4,7 +4,6 @@ pub mod cluster;
 pub(crate) mod compare;
 mod guard;
 pub mod local;
-mod settle;
 mod warnings;
 
 pub use warnings::Warnings;
@@ -100,6 +99,15 @@ pub trait Destination: Send + Sync + 'static {
         _folder: &Self::Folder,
         _entries: &[Entry],
         _is_finished: bool,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Takes the access that `entry` does not grant from a directory, before it is filled and finished.
+    fn restrict(
+        &self,
+        _folder: &Self::Folder,
+        _entry: &Entry,
     ) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
@@ -339,6 +347,11 @@ impl<D: Destination> Restoring<D> {
                 continue;
             }
             let is_finished = depth > 0 || !is_shared(destination, &folder, &entries).await?;
+            if is_finished {
+                destination.restrict(&folder, &entry).await?;
+            } else if let Some(warnings) = destination.warnings() {
+                warnings.note_shared(&entry);
+            }
             destination.prepare(&folder, &entries, is_finished).await?;
             if is_finished {
                 let finished = self.folders.entry(depth).or_default();

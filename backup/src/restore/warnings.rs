@@ -1,6 +1,8 @@
 //! Summarizes metadata that a restore could not reproduce, and that is not an error.
 
+use crate::format::entry::Entry;
 use quarry_client::local::{Aspect, Mismatch};
+use quarry_client::preserve::Metadata;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
 use std::fmt::Display;
@@ -12,7 +14,7 @@ pub(super) const SHARED_INODE: &str =
 
 /// The first difference of one aspect, and the number of further ones.
 struct Tally {
-    aspect: Aspect,
+    topic: (Aspect, Option<String>),
     first: String,
     more: u64,
 }
@@ -29,11 +31,22 @@ impl Warnings {
 
     /// Records a difference of the entry `name`.
     pub(super) fn add(&self, name: impl Display, aspect: Aspect, text: impl Display) {
+        self.count(name, (aspect, None), text);
+    }
+
+    /// Records the consequences of a destination that keeps its own metadata instead of getting that of `top`.
+    pub(super) fn note_shared(&self, top: &Entry) {
+        for mismatch in Metadata::new(&top.attr(), top.xattrs.clone()).unapplied() {
+            self.count("/", mismatch.topic(), mismatch.text);
+        }
+    }
+
+    fn count(&self, name: impl Display, topic: (Aspect, Option<String>), text: impl Display) {
         let mut tallies = self.tallies();
-        match tallies.iter_mut().find(|tally| tally.aspect == aspect) {
+        match tallies.iter_mut().find(|tally| tally.topic == topic) {
             Some(tally) => tally.more += 1,
             None => tallies.push(Tally {
-                aspect,
+                topic,
                 first: format!("{name}: {text}"),
                 more: 0,
             }),
@@ -49,7 +62,7 @@ impl Warnings {
         for mismatch in mismatches {
             match mismatch.refused {
                 true => refused.push(mismatch.text),
-                false => self.add(&name, mismatch.aspect, mismatch.text),
+                false => self.count(&name, mismatch.topic(), mismatch.text),
             }
         }
         if refused.is_empty() {
@@ -61,7 +74,7 @@ impl Warnings {
 
     /// Whether any entry differs in `aspect`.
     pub fn has(&self, aspect: Aspect) -> bool {
-        self.tallies().iter().any(|tally| tally.aspect == aspect)
+        self.tallies().iter().any(|tally| tally.topic.0 == aspect)
     }
 
     /// One line for each aspect.

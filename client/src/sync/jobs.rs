@@ -2,7 +2,7 @@
 
 use super::contents::{LongFiles, are_equal};
 use super::pairs::{Pair, Trees};
-use super::plan::{self, Plan, Rules};
+use super::plan::{self, Direction, Plan, Rules};
 use super::side::{Node, Place, Side};
 use super::{SyncAction, SyncOptions};
 use crate::client::namespace::dir::Detail;
@@ -13,8 +13,7 @@ use crate::tree::{
     Copied, Transfer, TransferEvent, copy_entry, download_entry, local, local_error, upload_entry,
 };
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
+use quarry_common::wire::meta::FileKind;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -57,6 +56,11 @@ impl Jobs {
         Jobs {
             rules: Rules {
                 checksum: options.checksum,
+                direction: match (&trees.source, &trees.target) {
+                    (Side::Local, _) => Direction::Upload,
+                    (_, Side::Local) => Direction::Download,
+                    _ => Direction::Clusters,
+                },
                 owners: transfer.options.owners,
                 copies_are_free: matches!((&trees.source, &trees.target), (Side::Cluster(one), Side::Cluster(other)) if one.has_cluster_of(other)),
             },
@@ -106,18 +110,17 @@ impl Jobs {
                 return self.copy(source, pair).await;
             }
         }
-        let Ok(xattrs) = self.xattr_changes(source, target).await else {
-            return self.copy(source, pair).await;
+        let change = match Box::pin(self.difference(source, target)).await {
+            Ok(Some(change)) => change,
+            Ok(None) => return Ok(Outcome::Unchanged),
+            Err(_) => return self.copy(source, pair).await,
         };
-        if xattrs.is_empty() && !plan::differs(&source.attr, &target.attr, self.rules) {
-            return Ok(Outcome::Unchanged);
-        }
         // Changing the file in place would also change names that are not links to it in the source.
         if target.attr.links > source.attr.links.max(1) {
             return self.copy(source, pair).await;
         }
         match self
-            .set_attributes(source, target, &target.attr, xattrs)
+            .set_attributes(source, target, &target.attr, change)
             .await
         {
             // The file belongs to another user, but its directory may allow replacing it.
@@ -249,8 +252,8 @@ impl Jobs {
         is_stale: bool,
     ) -> Result<Outcome> {
         let side = &self.trees.target;
-        // The root of the cluster is shared by all users, so it keeps its attributes.
-        let is_root = !side.is_local() && listed.attr.inode == InodeId::ROOT;
+        let is_root = self.is_root(listed);
+        self.transfer.settler.close(listed.attr.inode);
         let target = match is_stale {
             true => side.refresh(listed).await?,
             false => listed.clone(),
@@ -261,12 +264,16 @@ impl Jobs {
             }
             return Ok(Outcome::Unchanged);
         };
-        let xattrs = self.xattr_changes(source, &target).await?;
-        if xattrs.is_empty() && !plan::differs(&source.attr, &target.attr, self.rules) {
-            return Ok(Outcome::Unchanged);
-        }
+        let Some(change) = Box::pin(self.difference(source, &target)).await? else {
+            // It may have been narrowed before it was filled.
+            let access = |node: &Node| (node.attr.mode, node.attr.uid);
+            return Ok(match pair.is_new || access(&target) == access(listed) {
+                true => Outcome::Unchanged,
+                false => Outcome::Changed(SyncAction::Attributes, 0),
+            });
+        };
         match self
-            .set_attributes(source, &target, &listed.attr, xattrs)
+            .set_attributes(source, &target, &listed.attr, change)
             .await
         {
             Err(error) if self.is_denied(&error) && !pair.is_new => {
@@ -278,82 +285,6 @@ impl Jobs {
             Ok(_) if pair.is_new => Ok(Outcome::Unchanged),
             outcome => outcome,
         }
-    }
-
-    /// Reads the extended attributes of both entries, and returns their differences.
-    async fn xattr_changes(&self, source: &Node, target: &Node) -> Result<XattrChanges> {
-        let wanted = self.trees.source.xattrs(source, self.rules.owners).await?;
-        let present = self.trees.target.xattrs(target, self.rules.owners).await?;
-        let names = present.iter().map(|(name, _)| name);
-        let remove = names.filter(|name| wanted.iter().all(|(other, _)| other != *name));
-        Ok(XattrChanges {
-            remove: remove.cloned().collect(),
-            set: wanted
-                .iter()
-                .filter(|xattr| !present.contains(xattr))
-                .cloned()
-                .collect(),
-            wanted,
-        })
-    }
-
-    /// Gives the target the attributes of the source. It counts as changed if it then differs from `before`, so
-    /// attributes that its file system cannot store are not listed on every run. Neither is the time of a directory.
-    async fn set_attributes(
-        &self,
-        source: &Node,
-        target: &Node,
-        before: &Attr,
-        xattrs: XattrChanges,
-    ) -> Result<Outcome> {
-        let (side, rules) = (&self.trees.target, self.rules);
-        let outcome = |after: &Attr, has_new_xattrs: bool| {
-            let has_new_time = after.mtime != before.mtime && !target.is_directory();
-            match has_new_xattrs || has_new_time || plan::access_differs(after, before, rules) {
-                true => Ok(Outcome::Changed(SyncAction::Attributes, 0)),
-                false => Ok(Outcome::Unchanged),
-            }
-        };
-        if self.options.dry_run {
-            let mut after = source.attr.clone();
-            if side.is_local() && plan::is_rounded(&after, before) {
-                after.mtime = before.mtime;
-            }
-            return outcome(&after, !xattrs.is_empty());
-        }
-        let is_writable = target.attr.mode & 0o200 != 0;
-        if !is_writable && (!xattrs.remove.is_empty() || !xattrs.set.is_empty() && !side.is_local())
-        {
-            side.set_mode(target, target.attr.mode | 0o200).await?;
-        }
-        for name in &xattrs.remove {
-            side.remove_xattr(target, name).await?;
-        }
-        if let Side::Cluster(client) = side {
-            let (inode, named) = (target.attr.inode, target.place.named());
-            for (name, value) in &xattrs.set {
-                client
-                    .set_xattr_inode(inode, name, value, XattrMode::Set)
-                    .await
-                    .map_err(&named)?;
-            }
-            let set = plan::attributes(&source.attr, &target.attr, rules);
-            let after = client.set_attr_inode(inode, set).await.map_err(&named)?;
-            return outcome(&after, !xattrs.is_empty());
-        }
-        let saved = local::Saved {
-            attr: source.attr.clone(),
-            xattrs: xattrs.wanted.clone(),
-            owners: rules.owners,
-            acls: rules.owners,
-        };
-        let path = target.place.local();
-        self.transfer
-            .report_mismatches(path, local::apply(path, &saved)?)?;
-        let after = side.refresh(target).await?;
-        let has_new_xattrs =
-            !xattrs.is_empty() && self.xattr_changes(source, &after).await? != xattrs;
-        outcome(&after.attr, has_new_xattrs)
     }
 
     /// Removes the temporary files in a local directory, except for the parts that its `entries` may resume.
@@ -389,19 +320,5 @@ impl Jobs {
     fn is_denied(&self, error: &Error) -> bool {
         !self.trees.target.is_local()
             && matches!(error.code, Code::AccessDenied | Code::NotPermitted)
-    }
-}
-
-/// How the extended attributes of a target differ from those of its source.
-#[derive(PartialEq)]
-struct XattrChanges {
-    wanted: local::Xattrs,
-    set: local::Xattrs,
-    remove: Vec<Vec<u8>>,
-}
-
-impl XattrChanges {
-    fn is_empty(&self) -> bool {
-        self.set.is_empty() && self.remove.is_empty()
     }
 }

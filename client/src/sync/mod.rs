@@ -3,6 +3,7 @@
 //! `pairs` lists both trees side by side, `plan` decides what an entry needs, `schedule` runs the entries concurrently,
 //! and `jobs` changes the target. The `tree` module copies the files.
 
+mod attributes;
 mod check;
 mod contents;
 mod jobs;

@@ -54,6 +54,18 @@ impl Pair {
         self.target.as_ref().is_some_and(Node::is_directory)
     }
 
+    /// Whether the source's metadata may open an existing target to further users.
+    pub fn may_widen(&self) -> bool {
+        let both = self.source.as_ref().zip(self.target.as_ref());
+        both.is_some_and(|(Node { attr: new, .. }, Node { attr: old, .. })| {
+            !self.is_new
+                && (new.mode != old.mode
+                    || new.has_acl
+                    || old.has_acl
+                    || (new.uid, new.gid) != (old.uid, old.gid) && new.mode & 0o055 != 0o055)
+        })
+    }
+
     /// The number of bytes that a job for this pair may move.
     pub fn data_len(&self) -> u64 {
         let file = self.source.as_ref().filter(|node| !node.is_directory());

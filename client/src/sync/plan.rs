@@ -1,13 +1,24 @@
 //! Decides from the attributes of a source and a target what the target needs. Nothing here does IO.
 
-use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime};
+use super::attributes::differs;
+use crate::tree::local::download_options;
+use crate::tree::preserve::Options;
+use crate::tree::upload_options;
+use quarry_common::wire::meta::{Attr, FileKind};
 
 const SECOND: i64 = 1_000_000_000;
 
 /// The coarsest timestamps in use, those of FAT.
 const TICK_MAX: i64 = 2 * SECOND;
 
-const SET_IDS: u16 = 0o6000;
+/// Where the two trees are.
+#[derive(Clone, Copy, Debug, Default)]
+pub enum Direction {
+    Upload,
+    Download,
+    #[default]
+    Clusters,
+}
 
 /// The settings that affect the decision.
 #[derive(Clone, Copy, Debug, Default)]
@@ -16,6 +27,26 @@ pub struct Rules {
     pub owners: bool,
     /// Whether a copy shares the chunks of its source, which is cheaper than comparing them.
     pub copies_are_free: bool,
+    pub direction: Direction,
+}
+
+impl Rules {
+    /// The metadata that an update preserves, which is that of a first copy.
+    pub fn options(self, source: &Attr, target: &Attr) -> Options {
+        let options = match self.direction {
+            Direction::Upload => upload_options((source.uid.0, source.gid.0), self.owners),
+            Direction::Download => download_options(target.gid.0, self.owners),
+            Direction::Clusters => Options {
+                group: true,
+                acls: true,
+                ..Options::new(self.owners)
+            },
+        };
+        Options {
+            prune: true,
+            ..options
+        }
+    }
 }
 
 /// What an existing entry of the target needs.
@@ -67,44 +98,6 @@ pub fn is_rounded(source: &Attr, target: &Attr) -> bool {
     ticks
         .into_iter()
         .any(|tick| target.mtime.0 % tick == 0 && distance < tick as u64)
-}
-
-/// Whether the mode, the modification time or (with [`Rules::owners`]) the owner differs.
-pub fn differs(source: &Attr, target: &Attr, rules: Rules) -> bool {
-    source.mtime != target.mtime || access_differs(source, target, rules)
-}
-
-/// Whether the mode or (with [`Rules::owners`]) the owner differs.
-pub fn access_differs(source: &Attr, target: &Attr, rules: Rules) -> bool {
-    let same_owner = (source.uid, source.gid) == (target.uid, target.gid);
-    if rules.owners && !same_owner {
-        return true;
-    }
-    // A copy that belongs to another user may lack the set-id bits.
-    let optional = if same_owner {
-        0
-    } else {
-        SET_IDS & !target.mode
-    };
-    source.kind != FileKind::Symlink && (source.mode ^ target.mode) & !optional != 0
-}
-
-/// Returns the change that gives `target` the attributes of `source`. It never makes a program run as a user or group
-/// other than the source's.
-pub fn attributes(source: &Attr, target: &Attr, rules: Rules) -> SetAttr {
-    let same_owner = (source.uid, source.gid) == (target.uid, target.gid);
-    let chown = rules.owners && !same_owner;
-    let mode = match same_owner || chown || source.kind == FileKind::Directory {
-        true => source.mode,
-        false => source.mode & !(SET_IDS & !target.mode),
-    };
-    SetAttr {
-        mode: (source.kind != FileKind::Symlink).then_some(mode),
-        uid: chown.then_some(source.uid),
-        gid: chown.then_some(source.gid),
-        mtime: Some(SetTime::To(source.mtime)),
-        ..SetAttr::default()
-    }
 }
 
 /// Returns a key that is equal for names that a case-insensitive file system may treat as one.
@@ -204,10 +197,6 @@ mod tests {
             uid: Uid(7),
             ..file()
         };
-        assert_eq!(
-            attributes(&source, &file(), Rules::default()).mode,
-            Some(0o755)
-        );
         let copy = Attr {
             mode: 0o755,
             ..file()
@@ -217,7 +206,7 @@ mod tests {
             owners: true,
             ..Rules::default()
         };
-        assert_eq!(attributes(&source, &copy, owners).mode, Some(0o4755));
+        assert!(differs(&source, &copy, owners));
         // A bit that the source has lost is removed.
         assert!(differs(&copy, &source, Rules::default()));
     }

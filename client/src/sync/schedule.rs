@@ -17,7 +17,7 @@ use crate::tree::{Copied, Slot, Slots, TreeReport, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{FileKind, Op, OpReply};
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -46,6 +46,7 @@ pub async fn run(
         is_cut_short: false,
         has_unlisted: false,
         not_copied: HashSet::new(),
+        postponed: BTreeMap::new(),
         deletions_started: 0,
         directories: HashMap::new(),
         last_id: ABOVE_TOP,
@@ -65,6 +66,12 @@ pub async fn run(
     if schedule.has_deletions {
         schedule.delete().await;
     }
+    for pair in std::mem::take(&mut schedule.postponed).into_values().rev() {
+        schedule
+            .submit(ABOVE_TOP, pair, Job::FinishDirectory { is_stale: true })
+            .await;
+    }
+    schedule.settle(0).await;
     schedule.report.warnings = schedule.jobs.transfer.warnings();
     schedule.report
 }
@@ -106,6 +113,8 @@ struct Schedule<'a> {
     has_unlisted: bool,
     /// The paths that the first pass reported as failed or skipped. The second pass does not try them again.
     not_copied: HashSet<Vec<u8>>,
+    /// Directories that get their metadata after the deletions, whose entries it might expose.
+    postponed: BTreeMap<Vec<u8>, Pair>,
     deletions_started: u64,
     directories: HashMap<u64, Directory>,
     last_id: u64,
@@ -323,7 +332,7 @@ impl Schedule<'_> {
             if let Some(replaced) = &replaced {
                 side.remove(replaced).await?;
             }
-            let mode = pair.source.as_ref().map_or(0, |source| source.attr.mode);
+            let mode = self.jobs.directory_mode(&pair);
             pair.target = Some(side.make_directory(&pair.place, mode).await?);
             pair.is_new = true;
         }
@@ -338,15 +347,19 @@ impl Schedule<'_> {
             self.top.target = pair.target.clone();
         }
         let checked = self.refuse_mounted_overlap(parent, &pair).await;
+        let checked = match checked {
+            Ok(()) if pair.is_new || !self.is_deleting => Box::pin(self.jobs.restrict(&pair)).await,
+            checked => checked.map(|()| false),
+        };
         self.has_unlisted |= checked.is_err();
-        checked?;
+        let is_open = checked?;
         self.last_id += 1;
         let id = self.last_id;
         let directory = Directory {
             pair: pair.clone(),
             parent,
             pending: 1,
-            is_open: false,
+            is_open,
             keeps_entries: false,
             similar: HashMap::new(),
         };
@@ -432,7 +445,7 @@ impl Schedule<'_> {
             self.open(parent).await;
             let mut ops = Vec::with_capacity(batch.len());
             for pair in batch.iter() {
-                let mode = pair.source.as_ref().map_or(0, |source| source.attr.mode) | 0o700;
+                let mode = jobs.directory_mode(pair);
                 let (parent, name) = (pair.place.parent, pair.place.name.clone());
                 ops.push(Op::Mkdir {
                     parent,
@@ -514,7 +527,13 @@ impl Schedule<'_> {
         if let Some(parent) = self.directories.get_mut(&parent) {
             parent.keeps_entries |= keeps_entries;
         }
-        match pair.target.is_some() && (is_open || pair.is_new || !self.is_deleting) {
+        if self.has_deletions && !self.is_deleting && !self.jobs.options.dry_run && pair.may_widen()
+        {
+            self.postponed.insert(pair.path.clone(), pair);
+            return self.release(parent);
+        }
+        let is_due = pair.target.is_some() && !self.postponed.contains_key(&pair.path);
+        match is_due && (is_open || pair.is_new || !self.is_deleting) {
             true => {
                 self.ready
                     .push_back((parent, pair, Job::FinishDirectory { is_stale: is_open }))

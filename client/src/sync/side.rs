@@ -5,6 +5,7 @@ use crate::client::namespace::dir::{Content, Detail};
 use crate::client::namespace::shown;
 use crate::client::namespace::walk::{WalkDir, WalkEntry};
 use crate::tree::local::{self, Xattrs};
+use crate::tree::xattrs::{self, is_acl, is_portable};
 use crate::tree::{Transfer, local_error};
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
@@ -78,6 +79,8 @@ impl Node {
     /// A local entry.
     pub fn on_disk(place: Place, meta: &Metadata) -> Node {
         let time = |seconds, nanos: i64| Nanos::from_parts(seconds, nanos as u32);
+        // A file system without extended attributes fails to list them.
+        let names: Vec<_> = xattr::list(place.local()).into_iter().flatten().collect();
         let attr = Attr {
             inode: InodeId(meta.ino()),
             kind: local::kind_of(meta).0,
@@ -90,8 +93,8 @@ impl Node {
             mtime: time(meta.mtime(), meta.mtime_nsec()),
             ctime: time(meta.ctime(), meta.ctime_nsec()),
             atime: time(meta.atime(), meta.atime_nsec()),
-            has_xattrs: xattr::list(place.local())
-                .is_ok_and(|mut names| names.any(|name| local::is_kept(name.as_bytes(), true))),
+            has_xattrs: names.iter().any(|name| is_portable(name.as_bytes())),
+            has_acl: names.iter().any(|name| is_acl(name.as_bytes())),
             ..Attr::default()
         };
         Node {
@@ -187,30 +190,21 @@ impl Side {
         }
     }
 
-    /// Returns the extended attributes that transfers preserve.
-    pub async fn xattrs(&self, Node { place, attr, .. }: &Node, owners: bool) -> Result<Xattrs> {
-        if !attr.has_xattrs || !matches!(attr.kind, FileKind::File | FileKind::Directory) {
+    /// Returns the extended attributes that `is_wanted` selects.
+    pub async fn xattrs(
+        &self,
+        Node { place, attr, .. }: &Node,
+        is_wanted: fn(&[u8]) -> bool,
+    ) -> Result<Xattrs> {
+        if !attr.has_xattrs {
             return Ok(Vec::new());
         }
         match self {
-            Side::Local => std::fs::File::open(place.local())
-                .and_then(|file| local::read_xattrs(&file, owners))
+            Side::Local => xattrs::read_at(place.local(), is_wanted)
                 .map_err(place.failed("read the extended attributes")),
             Side::Cluster(client) => {
-                let xattrs = client.xattrs_inode(attr, |name| local::is_kept(name, owners));
+                let xattrs = client.xattrs_inode(attr, is_wanted);
                 xattrs.await.map_err(place.named())
-            }
-        }
-    }
-
-    /// Removes an extended attribute.
-    pub async fn remove_xattr(&self, Node { place, attr, .. }: &Node, name: &[u8]) -> Result<()> {
-        match self {
-            Side::Local => xattr::remove(place.local(), OsStr::from_bytes(name))
-                .map_err(place.failed("remove an extended attribute")),
-            Side::Cluster(client) => {
-                let removed = client.remove_xattr_inode(attr.inode, name).await;
-                removed.map_err(place.named())
             }
         }
     }
@@ -235,10 +229,7 @@ impl Side {
             local::make_directory(place.local())?;
             return self.stat(place).await;
         };
-        match client
-            .mkdir_in(place.parent, &place.name, mode | 0o700)
-            .await
-        {
+        match client.mkdir_in(place.parent, &place.name, mode).await {
             Ok(attr) => Ok(Node::in_cluster(place.clone(), attr)),
             Err(error) if error.code == Code::Exists => {
                 let existing = Some(self.stat(place).await?).filter(Node::is_directory);

@@ -2,7 +2,11 @@
 
 use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error};
+use quarry_common::wire::meta::object::OWNER_XATTRS;
 use std::fmt::{self, Display};
+
+/// The end of a warning about a setting of S3.
+const S3_CAUSE: &str = "such a setting belongs to one bucket or object";
 
 /// The part of the metadata that differs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -84,8 +88,43 @@ impl Mismatch {
         Mismatch::refused(aspect, format!("lacks {what}: {cause}"))
     }
 
-    /// An extended attribute or an ACL is preserved only together with owners.
+    /// The target refused to set an extended attribute or an ACL, or to remove one that is not wanted.
+    pub(super) fn unchanged(name: &[u8], is_wanted: bool, cause: impl Display) -> Mismatch {
+        if is_wanted {
+            return Mismatch::rejected(name, cause);
+        }
+        let (aspect, what) = describe(name);
+        Mismatch::refused(
+            aspect,
+            format!("keeps {what}, which the original does not have: {cause}"),
+        )
+    }
+
+    /// Identifies the warnings that a summary may count together. Each setting of S3 has its own topic.
+    #[doc(hidden)]
+    pub fn topic(&self) -> (Aspect, Option<String>) {
+        (
+            self.aspect,
+            self.text.ends_with(S3_CAUSE).then(|| self.text.clone()),
+        )
+    }
+
+    /// An extended attribute or an ACL is a setting of S3, or is preserved only together with owners.
     pub(super) fn left_out(name: &[u8]) -> Mismatch {
+        if let Some(setting) = name.strip_prefix(OWNER_XATTRS) {
+            let what = match setting {
+                b"acl" => "public ACL",
+                b"policy" => "bucket policy",
+                b"lifecycle" => "lifecycle rules",
+                b"cors" => "CORS rules",
+                b"tags" => "bucket tags",
+                _ => "settings",
+            };
+            return Mismatch::new(
+                Aspect::Xattr,
+                format!("was copied without its S3 {what}: {S3_CAUSE}"),
+            );
+        }
         let (aspect, what) = describe(name);
         let text = format!("{what} was not copied: it is preserved only together with owners");
         Mismatch::new(aspect, text)

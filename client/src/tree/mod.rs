@@ -6,28 +6,29 @@ mod hard_links;
 pub mod local;
 mod mismatch;
 mod naming;
+pub mod preserve;
 mod remove;
 pub(crate) mod resume;
 mod slots;
 mod throttle;
 mod transfer;
 mod upload;
-mod xattrs;
+pub(crate) mod xattrs;
 
 pub use copy::{CopyRules, Keep, copy_file, copy_tree, move_by_copy};
 pub use download::{get_file, get_tree};
 pub use transfer::{Transfer, TransferEvent};
 pub use upload::{put_file, put_stream, put_tree};
 
-pub(crate) use copy::{copy_entry, restore_tree};
+pub(crate) use copy::{copy_entry, restore_file, restore_tree};
 pub(crate) use download::download_entry;
 pub(crate) use hard_links::{HardLinks, Turn};
 pub(crate) use local::LocalFile;
 pub(crate) use local::temporary::is_unfinished;
-pub(crate) use naming::{reopen_directory, set_owner, set_xattrs};
+pub(crate) use naming::reopen_directory;
 pub(crate) use slots::{Slot, Slots};
 pub(crate) use throttle::Throttled;
-pub(crate) use upload::upload_entry;
+pub(crate) use upload::{upload_entry, upload_options};
 
 use quarry_common::error::{Code, Error};
 use std::ffi::OsStr;

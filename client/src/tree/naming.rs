@@ -6,7 +6,7 @@ use super::transfer::Transfer;
 use crate::client::Client;
 use crate::context::attr_of;
 use quarry_common::error::{Code, Kind, Result};
-use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr, XattrMode};
 
 /// The permissions that the owner needs to fill a directory.
@@ -83,41 +83,6 @@ pub(crate) async fn set_xattrs(
         }
     }
     Ok(rejected)
-}
-
-/// Gives `copy` the owner and group `wanted`, or only the group if the caller may do no more. Returns the new
-/// attributes and the remaining difference.
-pub(crate) async fn set_owner(
-    client: &Client,
-    copy: Attr,
-    wanted: (Uid, Gid),
-) -> Result<(Attr, Option<Mismatch>)> {
-    if (copy.uid, copy.gid) == wanted {
-        return Ok((copy, None));
-    }
-    let set = |uid| SetAttr {
-        uid,
-        gid: Some(wanted.1),
-        ..SetAttr::default()
-    };
-    let give = Op::SetAttr {
-        inode: copy.inode,
-        set: set(Some(wanted.0)),
-    };
-    match client.mutate_grouped(give).await {
-        Err(error) if error.code == Code::NotPermitted => {}
-        given => return Ok((attr_of(given?)?, None)),
-    }
-    let mut copy = copy;
-    if copy.uid != wanted.0 && copy.gid != wanted.1 {
-        match client.set_attr_inode(copy.inode, set(None)).await {
-            Err(error) if error.code == Code::NotPermitted => {}
-            grouped => copy = grouped?,
-        }
-    }
-    let cause = "only an admin can set another user, or a group that is not one's own";
-    let mismatch = Mismatch::owner((copy.uid.0, copy.gid.0), (wanted.0.0, wanted.1.0), cause);
-    Ok((copy, Some(mismatch)))
 }
 
 /// Lets the owner fill a read-only directory, and returns whether its mode was changed. The caller sets the real mode

@@ -5,6 +5,7 @@ use super::hard_links::HardLinks;
 use super::local::queue::BlockingQueue;
 use super::local::{Names, is_out_of_space};
 use super::mismatch::{Aspect, Mismatch, refusal};
+use super::preserve::Settler;
 use super::slots::SMALL_LEN_MAX;
 use super::throttle::RateLimit;
 use super::upload::FileKey;
@@ -77,7 +78,8 @@ pub struct Transfer {
     /// Kept only if there are several sources, because it grows with every entry.
     pub(super) destinations: Option<Destinations>,
     tolerates_refusals: bool,
-    warnings: Mutex<HashMap<Aspect, u64>>,
+    warnings: Mutex<HashMap<(Aspect, Option<String>), u64>>,
+    pub(crate) settler: Settler,
     /// The number of entries with at least one warning.
     inexact: AtomicU64,
     listener: Option<Listener>,
@@ -115,6 +117,7 @@ impl Transfer {
             destinations: None,
             tolerates_refusals: false,
             warnings: Mutex::default(),
+            settler: Settler::default(),
             inexact: AtomicU64::new(0),
             entry_listener: None,
             is_disk_full: AtomicBool::new(false),
@@ -253,10 +256,12 @@ impl Transfer {
     pub(crate) fn warn(&self, path: &Path, mismatches: Vec<Mismatch>) {
         let any = u64::from(!mismatches.is_empty());
         self.inexact.fetch_add(any, Ordering::Relaxed);
-        for Mismatch { aspect, text, .. } in mismatches {
+        for mismatch in mismatches {
+            let topic = mismatch.topic();
+            let Mismatch { aspect, text, .. } = mismatch;
             let earlier = {
                 let mut counts = lock(&self.warnings);
-                let count = counts.entry(aspect).or_default();
+                let count = counts.entry(topic).or_default();
                 std::mem::replace(count, *count + 1)
             };
             let text = match aspect {

@@ -1,7 +1,7 @@
 //! Decides which extended attributes a transfer preserves, and reads them from local files.
 //!
 //! The `user.` namespace is always preserved. ACLs name users and groups, and only root can set `security.` and
-//! `trusted.` attributes, so these are preserved together with owners.
+//! `trusted.` attributes, so these are preserved together with owners. The settings of S3 never are.
 
 use super::mismatch::Mismatch;
 use quarry_common::acl::{ACCESS, DEFAULT};
@@ -36,17 +36,20 @@ pub fn is_privileged(name: &[u8]) -> bool {
 }
 
 /// Whether transfers preserve the attribute `name`: always for `user.` attributes, and with `owners` for access control
-/// lists and for `trusted.` and `security.` attributes such as file capabilities. SELinux labels are never preserved.
+/// lists and for `trusted.` and `security.` attributes such as file capabilities. SELinux labels and the settings of
+/// S3 buckets and objects are never preserved.
 pub fn is_kept(name: &[u8], owners: bool) -> bool {
-    let is_portable = is_privileged(name) && !MACHINE_SPECIFIC.contains(&name);
-    // The settings of buckets and objects grant access, as ACLs do.
-    let is_plain = is_user(name) && !name.starts_with(OWNER_XATTRS);
-    is_plain || owners && (is_user(name) || is_acl(name) || is_portable)
+    is_portable(name) && !is_s3_setting(name) && (owners || is_user(name))
 }
 
-/// Splits attributes into ACLs and all others. A directory gets its ACLs last, because its entries would inherit them.
-pub fn without_lists(xattrs: Xattrs) -> (Xattrs, Xattrs) {
-    xattrs.into_iter().partition(|(name, _)| is_acl(name))
+/// Whether the attribute is a setting of S3, which can make a bucket or an object public, or let it expire.
+pub fn is_s3_setting(name: &[u8]) -> bool {
+    name.starts_with(OWNER_XATTRS)
+}
+
+/// Whether the attribute has a meaning on another machine.
+pub fn is_portable(name: &[u8]) -> bool {
+    is_user(name) || is_acl(name) || is_privileged(name) && !MACHINE_SPECIFIC.contains(&name)
 }
 
 /// Reads the preserved extended attributes of an open file or directory. Returns none if the file system does not
@@ -58,28 +61,32 @@ pub fn read(file: &File, owners: bool) -> io::Result<Xattrs> {
     Ok(read_with_rest(file, owners)?.0)
 }
 
-/// Like [`read`], and also describes the attributes that only `owners` would have preserved.
+/// Like [`read`], and also describes the attributes that are left out.
 pub fn read_with_rest(file: &File, owners: bool) -> io::Result<(Xattrs, Vec<Mismatch>)> {
-    select(file.list_xattr(), |name| file.get_xattr(name), owners)
+    select(
+        file.list_xattr(),
+        |name| file.get_xattr(name),
+        |name| is_kept(name, owners),
+    )
 }
 
-/// Like [`read_with_rest`] for a symbolic link or special file, which cannot be opened.
-pub fn read_of_node(path: &Path, owners: bool) -> io::Result<(Xattrs, Vec<Mismatch>)> {
-    select(xattr::list(path), |name| xattr::get(path, name), owners)
+/// Reads the portable attributes that `is_wanted` selects, without following a symbolic link.
+pub fn read_at(path: &Path, is_wanted: fn(&[u8]) -> bool) -> io::Result<Xattrs> {
+    Ok(select(xattr::list(path), |name| xattr::get(path, name), is_wanted)?.0)
 }
 
 fn select(
     names: io::Result<impl Iterator<Item = OsString>>,
     get: impl Fn(&OsStr) -> io::Result<Option<Vec<u8>>>,
-    owners: bool,
+    is_wanted: impl Fn(&[u8]) -> bool,
 ) -> io::Result<(Xattrs, Vec<Mismatch>)> {
     let (mut xattrs, mut left_out) = (Vec::new(), Vec::new());
     let names = match names {
         Err(error) if is_unsupported(&error) => return Ok((xattrs, left_out)),
         names => names?,
     };
-    for name in names.filter(|name| is_kept(name.as_bytes(), true)) {
-        if !is_kept(name.as_bytes(), owners) {
+    for name in names.filter(|name| is_portable(name.as_bytes())) {
+        if !is_wanted(name.as_bytes()) {
             left_out.push(Mismatch::left_out(name.as_bytes()));
         } else if let Some(value) = get(&name)? {
             xattrs.push((name.as_bytes().to_vec(), value));

@@ -8,6 +8,7 @@ use crate::file::source::BoxedSource;
 use crate::file::{Piece, Reader, SequentialReader, Source};
 use crate::meta::expect_reply;
 use crate::tree::Throttled;
+use crate::tree::preserve::{Metadata, Options, initial};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::CHUNK_LEN_MAX;
@@ -155,8 +156,9 @@ impl Replay {
             rest: 0..attr.size,
             ..self.ranges(attr.inode, VecDeque::new())
         };
-        // Without its ACL, the mode would give the owning group the rights of the mask.
-        let mode = attr.mode & if attr.has_acl { 0o700 } else { 0o777 };
+        // A new directory is private until its entries have their attributes.
+        let group = (!entry.may_exist && *parent != self.writer.dir).then_some(attr.gid);
+        let (mode, _) = initial(&Metadata::new(attr, Vec::new()), group, Options::new(true));
         let options = PublishOptions {
             mode: mode.into(),
             mtime: Some(attr.mtime),

@@ -62,6 +62,7 @@ impl Replay {
     pub(super) async fn fill_top(self: Arc<Self>) -> Result<()> {
         let source = self.source.client.stat_inode(self.source.dir).await?;
         let target = self.writer.client.stat_inode(self.writer.dir).await?;
+        self.restrict(&source, &target).await?;
         let top = self.filling(b"", source, &target).await?;
         self.fill(top, None).await
     }

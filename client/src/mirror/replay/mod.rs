@@ -214,6 +214,12 @@ async fn attempt(
 
 impl Replay {
     async fn apply(self: &Arc<Self>, plan: Plan) -> Result<()> {
+        let exposed = self
+            .counterparts
+            .iter()
+            .filter(|(_, one)| one.may_lose_access());
+        let exposed = exposed.map(|(inode, _)| *inode).collect();
+        each(exposed, |inode| self.clone().narrow(inode)).await?;
         let displaced = plan
             .surplus
             .iter()
@@ -239,6 +245,23 @@ impl Replay {
         each(of_kind(true), |inode| self.clone().update(inode))
             .await
             .map(drop)
+    }
+
+    /// Narrows the access to an inode that the target keeps. [`Replay::update`] widens it.
+    async fn narrow(self: Arc<Self>, inode: InodeId) -> Result<()> {
+        let kept = &self.counterparts[&inode];
+        let mut source = kept.new.clone();
+        // Only its former directory may have protected its old contents.
+        if kept.has_moved() {
+            source.mode &= !0o077;
+        }
+        let narrowed = match self.writer.client.stat_inode(kept.target.inode).await {
+            Ok(now) => self.restrict(&source, &now).await,
+            // An earlier attempt has replaced it by a copy in another shard.
+            Err(error) if error.code == Code::Stale => Ok(()),
+            Err(error) => Err(error),
+        };
+        narrowed.map_err(|error| error.context(shown(&kept.path)))
     }
 
     /// Frees a name for another inode.

@@ -37,6 +37,17 @@ impl Counterpart {
                 && (self.has_one_name() || !is_remote)
     }
 
+    pub fn has_moved(&self) -> bool {
+        self.old.parent != self.new.parent
+    }
+
+    /// Whether somebody may have access to the old state or the new one, but not to both.
+    pub fn may_lose_access(&self) -> bool {
+        let access = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.has_acl);
+        self.is_modified
+            && (self.has_moved() || self.old.has_xattrs || access(&self.old) != access(&self.new))
+    }
+
     pub fn has_one_name(&self) -> bool {
         [self.old.links, self.new.links, self.target.links] == [1; 3]
     }

@@ -2,11 +2,11 @@
 //! swaps them into place atomically.
 
 mod reopened;
+mod staying;
 
 use crate::client::Client;
 use crate::client::namespace::{child_path, shown};
-use crate::tree::{Keep, Transfer, copy_file, path_of, restore_tree, set_owner, set_xattrs};
-use quarry_common::acl::ACCESS;
+use crate::tree::{Transfer, restore_file, restore_tree};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LIST_NAMES_MAX, MUTATION_LEN_MAX};
@@ -14,17 +14,15 @@ use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::quota::Quota;
 use quarry_common::wire::meta::settings::Purpose;
 use quarry_common::wire::meta::{
-    Attr, DirEntry, Expectation, FileKind, Op, Read, RenameMode, SetAttr, SetTime, View,
+    Attr, DirEntry, Expectation, FileKind, Op, Read, RenameMode, SetAttr, View,
 };
 use reopened::{Reopened, remove_own_tree};
+use staying::{Narrowed, buckets};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// How the name begins under which copies are made. One that is left after an interruption can be removed.
 const ASIDE: &str = ".quarry-restore-";
-
-/// What the owner of a directory needs to change its extended attributes.
-const OWNERS: u16 = 0o600;
 
 /// The access bits that it takes to add an entry to a directory.
 const WRITE_AND_SEARCH: u8 = 0o3;
@@ -161,8 +159,9 @@ fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
 impl Client {
     /// Restores `path` from this client's snapshot view to `to` in the live file system.
     ///
-    /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules, a quota or
-    /// a policy keep these: they stay in place with their ancestors, and get their old contents and attributes. That is
+    /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules, a quota, a
+    /// policy or settings of S3 keep these: they stay in place with their ancestors, and get
+    /// their old contents and attributes. That is
     /// also atomic, unless more than 5,000 of their direct entries are added, removed or changed; every subdirectory
     /// counts as changed. The limit is lower with long names, many snapshots or deeply nested directories.
     ///
@@ -200,7 +199,10 @@ impl Client {
                 && let Some(there) = &there
                 && there.kind == FileKind::Directory
             {
-                let settled = Box::pin(present.irreplaceable(there.inode)).await?;
+                let mut settled = Box::pin(present.irreplaceable(there.inode)).await?;
+                for dir in Box::pin(buckets(&present, there)).await? {
+                    settled.entry(dir).or_default();
+                }
                 if !settled.is_empty() {
                     return self
                         .restore_contents((path, attr), (to, there), &settled, transfer)
@@ -238,13 +240,13 @@ impl Client {
         aside: &[u8],
         transfer: &Arc<Transfer>,
     ) -> Result<()> {
-        if attr.kind != FileKind::Directory {
-            return copy_file(self, path, attr, aside, Keep::All, false, transfer).await;
-        }
         let purpose = match path == to {
             true => Purpose::RestoreInPlace,
             false => Purpose::RestoreElsewhere,
         };
+        if attr.kind != FileKind::Directory {
+            return restore_file(self, path, attr, aside, purpose, transfer).await;
+        }
         let copied = restore_tree(self, path, attr, aside, purpose, transfer).await;
         let failed = match &copied {
             Ok(report) => report.failed.len() + report.skipped.len(),
@@ -310,6 +312,7 @@ impl Client {
             false => (there.inode, aside(to)),
         };
         let mut reopened = Reopened::default();
+        let mut narrowed = Narrowed::default();
         let swapped = async {
             reopened.open(&present, there).await?;
             self.copy_aside((path, to), attr.clone(), &aside, transfer)
@@ -320,7 +323,15 @@ impl Client {
                 copy: present.lookup(holder, &aside_name).await?.inode,
                 dir: there.inode,
             };
-            let planned = self.plan(&present, top, &aside_name, settled, &mut reopened);
+            let planned = async {
+                let plan = self
+                    .plan(&present, top, &aside_name, settled, &mut reopened)
+                    .await?;
+                for staying in &plan.staying {
+                    Box::pin(staying.narrow(self, &mut narrowed, transfer)).await?;
+                }
+                Ok(plan)
+            };
             let plan = match planned.await {
                 Ok(plan) => plan,
                 Err(error) => {
@@ -334,15 +345,20 @@ impl Client {
         let (Plan { staying, spare, .. }, are_aside) = match Box::pin(swapped).await {
             Ok(swapped) => swapped,
             Err(error) => {
-                // The first error is the one that matters.
-                let _ = reopened.close(&present).await;
+                // The copy remains after a partial restore, whose directories must stay narrow.
+                let copy = present.lookup(holder, &aside_name).await;
+                if copy.is_err_and(|error| error.code == Code::NotFound) {
+                    // The first error is the one that matters.
+                    let _ = Box::pin(narrowed.undo(&present, transfer)).await;
+                    let _ = reopened.close(&present).await;
+                }
                 return Err(error);
             }
         };
         let replaced = present.remove_replaced(aside, are_aside).await;
         // Last, because the removal changes the directories and needs the permissions that they have now.
         for staying in staying {
-            self.restore_attributes(&staying, transfer).await?;
+            Box::pin(staying.finish(self, transfer)).await?;
         }
         if let Ok(Some(Replaced::Kept(_))) = &replaced {
             present.unlink_spare(spare).await?;
@@ -526,35 +542,5 @@ impl Client {
             names.insert(entry.name.clone(), entry);
         }
         Ok(names)
-    }
-
-    /// Gives a directory the owner, mode, extended attributes and time that it had.
-    async fn restore_attributes(&self, staying: &Staying, transfer: &Transfer) -> Result<()> {
-        let (present, was, dir) = (self.live(), &staying.was, staying.dir);
-        let current = present.stat_inode(dir).await?;
-        let (_, refused) = set_owner(&present, current, (was.uid, was.gid)).await?;
-        // Its owner has to read and write it for its extended attributes, also if nobody could then.
-        let open = SetAttr {
-            mode: Some(was.mode | OWNERS),
-            ..SetAttr::default()
-        };
-        let is = present.set_attr_inode(dir, open).await?;
-        let mut xattrs = self.xattrs_inode(was, |_| true).await?;
-        // With its list the owner has no more rights than then.
-        xattrs.sort_by_key(|(name, _)| name == ACCESS);
-        for (name, _) in present.xattrs_inode(&is, |_| true).await? {
-            if !xattrs.iter().any(|(kept, _)| *kept == name) {
-                present.remove_xattr_inode(dir, &name).await?;
-            }
-        }
-        let rejected = set_xattrs(&present, dir, xattrs).await?;
-        let mismatches = refused.into_iter().chain(rejected).collect();
-        transfer.warn(path_of(&staying.path), mismatches);
-        let last = SetAttr {
-            mode: Some(was.mode),
-            mtime: Some(SetTime::To(was.mtime)),
-            ..SetAttr::default()
-        };
-        present.set_attr_inode(dir, last).await.map(drop)
     }
 }

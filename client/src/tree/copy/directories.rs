@@ -1,24 +1,24 @@
 //! Creates and lists the directories of a copy, and sets their attributes when they are complete.
 
-use super::making::attributes;
-use super::{Context, Entry, Keep, Listed, Listing, Made, owner_of};
+use super::{Context, Entry, Keep, Listed, Listing, Made};
 use crate::client::namespace::dir::Content;
 use crate::client::namespace::{child_path, shown};
 use crate::context::attr_of;
-use crate::tree::mismatch::Mismatch;
-use crate::tree::naming::{OWNER_ALL, reopen_directory, set_owner, set_xattrs};
+use crate::tree::mismatch::Aspect;
+use crate::tree::naming::{OWNER_ALL, reopen_directory};
+use crate::tree::preserve::{Change, Metadata, exposure, initial};
 use crate::tree::transfer::is_silence;
-use crate::tree::xattrs::without_lists;
 use crate::tree::{into_itself, path_of};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, OpReply, SetAttr, View};
+use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, View};
 
 impl Context {
     /// The mode of a directory while it is filled.
     fn open_mode(&self, attr: &Attr) -> NewMode {
-        let NewMode { bits, umask } = self.mode(attr);
+        let (bits, _) = initial(&self.metadata(attr, Vec::new()), None, self.options());
+        let NewMode { bits, umask } = self.new_mode(bits);
         NewMode {
             bits: bits | OWNER_ALL,
             umask: umask & 0o077,
@@ -81,25 +81,20 @@ impl Context {
         if self.is_itself(attr, there.inode) {
             return Err(into_itself(shown(to)));
         }
-        let (lists, xattrs) = without_lists(self.xattrs(attr).await?);
-        if is_new && self.keep == Keep::All {
-            // Its entries would inherit them too.
-            self.client.remove_inherited_acls(&there).await?;
-        }
-        let missing = OWNER_ALL & !attr.mode;
-        let closed_mode = match self.keep {
-            Keep::All => reopen_directory(&self.client, &there).await.map(|_| None)?,
-            // A read-only destination of a writable source is not the result of an earlier copy.
-            Keep::Permissions { .. } if missing == 0 => None,
-            Keep::Permissions { .. } if is_new => Some(there.mode & !missing),
-            Keep::Permissions { .. } => {
-                let is_reopened = reopen_directory(&self.client, &there).await?;
-                is_reopened.then_some(there.mode)
+        let (wanted, options) = self.wanted(from, attr).await?;
+        let opened = async {
+            let mut change = Change::read(&self.client, there.clone(), wanted, options).await?;
+            if self.keep != Keep::All && !is_new {
+                return self.merge(change, to).await;
             }
+            self.apply_umask(&mut change, self.open_mode(attr).bits);
+            let settler = &self.transfer.settler;
+            settler.open(&self.client, &mut change, is_new).await?;
+            Ok(change)
         };
-        let rejected = set_xattrs(&self.client, there.inode, xattrs).await;
-        let rejected = rejected.map_err(|error| error.context(shown(to)))?;
-        self.transfer.warn(path_of(from), rejected);
+        let change = Box::pin(opened)
+            .await
+            .map_err(|error| error.context(shown(to)))?;
         if is_new {
             self.transfer.copied(path_of(from), path_of(to));
         }
@@ -109,9 +104,24 @@ impl Context {
             attr: attr.clone(),
             copy: there,
             is_new,
-            lists,
-            closed_mode,
+            change,
         })
+    }
+
+    /// Opens an existing directory for a plain copy. It keeps its permissions, as with cp(1).
+    async fn merge(&self, mut change: Change, to: &[u8]) -> Result<Change> {
+        let exposed = exposure(&change.wanted, &change.present);
+        self.transfer.warn(path_of(to), Vec::from_iter(exposed));
+        // A read-only destination of a writable source is not the result of an earlier copy.
+        let is_read_only = change.wanted.mode & OWNER_ALL != OWNER_ALL;
+        change.wanted = Metadata {
+            mtime: None,
+            ..change.present.clone()
+        };
+        if is_read_only && reopen_directory(&self.client, &change.copy).await? {
+            change.present.mode |= OWNER_ALL;
+        }
+        Ok(change)
     }
 
     /// Lists some entries of a directory, and makes those that are directories.
@@ -233,67 +243,24 @@ impl Context {
 
     /// Sets the final attributes of directories that have been filled.
     pub(super) async fn keep_all(&self, made: &[Made]) -> Vec<Result<()>> {
-        let last_op = |made: &Made| match self.keep {
-            Keep::All => Some(attributes(made.copy.inode, &made.attr, made.attr.mode)),
-            Keep::Permissions { .. } => made.closed_mode.map(|mode| Op::SetAttr {
-                inode: made.copy.inode,
-                set: SetAttr {
-                    mode: Some(mode),
-                    ..SetAttr::default()
-                },
-            }),
-        };
-        let mut prepared = self.keep_owners(made).await.into_iter();
-        let last_ops = made.iter().filter_map(last_op).collect();
-        let mut set = self.each(last_ops).await.into_iter();
-        let mut kept: Vec<Result<()>> = Vec::with_capacity(made.len());
-        for made in made {
-            let prepared = prepared.next().unwrap_or(Ok(Vec::new()));
-            let set = last_op(made).and_then(|_| set.next()).transpose();
-            kept.push(match (prepared, set) {
-                (Ok(mismatches), Ok(_)) => self.keep_lists(made, mismatches).await,
-                (Err(error), _) | (_, Err(error)) => Err(error),
-            });
-        }
-        kept
-    }
-
-    /// Gives directories the owners of their sources, in one step if the caller may.
-    async fn keep_owners(&self, made: &[Made]) -> Vec<Result<Vec<Mismatch>>> {
-        let differs =
-            |made: &&Made| self.keep == Keep::All && owner_of(&made.copy) != owner_of(&made.attr);
-        let give = |made: &Made| Op::SetAttr {
-            inode: made.copy.inode,
-            set: SetAttr {
-                uid: Some(made.attr.uid),
-                gid: Some(made.attr.gid),
-                ..SetAttr::default()
-            },
-        };
-        let ops = made.iter().filter(differs).map(give).collect();
-        let mut given = self.each(ops).await.into_iter();
-        let mut all = Vec::with_capacity(made.len());
-        for made in made {
-            let given: Option<Result<OpReply>> = differs(&made).then(|| given.next()).flatten();
-            all.push(match given {
-                Some(Err(error)) if error.code == Code::NotPermitted => {
-                    let set = set_owner(&self.client, made.copy.clone(), owner_of(&made.attr));
-                    set.await.map(|(_, refused)| refused.into_iter().collect())
-                }
-                Some(Err(error)) => Err(error),
-                Some(Ok(_)) | None => Ok(Vec::new()),
-            });
-        }
-        all
-    }
-
-    /// Replaces a directory's ACLs by those of its source, and reports `mismatches`.
-    async fn keep_lists(&self, made: &Made, mismatches: Vec<Mismatch>) -> Result<()> {
-        self.transfer.warn(path_of(&made.from), mismatches);
-        if self.keep == Keep::All && !made.is_new {
-            self.client.remove_inherited_acls(&made.copy).await?;
-        }
-        let rejected = set_xattrs(&self.client, made.copy.inode, made.lists.clone()).await?;
-        self.transfer.report_mismatches(path_of(&made.to), rejected)
+        let changes = made.iter().map(|made| made.change.clone()).collect();
+        let settled = self
+            .transfer
+            .settler
+            .settle_all(&self.client, changes)
+            .await;
+        let reported = made.iter().zip(settled).map(|(made, settled)| {
+            let settled = settled?;
+            if let Some(error) = settled.denied {
+                return Err(error);
+            }
+            let (acls, others) = settled
+                .mismatches
+                .into_iter()
+                .partition(|one| one.refused && one.aspect == Aspect::Acl);
+            self.transfer.warn(path_of(&made.from), others);
+            self.transfer.report_mismatches(path_of(&made.to), acls)
+        });
+        reported.collect()
     }
 }

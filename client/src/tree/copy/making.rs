@@ -1,25 +1,23 @@
 //! Creates the entries of a copy: files that share their source's chunks, links and special files.
 
 use super::steps::{STEP_LEN, Steps};
-use super::{Context, Entry, Keep, owner_of};
+use super::{Context, Entry, Keep};
 use crate::client::namespace::shown;
 use crate::context::{attr_of, shard_of};
 use crate::tree::mismatch::Mismatch;
-use crate::tree::naming::{set_owner, set_xattrs};
+use crate::tree::naming::set_xattrs;
 use crate::tree::path_of;
+use crate::tree::preserve::{Change, Metadata, Options, Settled, exposure};
 use crate::tree::resume::ResumableUpload;
 use crate::tree::transfer::{is_silence, source_of};
-use crate::tree::xattrs::{Xattrs, is_acl, is_privileged, is_user};
+use crate::tree::xattrs::{Xattrs, is_user};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::wire::meta::{
     Attr, CloneRange, Contents, Expectation, FileKind, NewMode, NodeKind, Op, OpReply, Publish,
-    SetAttr, SetTime, View,
+    SetAttr, View,
 };
-
-/// Lets a program act for its owner or group.
-const SET_IDS: u16 = 0o6000;
 
 /// The mode of a copy before it has a name.
 const UNNAMED_MODE: u16 = 0o600;
@@ -35,8 +33,8 @@ pub(super) struct Planned {
     pub early: Xattrs,
     /// The attributes that are set by publication.
     xattrs: Xattrs,
-    /// The attributes that only an admin can set. They come last, because a change of owner removes capabilities.
-    late: Xattrs,
+    /// `None` if the file takes over the permissions of the one that it replaces.
+    wanted: Option<(Metadata, Options)>,
     moves_data: bool,
 }
 
@@ -60,24 +58,6 @@ impl Planned {
 }
 
 impl Context {
-    pub(super) fn mode(&self, attr: &Attr) -> NewMode {
-        match self.keep {
-            // A program acts for its owner when it has him.
-            Keep::All => without_set_ids(attr).into(),
-            Keep::Permissions { mask } => NewMode {
-                bits: attr.mode & 0o777,
-                umask: mask,
-            },
-        }
-    }
-
-    pub(super) async fn xattrs(&self, attr: &Attr) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        match self.keep {
-            Keep::All => self.source.xattrs_inode(attr, |_| true).await,
-            Keep::Permissions { .. } => Ok(Vec::new()),
-        }
-    }
-
     /// Whether what is copied has that inode. What a snapshot shows is another thing, though it may have the same number.
     pub(super) fn is_itself(&self, attr: &Attr, inode: InodeId) -> bool {
         self.source.view() == View::Live
@@ -198,9 +178,19 @@ impl Context {
                 .collect(),
             None => self.make_files(planned).await,
         };
-        let mut made: Vec<_> = (files.into_iter())
-            .map(|(file, copy)| (file.entry, file.late, copy))
-            .collect();
+        let mut made = Vec::with_capacity(files.len());
+        for (file, copy) in files {
+            match (copy, file.wanted) {
+                (Ok(copy), Some((mut wanted, options))) => {
+                    // It was published with the time of its contents, which may be newer than the listing.
+                    wanted.mtime = None;
+                    let created = (copy, [file.early, file.xattrs].concat());
+                    let change = self.change(created, file.mode, (wanted, options)).await;
+                    made.push((file.entry, change));
+                }
+                (copy, _) => done.push((file.entry, copy.map(|copy| Some(copy.inode)))),
+            }
+        }
         for (entry, reply) in symlinks {
             match reply.await.and_then(attr_of) {
                 // Another source or client has taken the name.
@@ -208,21 +198,36 @@ impl Context {
                     let replaced = self.node(&entry).await;
                     done.push((entry, replaced));
                 }
-                link => {
-                    let link = link.map_err(|error| error.context(shown(&entry.to)));
-                    made.push((entry, Xattrs::new(), link));
+                Err(error) => made.push((entry, Err(error))),
+                Ok(link) => {
+                    let wanted = self.metadata(&entry.attr, Xattrs::new());
+                    let change = Change::created(
+                        &self.client,
+                        (link, Xattrs::new()),
+                        wanted,
+                        self.options(),
+                    );
+                    made.push((entry, change.await));
                 }
             }
         }
-        self.give_owners(&mut made).await;
-        for (entry, late, copy) in made {
-            let copied = match (copy, silence_of(&done)) {
-                (Ok(copy), None) => {
-                    let kept = self.keep(&copy, &entry, late).await;
-                    kept.map(|()| Some(copy.inode))
+        let (mut entries, mut changes) = (Vec::new(), Vec::new());
+        for (entry, change) in made {
+            match change.map_err(|error| error.context(shown(&entry.to))) {
+                Ok(change) => {
+                    entries.push(entry);
+                    changes.push(change);
                 }
-                (Err(error), _) | (Ok(_), Some(error)) => Err(error),
-            };
+                Err(error) => done.push((entry, Err(error))),
+            }
+        }
+        let settled = self
+            .transfer
+            .settler
+            .settle_all(&self.client, changes)
+            .await;
+        for (entry, settled) in entries.into_iter().zip(settled) {
+            let copied = self.report(&entry, settled);
             done.push((entry, copied));
         }
         for (entry, _) in done.iter().filter(|(_, copied)| copied.is_ok()) {
@@ -239,7 +244,12 @@ impl Context {
         if there.is_some_and(|there| self.is_itself(attr, there.inode)) {
             return Err(same_file(entry));
         }
-        let xattrs = self.xattrs(attr).await?;
+        let (wanted, options) = self.wanted(&entry.from, attr).await?;
+        let (bits, _) = self
+            .transfer
+            .settler
+            .initial(entry.parent, &wanted, options);
+        let mode = self.new_mode(bits);
         let (parent, name) = (entry.parent, entry.name.clone());
         let kind = match attr.kind {
             FileKind::Fifo => NodeKind::Fifo,
@@ -257,15 +267,20 @@ impl Context {
             _ => Op::MakeNode {
                 parent,
                 name,
-                mode: self.mode(attr),
+                mode,
                 kind,
             },
         };
         let place = (entry.parent, &entry.name[..]);
         let made = self.transfer.make(&self.client, place, op).await;
         let made = made.map_err(|error| error.context(shown(&entry.to)))?;
-        self.keep(&made, entry, xattrs).await?;
-        Ok(Some(made.inode))
+        let change = self
+            .change((made, Xattrs::new()), mode, (wanted, options))
+            .await?;
+        self.report(
+            entry,
+            self.transfer.settler.settle(&self.client, change).await,
+        )
     }
 
     /// Gives a copy one more name; another file that has it goes.
@@ -294,32 +309,46 @@ impl Context {
             }
             _ => None,
         };
-        // An existing file keeps its permissions, as with cp(1).
-        let mode = match self.keep {
-            Keep::Permissions { .. } => self.mode(attr).keeping_access().replacing(there.as_ref()),
-            Keep::All => self.mode(attr),
+        let kept = there.filter(|there| self.keep != Keep::All && there.kind == FileKind::File);
+        let read = async {
+            refused.map_or(Ok(()), Err)?;
+            let (wanted, options) = self.wanted(&entry.from, attr).await?;
+            if let Some(kept) = kept.clone() {
+                let old =
+                    Change::created(&self.client, (kept, Xattrs::new()), wanted.clone(), options)
+                        .await?;
+                let exposed = exposure(&wanted, &old.present);
+                self.transfer
+                    .warn(path_of(&entry.to), Vec::from_iter(exposed));
+            }
+            Ok((wanted, options))
         };
-        let xattrs = match refused {
-            Some(error) => Err(error),
-            None => self.xattrs(attr).await,
-        };
-        let xattrs = match xattrs {
-            Ok(xattrs) => xattrs,
+        let (wanted, options) = match read.await {
+            Ok(read) => read,
             Err(error) => return Err((Box::new(entry), error)),
         };
+        let (bits, xattrs) = self
+            .transfer
+            .settler
+            .initial(entry.parent, &wanted, options);
+        // An existing file keeps its permissions, as with cp(1).
+        let mode = match self.keep {
+            Keep::Permissions { .. } => self
+                .new_mode(bits)
+                .keeping_access()
+                .replacing(kept.as_ref()),
+            Keep::All => self.new_mode(bits),
+        };
         let is_read_only = mode.masked() & 0o200 == 0;
-        let (late, rest): (Xattrs, Xattrs) =
-            (xattrs.into_iter()).partition(|(name, _)| is_privileged(name));
-        let (early, mut xattrs): (Xattrs, Xattrs) =
-            (rest.into_iter()).partition(|(name, _)| is_read_only && is_user(name));
-        xattrs.sort_by_key(|(name, _)| is_acl(name));
+        let (early, xattrs): (Xattrs, Xattrs) =
+            (xattrs.into_iter()).partition(|(name, _)| is_read_only && is_user(name));
         Ok(Planned {
             moves_data: self.moves_data(&entry),
             entry,
             mode,
             early,
             xattrs,
-            late,
+            wanted: kept.is_none().then_some((wanted, options)),
         })
     }
 
@@ -481,39 +510,23 @@ impl Context {
         })
     }
 
-    /// Sets the attributes that a copy preserves and does not have yet, ending with `xattrs`. Whatever the caller may
-    /// not set is a warning.
-    async fn keep(&self, copy: &Attr, entry: &Entry, xattrs: Xattrs) -> Result<()> {
-        if self.keep != Keep::All {
-            return Ok(());
-        }
-        let kept = self.keep_as(copy, &entry.attr, xattrs).await;
-        let mismatches = kept.map_err(|error| error.context(shown(&entry.to)))?;
-        self.transfer.warn(path_of(&entry.from), mismatches);
-        Ok(())
+    /// Describes a copy that has been created with `mode`.
+    async fn change(
+        &self,
+        created: (Attr, Xattrs),
+        mode: NewMode,
+        (wanted, options): (Metadata, Options),
+    ) -> Result<Change> {
+        let mut change = Change::created(&self.client, created, wanted, options).await?;
+        self.apply_umask(&mut change, mode.bits);
+        Ok(change)
     }
 
-    async fn keep_as(&self, copy: &Attr, attr: &Attr, xattrs: Xattrs) -> Result<Vec<Mismatch>> {
-        if copy.has_acl && !attr.has_acl {
-            self.client.remove_inherited_acls(copy).await?;
-        }
-        let (copy, refused) = set_owner(&self.client, copy.clone(), owner_of(attr)).await?;
-        let mode = match refused {
-            // It would run as another user or group.
-            Some(_) => without_set_ids(attr),
-            None => attr.mode,
-        };
-        let mut mismatches: Vec<Mismatch> = refused.into_iter().collect();
-        if mode != attr.mode {
-            mismatches.push(Mismatch::set_ids(mode.into(), attr.mode.into()));
-        }
-        let is_same = copy.mode == mode || attr.kind == FileKind::Symlink;
-        if !is_same || copy.mtime != attr.mtime {
-            let set = attributes(copy.inode, attr, mode);
-            self.client.mutate(set).await?;
-        }
-        mismatches.extend(set_xattrs(&self.client, copy.inode, xattrs).await?);
-        Ok(mismatches)
+    /// Warns about the metadata that a copy lacks, and returns its inode.
+    fn report(&self, entry: &Entry, settled: Result<Settled>) -> Result<Option<InodeId>> {
+        let settled = settled.map_err(|error| error.context(shown(&entry.to)))?;
+        self.transfer.warn(path_of(&entry.from), settled.mismatches);
+        Ok(Some(settled.attr.inode))
     }
 }
 
@@ -527,22 +540,4 @@ fn silence_of<T>(done: &[(Entry, Result<T>)]) -> Option<Error> {
     let (_, last) = done.last()?;
     let error = last.as_ref().err()?;
     is_silence(error.code).then(|| error.clone())
-}
-
-/// Sets the mode and time. This follows a change of owner, which clears the set-ID bits.
-pub(super) fn attributes(copy: InodeId, attr: &Attr, mode: u16) -> Op {
-    let set = SetAttr {
-        mode: (attr.kind != FileKind::Symlink).then_some(mode),
-        mtime: Some(SetTime::To(attr.mtime)),
-        ..SetAttr::default()
-    };
-    Op::SetAttr { inode: copy, set }
-}
-
-/// The mode of a directory, or of a file that acts for nobody.
-fn without_set_ids(attr: &Attr) -> u16 {
-    match attr.kind {
-        FileKind::Directory => attr.mode,
-        _ => attr.mode & !SET_IDS,
-    }
 }

@@ -1,6 +1,7 @@
 //! Copies files and trees within the cluster. Within a shard a copy shares the chunks of its source, so no data
 //! moves.
 
+mod attributes;
 mod crossing;
 mod directories;
 mod making;
@@ -10,15 +11,15 @@ mod steps;
 
 pub use crossing::move_by_copy;
 
+use super::preserve::Change;
 use super::transfer::is_silence;
-use super::xattrs::Xattrs;
 use super::{Copied, Transfer, TreeReport, path_of};
 use crate::client::Client;
 use crate::client::namespace::dir::{Detail, Dir};
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::ids::InodeId;
 use quarry_common::limits::{LIST_OPS_MAX, UNNAMED_FILES_MAX};
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::settings::Purpose;
@@ -72,7 +73,37 @@ pub async fn copy_file(
     keep_names: bool,
     transfer: &Arc<Transfer>,
 ) -> Result<()> {
-    copy_file_boxed(client, from, attr, to, keep, keep_names, transfer).await
+    copy_file_boxed(
+        client,
+        from,
+        attr,
+        to,
+        (keep, Purpose::Copy),
+        keep_names,
+        transfer,
+    )
+    .await
+}
+
+/// Like [`copy_file`] with [`Keep::All`], for a restore from a snapshot.
+pub(crate) async fn restore_file(
+    client: &Client,
+    from: &[u8],
+    attr: Attr,
+    to: &[u8],
+    purpose: Purpose,
+    transfer: &Arc<Transfer>,
+) -> Result<()> {
+    copy_file_boxed(
+        client,
+        from,
+        attr,
+        to,
+        (Keep::All, purpose),
+        false,
+        transfer,
+    )
+    .await
 }
 
 #[inline(never)]
@@ -81,7 +112,7 @@ fn copy_file_boxed<'a>(
     from: &'a [u8],
     attr: Attr,
     to: &'a [u8],
-    keep: Keep,
+    (keep, purpose): (Keep, Purpose),
     keep_names: bool,
     transfer: &'a Arc<Transfer>,
 ) -> BoxFuture<'a, Result<()>> {
@@ -113,6 +144,7 @@ fn copy_file_boxed<'a>(
                 source: client.clone(),
                 transfer: transfer.clone(),
                 keep,
+                purpose,
                 keeps_shards: false,
             };
             if !context.admit(&entry).await? {
@@ -151,6 +183,7 @@ pub(crate) async fn copy_entry(
         source: source.clone(),
         transfer: transfer.clone(),
         keep: Keep::All,
+        purpose: Purpose::Copy,
         keeps_shards: false,
     };
     let entry = Entry {
@@ -188,9 +221,10 @@ pub async fn copy_tree(
         source: client.clone(),
         transfer: transfer.clone(),
         keep,
+        purpose: Purpose::Copy,
         keeps_shards: false,
     };
-    copy_directory(context, from, attr, to, Purpose::Copy).await
+    copy_directory(context, from, attr, to).await
 }
 
 /// Like [`copy_tree`] with [`Keep::All`], but creates each directory in the shard of its source, so that the files in it
@@ -208,9 +242,10 @@ pub(crate) async fn restore_tree(
         source: client.clone(),
         transfer: transfer.clone(),
         keep: Keep::All,
+        purpose,
         keeps_shards: true,
     };
-    copy_directory(context, from, attr, to, purpose).await
+    copy_directory(context, from, attr, to).await
 }
 
 #[inline(never)]
@@ -219,11 +254,10 @@ fn copy_directory<'a>(
     from: &'a [u8],
     attr: Attr,
     to: &'a [u8],
-    purpose: Purpose,
 ) -> BoxFuture<'a, Result<TreeReport>> {
     Box::pin(async move {
         let top = context.top(from, &attr, to).await?;
-        let transfer = context.transfer.clone();
+        let (transfer, purpose) = (context.transfer.clone(), context.purpose);
         let mut copy = Copy {
             context: Arc::new(context),
             report: TreeReport::default(),
@@ -292,16 +326,8 @@ struct Made {
     /// The attributes of the destination before it was filled.
     copy: Attr,
     is_new: bool,
-    /// The source's access control lists, which are set last.
-    lists: Xattrs,
-    /// The read-only mode that it gets last, if the source's attributes are not preserved.
-    closed_mode: Option<u16>,
-}
-
-type Owner = (Uid, Gid);
-
-fn owner_of(attr: &Attr) -> Owner {
-    (attr.uid, attr.gid)
+    /// The metadata that it gets last.
+    change: Change,
 }
 
 /// A directory whose entries are being read.
@@ -540,6 +566,7 @@ struct Context {
     source: Client,
     transfer: Arc<Transfer>,
     keep: Keep,
+    purpose: Purpose,
     /// Whether each new directory goes to the shard of its source.
     keeps_shards: bool,
 }

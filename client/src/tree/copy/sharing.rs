@@ -2,13 +2,12 @@
 //! takes the longer way in `making`.
 
 use super::making::Planned;
-use super::{Context, Entry, Keep, owner_of};
+use super::{Context, Entry, Keep};
 use crate::client::namespace::shown;
 use crate::context::attr_of;
-use crate::tree::xattrs::Xattrs;
 use quarry_common::error::{Code, Result};
 use quarry_common::wire::meta::files::SharedContents;
-use quarry_common::wire::meta::{Attr, Contents, FileKind, Op, SetAttr};
+use quarry_common::wire::meta::{Attr, Contents, FileKind, Op};
 
 impl Context {
     /// Returns the operation that copies an entry, if it is a symbolic link that needs no further request.
@@ -70,31 +69,5 @@ impl Context {
         let assembled = Box::pin(self.assemble(&mut rest)).await;
         made.extend(rest.into_iter().zip(assembled));
         made
-    }
-
-    /// Gives new copies the owners of their sources, and updates their attributes. A copy for which that fails stays
-    /// as it is, and is handled when its other attributes are set.
-    pub(super) async fn give_owners(&self, made: &mut [(Entry, Xattrs, Result<Attr>)]) {
-        let mut pending = Vec::new();
-        for (entry, _, copy) in made.iter_mut().filter(|_| self.keep == Keep::All) {
-            // An inherited ACL is removed while the copy still belongs to the caller.
-            if let Ok(copy) = copy
-                && !copy.has_acl
-                && owner_of(copy) != owner_of(&entry.attr)
-            {
-                let set = SetAttr {
-                    uid: Some(entry.attr.uid),
-                    gid: Some(entry.attr.gid),
-                    ..SetAttr::default()
-                };
-                let inode = copy.inode;
-                pending.push((copy, self.client.mutate_grouped(Op::SetAttr { inode, set })));
-            }
-        }
-        for (copy, reply) in pending {
-            if let Ok(given) = reply.await.and_then(attr_of) {
-                *copy = given;
-            }
-        }
     }
 }

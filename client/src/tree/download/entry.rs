@@ -180,9 +180,8 @@ impl Downloader<'_> {
 
     /// Fetches the metadata that belongs to `attr`.
     pub(super) async fn saved(&self, attr: &Attr) -> Result<Saved> {
-        let is_portable = |name: &[u8]| xattrs::is_kept(name, true);
         let xattrs = match attr.has_xattrs {
-            true => Box::pin(self.client.xattrs_inode(attr, is_portable)).await?,
+            true => Box::pin(self.client.xattrs_inode(attr, xattrs::is_portable)).await?,
             false => Vec::new(),
         };
         Ok(Saved {

@@ -238,6 +238,13 @@ impl Download {
         if self.destinations.contains(&inode) {
             return Err(into_itself(local.display()));
         }
+        if !directory.is_new {
+            let saved = self
+                .context
+                .downloader()
+                .saved_without_xattrs(&directory.attr);
+            local::restrict(local, &saved)?;
+        }
         // If the directory belongs to another user, its entries report the lack of permission.
         let _ = local::reopen(local);
         transfer.copied(path_of(&directory.remote), local);

@@ -2,8 +2,8 @@
 
 use crate::tree::local_error;
 use crate::tree::mismatch::{Aspect, Mismatch};
-use crate::tree::xattrs::{Xattrs, is_acl, is_kept, is_unsupported, is_user};
-use quarry_common::acl::{ACCESS, DEFAULT};
+use crate::tree::preserve::{self, Options, Refused, Stage, Step, plan, set_ids};
+use crate::tree::xattrs::{Xattrs, is_acl, is_portable, is_unsupported};
 use quarry_common::error::Result;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -16,10 +16,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use xattr::FileExt;
-
-const SET_UID: u32 = 0o4000;
-const SET_GID: u32 = 0o2000;
-const OWNER_WRITES: u32 = 0o200;
 
 /// The coarsest resolution of timestamps, which FAT has, in nanoseconds.
 const RESOLUTION_MAX: u128 = 2_000_000_000;
@@ -39,9 +35,11 @@ pub struct Saved {
 
 /// Which of the saved extended attributes are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Selection {
+pub(crate) enum Selection {
     /// Those that the options of [`Saved`] select.
     Preserved,
+    /// The same, and the entry loses the others of those kinds.
+    Synced,
     /// All of them, because the caller has already selected.
     All,
 }
@@ -55,7 +53,7 @@ pub fn apply(path: &Path, saved: &Saved) -> Result<Vec<Mismatch>> {
     apply_with(path, saved, Selection::Preserved)
 }
 
-pub(super) fn apply_with(
+pub(crate) fn apply_with(
     path: &Path,
     saved: &Saved,
     selection: Selection,
@@ -87,52 +85,123 @@ pub(super) fn apply_to_file(
     set(Node::Open(file), saved, selection)
 }
 
-/// The order matters. `user.` attributes need write permission, which the owner, the ACL or the mode may take away. A
-/// change of owner clears set-ID bits and file capabilities. An ACL changes the mode.
+/// Takes the access that `saved` does not grant from an existing directory, before it gets new entries. Another
+/// user's directory stays as it is, which [`apply`] reports.
+///
+/// # Errors
+/// The directory cannot be examined, or the file system fails.
+#[doc(hidden)]
+pub fn restrict(path: &Path, saved: &Saved) -> Result<()> {
+    // The empty name adds a slash, which follows a symbolic link.
+    let taken = take_steps(
+        Node::Path(&path.join("")),
+        saved,
+        Selection::Preserved,
+        Stage::Updating,
+    );
+    taken
+        .map(drop)
+        .map_err(|error| local_error(path, "set the mode", error))
+}
+
+/// The options for a local copy in the group `gid`. Without `owners`, the caller's group stands for the source's.
+pub(crate) fn download_options(gid: u32, owners: bool) -> Options {
+    Options {
+        same_group: !owners && gid == rustix::process::getegid().as_raw(),
+        strips_directories: true,
+        ..Options::new(owners)
+    }
+}
+
 fn set(node: Node<'_>, saved: &Saved, selection: Selection) -> io::Result<Vec<Mismatch>> {
-    let attr = &saved.attr;
-    let mut mismatches = Vec::new();
-    let (mut user, mut acls, mut privileged) = (Vec::new(), Vec::new(), Vec::new());
-    for (name, value) in &saved.xattrs {
-        let (group, is_asked) = match name {
-            _ if is_user(name) => (&mut user, true),
-            _ if is_acl(name) => (&mut acls, saved.acls),
-            _ => (&mut privileged, is_kept(name, saved.owners)),
-        };
-        if is_asked || selection == Selection::All {
-            group.push((&name[..], &value[..]));
-        } else if is_kept(name, true) {
-            mismatches.push(Mismatch::left_out(name));
-        }
-    }
-
-    let before = node.metadata()?;
-    user.retain(|(name, value)| !node.has_xattr(name, value));
-    if !user.is_empty() && before.mode() & OWNER_WRITES == 0 && !before.is_symlink() {
-        refusal(node.set_mode(before.mode() | OWNER_WRITES))?;
-    }
-    write_xattrs(node, &user, &mut mismatches);
-    if saved.owners {
-        mismatches.extend(set_owner(node, attr, &before)?);
-    }
-    let mut mode_refusal = None;
-    if !before.is_symlink() {
-        mismatches.extend(remove_other_acls(node, saved));
-        write_xattrs(node, &acls, &mut mismatches);
-        let now = node.metadata()?;
-        let mode = permissions(attr, &now).mode();
-        if now.mode() & 0o7777 != mode {
-            mode_refusal = refusal(node.set_mode(mode))?;
-        }
-    }
-    write_xattrs(node, &privileged, &mut mismatches);
-    let time_refusal = refusal(node.set_times(attr))?;
-
+    let Taken {
+        mut mismatches,
+        mode,
+        mode_refusal,
+    } = take_steps(node, saved, selection, Stage::Complete)?;
+    let time_refusal = refusal(node.set_times(&saved.attr))?;
     let after = node.metadata()?;
-    mismatches.extend(compare_mode(attr, &after, mode_refusal));
+    let found = after.mode() & 0o7777;
+    if (found != u32::from(mode) || mode_refusal.is_some()) && found != u32::from(saved.attr.mode) {
+        mismatches.retain(|one| one.aspect != Aspect::Mode);
+        mismatches.push(Mismatch::mode(
+            found,
+            saved.attr.mode.into(),
+            cause(mode_refusal),
+        ));
+    }
     let mtime = (after.mtime(), after.mtime_nsec());
-    mismatches.extend(compare_time(attr.mtime, mtime, time_refusal));
+    mismatches.extend(compare_time(saved.attr.mtime, mtime, time_refusal));
     Ok(mismatches)
+}
+
+/// The result of [`take_steps`].
+struct Taken {
+    mismatches: Vec<Mismatch>,
+    /// The mode that the entry should have now.
+    mode: u16,
+    mode_refusal: Option<io::Error>,
+}
+
+/// Sets everything but the times, and plans again after each refusal.
+fn take_steps(
+    node: Node<'_>,
+    saved: &Saved,
+    selection: Selection,
+    stage: Stage,
+) -> io::Result<Taken> {
+    let (before, is_all) = (node.metadata()?, selection == Selection::All);
+    let mut wanted = preserve::Metadata::new(&saved.attr, saved.xattrs.clone());
+    wanted
+        .xattrs
+        .retain(|(name, _)| is_all || is_portable(name));
+    wanted.mtime = None;
+    let options = Options {
+        acls: saved.acls || is_all && saved.xattrs.iter().any(|(name, _)| is_acl(name)),
+        privileged: saved.owners || is_all,
+        prune: selection == Selection::Synced,
+        ..download_options(before.gid(), saved.owners)
+    };
+    let mut present = preserve::Metadata::local(&before, node.xattrs()?);
+    let (mut refused, mut mismatches) = (Refused::default(), Vec::new());
+    let (mut mode_refusal, mut owner_refusal) = (None, None);
+    let warnings = 'plans: loop {
+        let plan = plan(&wanted, &present, options, stage, &refused);
+        for step in &plan.steps {
+            let Some(error) = node.take(step)? else {
+                present.apply(step);
+                continue;
+            };
+            match step {
+                Step::Owner(..) => owner_refusal = Some(error),
+                Step::Mode(_) | Step::Time(_) => mode_refusal = Some(error),
+                Step::Xattr(name, value) => {
+                    mismatches.push(xattr_mismatch(name, value.is_some(), &error))
+                }
+            }
+            refused.add(step);
+            continue 'plans;
+        }
+        break plan.warnings;
+    };
+    mismatches.dedup();
+    let [found, owner] = [&present, &wanted].map(|one| (one.uid.0, one.gid.0));
+    mismatches.extend(owner_refusal.map(|error| Mismatch::owner(found, owner, error)));
+    if !options.acls
+        && present
+            .xattrs
+            .iter()
+            .any(|(name, _)| is_acl(name) && wanted.xattr(name).is_none())
+    {
+        let text = "has an ACL that the original does not have: inherited ACLs are removed only if owners are preserved";
+        mismatches.push(Mismatch::new(Aspect::Acl, text));
+    }
+    mismatches.extend(warnings);
+    Ok(Taken {
+        mismatches,
+        mode: present.mode,
+        mode_refusal,
+    })
 }
 
 /// Separates a refused or unsupported change, which is returned as a value, from a failure of the file system.
@@ -161,74 +230,18 @@ fn cause(refusal: Option<io::Error>) -> String {
     }
 }
 
-fn write_xattrs(node: Node<'_>, xattrs: &[(&[u8], &[u8])], mismatches: &mut Vec<Mismatch>) {
-    for (name, value) in xattrs {
-        let mismatch = match node.set_xattr(name, value) {
-            Ok(()) => continue,
-            Err(_) if node.has_xattr(name, value) => continue,
-            Err(error) if is_unsupported(&error) && is_acl(name) => Mismatch {
-                refused: false,
-                ..Mismatch::rejected(name, "the file system does not support ACLs")
-            },
-            Err(error) if is_unsupported(&error) => Mismatch::new(
-                Aspect::XattrSupport,
-                "the file system does not support extended attributes; skipping them",
-            ),
-            Err(error) => Mismatch::rejected(name, error),
-        };
-        if !mismatches.contains(&mismatch) {
-            mismatches.push(mismatch);
-        }
+fn xattr_mismatch(name: &[u8], is_wanted: bool, error: &io::Error) -> Mismatch {
+    match is_unsupported(error) {
+        true if is_acl(name) => Mismatch {
+            refused: false,
+            ..Mismatch::rejected(name, "the file system does not support ACLs")
+        },
+        true => Mismatch::new(
+            Aspect::XattrSupport,
+            "the file system does not support extended attributes; skipping them",
+        ),
+        false => Mismatch::unchanged(name, is_wanted, error),
     }
-}
-
-fn set_owner(node: Node<'_>, attr: &Attr, before: &Metadata) -> io::Result<Option<Mismatch>> {
-    let wanted = (attr.uid.0, attr.gid.0);
-    if (before.uid(), before.gid()) == wanted {
-        return Ok(None);
-    }
-    let refused = refusal(node.set_owner(Some(wanted.0), wanted.1))?;
-    if refused.is_some() && before.gid() != wanted.1 {
-        // An ordinary user can still choose one of their own groups.
-        refusal(node.set_owner(None, wanted.1))?;
-    }
-    let after = node.metadata()?;
-    let found = (after.uid(), after.gid());
-    Ok((found != wanted).then(|| Mismatch::owner(found, wanted, cause(refused))))
-}
-
-/// Handles ACLs that the original does not have. They usually come from the default ACL of the parent directory.
-fn remove_other_acls(node: Node<'_>, saved: &Saved) -> Option<Mismatch> {
-    let names: &[&[u8]] = match saved.attr.kind {
-        FileKind::Directory => &[ACCESS, DEFAULT],
-        _ => &[ACCESS],
-    };
-    let mut mismatch = None;
-    for name in names {
-        let is_saved = saved.xattrs.iter().any(|(saved, _)| saved == name);
-        if is_saved || !matches!(node.xattr(name), Ok(Some(_))) {
-            continue;
-        }
-        let text = "has an ACL that the original does not have";
-        if !saved.acls {
-            let text = format!("{text}: inherited ACLs are removed only if owners are preserved");
-            mismatch = Some(Mismatch::new(Aspect::Acl, text));
-        } else if let Err(error) = node.remove_xattr(name) {
-            mismatch = Some(Mismatch::refused(Aspect::Acl, format!("{text}: {error}")));
-        }
-    }
-    mismatch
-}
-
-fn compare_mode(attr: &Attr, copy: &Metadata, refusal: Option<io::Error>) -> Option<Mismatch> {
-    let (found, wanted) = (copy.mode() & 0o7777, u32::from(attr.mode));
-    if found == wanted || copy.is_symlink() {
-        return None;
-    }
-    Some(match found == permissions(attr, copy).mode() {
-        true => Mismatch::set_ids(found, wanted),
-        false => Mismatch::mode(found, wanted, cause(refusal)),
-    })
 }
 
 fn compare_time(
@@ -258,15 +271,10 @@ fn compare_time(
 /// Returns the mode for a local copy of `attr`. As with `cp`, set-user-ID is kept only if the copy has the original's
 /// owner, and set-group-ID only if it also has the original's group.
 pub fn permissions(attr: &Attr, copy: &Metadata) -> Permissions {
-    let mut mode = u32::from(attr.mode);
-    let same_owner = copy.uid() == attr.uid.0;
-    if !same_owner {
-        mode &= !SET_UID;
-    }
-    if !same_owner || copy.gid() != attr.gid.0 {
-        mode &= !SET_GID;
-    }
-    Permissions::from_mode(mode)
+    let wanted = preserve::Metadata::new(attr, Xattrs::new());
+    let present = preserve::Metadata::local(copy, Xattrs::new());
+    let ids = set_ids(&wanted, &present, download_options(copy.gid(), true));
+    Permissions::from_mode(((attr.mode & 0o1777) | ids).into())
 }
 
 /// The entry that is changed. A descriptor is preferred, because another process can replace a name.
@@ -278,6 +286,26 @@ enum Node<'a> {
 }
 
 impl Node<'_> {
+    /// Takes a step, and returns the error if the file system refuses it.
+    fn take(self, step: &Step) -> io::Result<Option<io::Error>> {
+        match step {
+            Step::Mode(mode) => refusal(self.set_mode((*mode).into())),
+            Step::Owner(uid, gid) => {
+                let (uid, gid) = (uid.map(|uid| uid.0), gid.map(|gid| gid.0));
+                let refused = refusal(self.set_owner(uid, gid))?;
+                // Some file systems ignore the change.
+                let now = self.metadata()?;
+                let is_set = uid.is_none_or(|uid| uid == now.uid())
+                    && gid.is_none_or(|gid| gid == now.gid());
+                Ok((!is_set).then(|| io::Error::other(cause(refused))))
+            }
+            Step::Xattr(name, Some(value)) => Ok(self.set_xattr(name, value).err()),
+            Step::Xattr(name, None) => Ok(self.remove_xattr(name).err()),
+            // Both times are set together afterwards.
+            Step::Time(_) => Ok(None),
+        }
+    }
+
     fn metadata(self) -> io::Result<Metadata> {
         match self {
             Node::Open(file) => file.metadata(),
@@ -293,10 +321,10 @@ impl Node<'_> {
         }
     }
 
-    fn set_owner(self, uid: Option<u32>, gid: u32) -> io::Result<()> {
+    fn set_owner(self, uid: Option<u32>, gid: Option<u32>) -> io::Result<()> {
         match self {
-            Node::Open(file) => std::os::unix::fs::fchown(file, uid, Some(gid)),
-            Node::Path(path) => std::os::unix::fs::lchown(path, uid, Some(gid)),
+            Node::Open(file) => std::os::unix::fs::fchown(file, uid, gid),
+            Node::Path(path) => std::os::unix::fs::lchown(path, uid, gid),
         }
     }
 
@@ -323,8 +351,25 @@ impl Node<'_> {
         }
     }
 
-    fn has_xattr(self, name: &[u8], value: &[u8]) -> bool {
-        matches!(self.xattr(name), Ok(Some(found)) if found == value)
+    fn xattrs(self) -> io::Result<Xattrs> {
+        let names = match self {
+            Node::Open(file) => file.list_xattr(),
+            Node::Path(path) => xattr::list(path),
+        };
+        let names = match names {
+            Ok(names) => names,
+            Err(error) => return refusal(Err(error)).map(|_| Xattrs::new()),
+        };
+        let read = names
+            .filter(|name| is_portable(name.as_bytes()))
+            .filter_map(|name| {
+                // The owner can still replace or remove a value that they cannot read.
+                let value = self
+                    .xattr(name.as_bytes())
+                    .unwrap_or_else(|_| Some(vec![0]))?;
+                Some((name.as_bytes().to_vec(), value))
+            });
+        Ok(read.collect())
     }
 
     fn set_xattr(self, name: &[u8], value: &[u8]) -> io::Result<()> {

@@ -19,7 +19,8 @@ pub use create::{
     create_node, create_symlink, is_link_unsupported, is_out_of_space, kind_of, link, local_name,
     make_directory, make_top, parent_of, rename_no_replace, reopen,
 };
-pub use metadata::{Saved, apply, permissions};
+pub use metadata::{Saved, apply, permissions, restrict};
+pub(crate) use metadata::{Selection, apply_with, download_options};
 pub use names::Names;
 pub use new_file::{Committed, NewFile, write_all};
 pub use origin::{origin, origin_of_file};

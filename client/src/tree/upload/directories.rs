@@ -1,22 +1,21 @@
 //! Lists the local directories of an upload, creates their counterparts, and sets their attributes when they are
 //! complete.
 
-use super::attributes::{self, mode_of, mtime_of};
+use super::attributes::{self, directory_mode};
 use super::{Context, Directory, name_of};
 use crate::context::attr_of;
 use crate::tree::local::{Mismatch, origin};
-use crate::tree::naming::{OWNER_ALL, reopen_directory, set_xattrs};
+use crate::tree::preserve::Change;
 use crate::tree::transfer::is_silence;
-use crate::tree::xattrs::{self, Xattrs, is_user};
+use crate::tree::xattrs::{self, Xattrs, is_portable};
 use crate::tree::{local_error, path_of};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ClusterId, Gid, InodeId, Uid};
+use quarry_common::ids::{ClusterId, InodeId};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::task;
-use quarry_common::wire::meta::{Attr, FileKind, Op, OpReply, SetAttr, SetTime};
-use std::fs::{File, Metadata};
+use quarry_common::wire::meta::{Attr, FileKind, Op, OpReply};
+use std::fs::Metadata;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// What a local path on a mount is in its cluster.
@@ -31,9 +30,10 @@ pub(super) struct Listed {
     pub failed: Vec<(PathBuf, Error)>,
 }
 
-/// Returns a directory's entries, its preserved extended attributes and the other ones.
-fn read_directory(path: &Path, owners: bool) -> io::Result<(Listed, Xattrs, Vec<Mismatch>)> {
-    let (xattrs, left_out) = xattrs::read_with_rest(&File::open(path)?, owners)?;
+/// Returns a directory's entries and its extended attributes.
+fn read_directory(path: &Path) -> io::Result<(Listed, Xattrs)> {
+    // The empty name adds a slash, which follows a symbolic link.
+    let xattrs = xattrs::read_at(&path.join(""), is_portable)?;
     let mut entries = std::fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_cached_key(|entry| entry.file_name());
     let mut listed = Listed::default();
@@ -51,39 +51,30 @@ fn read_directory(path: &Path, owners: bool) -> io::Result<(Listed, Xattrs, Vec<
             }
         }
     }
-    Ok((listed, xattrs, left_out))
+    Ok((listed, xattrs))
 }
 
 impl Context {
     /// Lists a local directory, and prepares its counterpart to be filled.
     pub(super) async fn enter(&self, directory: &mut Directory) -> Result<Listed> {
-        let (path, owners) = (directory.path.clone(), self.transfer.options.owners);
-        let (mut listed, xattrs, left_out) =
-            task::spawn_blocking(move || read_directory(&path, owners))
-                .await
-                .map_err(|error| Error::bug("a directory listing task failed").with_source(error))?
-                .map_err(|error| local_error(&directory.path, "list", error))?;
+        let path = directory.path.clone();
+        let (listed, xattrs) = task::spawn_blocking(move || read_directory(&path))
+            .await
+            .map_err(|error| Error::bug("a directory listing task failed").with_source(error))?
+            .map_err(|error| local_error(&directory.path, "list", error))?;
         self.transfer
             .copied(&directory.path, path_of(&directory.remote));
         if directory.attr.inode == InodeId::ROOT {
             return Ok(listed);
         }
-        let (user, late): (Xattrs, Xattrs) =
-            xattrs.into_iter().partition(|(name, _)| is_user(name));
-        (directory.xattrs, directory.mismatches) = (late, left_out);
-        let prepared = async {
-            reopen_directory(&self.client, &directory.attr).await?;
-            if owners && directory.is_new {
-                // Its entries would inherit them too.
-                self.client.remove_inherited_acls(&directory.attr).await?;
-                directory.attr.has_acl = false;
-            }
-            set_xattrs(&self.client, directory.attr.inode, user).await
-        };
-        match prepared.await {
-            Ok(rejected) => directory.mismatches.extend(rejected),
-            Err(error) => listed.failed.push((directory.path.clone(), error)),
-        }
+        let (wanted, options) = attributes::wanted(&directory.meta, xattrs, &self.transfer);
+        let mut change =
+            Change::read(&self.client, directory.attr.clone(), wanted, options).await?;
+        let settler = &self.transfer.settler;
+        settler
+            .open(&self.client, &mut change, directory.is_new)
+            .await?;
+        directory.change = Some(change);
         Ok(listed)
     }
 
@@ -96,7 +87,7 @@ impl Context {
         let mkdir = |(path, meta): &(PathBuf, Metadata)| Op::Mkdir {
             parent,
             name: name_of(path),
-            mode: (mode_of(meta) | OWNER_ALL).into(),
+            mode: directory_mode(path, meta, &self.transfer).into(),
         };
         let mut made: Vec<Result<(Attr, bool)>> = Vec::with_capacity(below.len());
         for some in below.chunks(LIST_OPS_MAX) {
@@ -151,37 +142,24 @@ impl Context {
         &self,
         directories: &[Directory],
     ) -> Vec<Result<Vec<Mismatch>>> {
-        let owners = self.transfer.options.owners;
-        let is_plain = |one: &Directory| one.xattrs.is_empty() && !(owners && one.attr.has_acl);
-        let set_attr = |Directory { attr, meta, .. }: &Directory| Op::SetAttr {
-            inode: attr.inode,
-            set: SetAttr {
-                mode: Some(mode_of(meta)),
-                uid: owners.then(|| Uid(meta.uid())),
-                gid: owners.then(|| Gid(meta.gid())),
-                mtime: Some(SetTime::To(mtime_of(meta))),
-                ..SetAttr::default()
-            },
-        };
-        let ops = directories.iter().filter(|one| is_plain(one)).map(set_attr);
-        let ops: Vec<Op> = ops.collect();
-        let mut batched = self.all_at_once(ops).await.unwrap_or_default().into_iter();
-        let mut finished: Vec<Result<Vec<Mismatch>>> = Vec::with_capacity(directories.len());
-        for directory in directories {
-            let Directory { attr, meta, .. } = directory;
-            let done = is_plain(directory).then(|| batched.next()).flatten();
-            let one = match (done, finished.last()) {
-                (Some(attr), _) => Ok(attributes::compare(&attr, meta)),
-                (None, Some(Err(error))) if is_silence(error.code) => Err(error.clone()),
-                (None, _) => {
-                    let xattrs = directory.xattrs.clone();
-                    let applied =
-                        attributes::apply(&self.client, attr.clone(), meta, xattrs, owners);
-                    applied.await.map(|(_, mismatches)| mismatches)
-                }
+        let changes = directories
+            .iter()
+            .filter_map(|one| one.change.clone())
+            .collect();
+        let settled = self
+            .transfer
+            .settler
+            .settle_all(&self.client, changes)
+            .await;
+        let mut settled = settled.into_iter();
+        let finish = |directory: &Directory| {
+            let Some(settled) = directory.change.as_ref().and_then(|_| settled.next()) else {
+                return Ok(Vec::new());
             };
-            finished.push(one);
-        }
-        finished
+            let mut mismatches = settled?.mismatches;
+            mismatches.extend(attributes::clamped_time(&directory.meta));
+            Ok(mismatches)
+        };
+        directories.iter().map(finish).collect()
     }
 }

@@ -1,15 +1,16 @@
 //! Uploads one entry that is not a directory.
 
-use super::attributes::{self, initial_mode, mtime_of};
+use super::attributes::{self, mtime_of};
 use crate::client::Client;
 use crate::client::files::publish::{PublishOptions, is_upload_retryable};
 use crate::context::commit::RETRIES_MAX;
 use crate::file::source::BoxedSource;
 use crate::tree::hard_links::{HardLinks, Turn};
 use crate::tree::local::{LocalFile, Mismatch, Opened};
+use crate::tree::preserve::Change;
 use crate::tree::resume::{REPEATED_LEN_MAX, ResumableUpload, SourceId};
 use crate::tree::throttle::Throttled;
-use crate::tree::xattrs::{self, is_acl, is_user};
+use crate::tree::xattrs::{self, is_portable};
 use crate::tree::{Copied, Transfer, local_error, path_of};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
@@ -121,16 +122,14 @@ impl Uploader<'_> {
                 meta,
                 xattrs,
                 left_out,
-            } = LocalFile::open_on(queue, &entry.path, options.owners, progress).await?;
-            let (mut first, late): (Vec<_>, Vec<_>) =
-                xattrs.into_iter().partition(|(name, _)| is_user(name));
-            // Without its ACL, the mode would give the owning group the rights of the mask.
-            first.extend(late.iter().filter(|(name, _)| is_acl(name)).cloned());
+            } = LocalFile::open_on(queue, &entry.path, true, progress).await?;
+            let (wanted, preserved) = attributes::wanted(&meta, xattrs, transfer);
+            let (mode, xattrs) = transfer.settler.initial(entry.parent, &wanted, preserved);
             let publish = PublishOptions {
-                mode: initial_mode(&meta).into(),
+                mode: mode.into(),
                 mtime: Some(mtime_of(&meta)),
                 replace: options.replace,
-                xattrs: first,
+                xattrs,
                 progress: None,
             };
             let published = if meta.len() > REPEATED_LEN_MAX {
@@ -145,10 +144,11 @@ impl Uploader<'_> {
             match published {
                 Ok(attr) => {
                     let finished = file.finish();
-                    let applied = attributes::apply(client, attr, &meta, late, options.owners);
-                    let (attr, mut mismatches) = applied.await?;
+                    let change =
+                        Change::created(client, (attr, publish.xattrs), wanted, preserved).await?;
+                    let (attr, key, mut mismatches) = self.settle(change, &meta).await?;
                     mismatches.extend(left_out);
-                    return finished.map(|()| (attr, key_of(&meta), mismatches));
+                    return finished.map(|()| (attr, key, mismatches));
                 }
                 Err(error) if is_upload_retryable(&error) && retries < RETRIES_MAX => {
                     tracing::info!(path = %entry.path.display(), %error, "retrying the upload");
@@ -189,9 +189,14 @@ impl Uploader<'_> {
     /// Creates a symbolic link or special file. Returns `None` for a device that the user may not create.
     async fn node(&self, entry: &Entry) -> Result<Option<Made>> {
         let Entry { path, meta, .. } = entry;
-        let (kind, owners) = (meta.file_type(), self.transfer.options.owners);
+        let kind = meta.file_type();
         let unreadable = |error| local_error(path, "read", error);
-        let (xattrs, left_out) = xattrs::read_of_node(path, owners).map_err(unreadable)?;
+        let xattrs = xattrs::read_at(path, is_portable).map_err(unreadable)?;
+        let (wanted, options) = attributes::wanted(meta, xattrs, self.transfer);
+        let (mode, _) = self
+            .transfer
+            .settler
+            .initial(entry.parent, &wanted, options);
         let (parent, name) = (entry.parent, entry.name.clone());
         let op = if kind.is_symlink() {
             let target = std::fs::read_link(path).map_err(unreadable)?;
@@ -205,7 +210,7 @@ impl Uploader<'_> {
             Op::MakeNode {
                 parent,
                 name,
-                mode: initial_mode(meta).into(),
+                mode: mode.into(),
                 kind: match kind {
                     _ if kind.is_fifo() => NodeKind::Fifo,
                     _ if kind.is_socket() => NodeKind::Socket,
@@ -220,9 +225,13 @@ impl Uploader<'_> {
             Err(error) if is_device && error.code == Code::NotPermitted => return Ok(None),
             made => made?,
         };
-        let applied = attributes::apply(self.client, attr, meta, xattrs, owners);
-        let (attr, mut mismatches) = applied.await?;
-        mismatches.extend(left_out);
-        Ok(Some((attr, key_of(meta), mismatches)))
+        let change = Change::created(self.client, (attr, Vec::new()), wanted, options).await?;
+        self.settle(change, meta).await.map(Some)
+    }
+
+    async fn settle(&self, change: Change, meta: &Metadata) -> Result<Made> {
+        let mut settled = self.transfer.settler.settle(self.client, change).await?;
+        settled.mismatches.extend(attributes::clamped_time(meta));
+        Ok((settled.attr, key_of(meta), settled.mismatches))
     }
 }

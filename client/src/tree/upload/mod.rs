@@ -5,20 +5,19 @@ mod directories;
 mod entry;
 mod schedule;
 
+pub(crate) use attributes::upload_options;
 pub(super) use entry::FileKey;
 
 use super::hard_links::HardLinks;
-use super::local::Mismatch;
-use super::naming::OWNER_ALL;
+use super::preserve::Change;
 use super::throttle::Throttled;
-use super::xattrs::Xattrs;
 use super::{Copied, Transfer, TreeReport, into_itself, local_error, path_of};
 use crate::client::Client;
 use crate::client::files::publish::PublishOptions;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::file::source::Source;
-use attributes::mode_of;
+use attributes::directory_mode;
 use entry::{Entry, Stored, Uploader};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -217,7 +216,8 @@ fn put_tree_boxed<'a>(
             transfer.handle(&mut report, entry.path, Ok(copied));
             return Ok(report);
         }
-        let (attr, is_new) = make_top(client, local, &meta, remote).await?;
+        let mode = directory_mode(local, &meta, transfer);
+        let (attr, is_new) = make_top(client, local, mode, remote).await?;
         let counting = {
             let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
             task::spawn_blocking(move || count(&local, &progress))
@@ -234,8 +234,7 @@ fn put_tree_boxed<'a>(
             remote: remote.to_vec(),
             attr,
             is_new,
-            xattrs: Xattrs::new(),
-            mismatches: Vec::new(),
+            change: None,
         };
         let (mut report, given_up) = schedule::run(context, top).await;
         transfer.end(&mut report, local, given_up);
@@ -247,12 +246,7 @@ fn put_tree_boxed<'a>(
 }
 
 /// Creates or finds the directory at `remote`, and returns whether it is new.
-async fn make_top(
-    client: &Client,
-    local: &Path,
-    meta: &Metadata,
-    remote: &[u8],
-) -> Result<(Attr, bool)> {
+async fn make_top(client: &Client, local: &Path, mode: u16, remote: &[u8]) -> Result<(Attr, bool)> {
     // Looked up first, because the root and a path that ends in '.' cannot be created.
     let there = match client.stat(remote).await {
         Err(error) if error.code == Code::NotFound => None,
@@ -269,7 +263,7 @@ async fn make_top(
     }
     let (top, is_new) = match there {
         Some(there) => (there, false),
-        None => match client.mkdir(remote, mode_of(meta) | OWNER_ALL).await {
+        None => match client.mkdir(remote, mode).await {
             Err(error) if error.code == Code::Exists => (client.stat(remote).await?, false),
             made => (made?, true),
         },
@@ -310,9 +304,8 @@ struct Directory {
     remote: Vec<u8>,
     attr: Attr,
     is_new: bool,
-    /// The extended attributes that are set last.
-    xattrs: Xattrs,
-    mismatches: Vec<Mismatch>,
+    /// The metadata that it gets last. The root of the cluster keeps its own.
+    change: Option<Change>,
 }
 
 fn name_of(path: &Path) -> Vec<u8> {

@@ -7,7 +7,6 @@ use super::{Context, Directory, name_of};
 use crate::client::namespace::{child_path, shown};
 use crate::file::progress::Progress;
 use crate::tree::transfer::is_silence;
-use crate::tree::xattrs::Xattrs;
 use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, path_of};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::InodeId;
@@ -200,8 +199,7 @@ impl Upload {
                         meta,
                         attr,
                         is_new,
-                        xattrs: Xattrs::new(),
-                        mismatches: Vec::new(),
+                        change: None,
                     });
                 }
                 Err(error) => self.fail(path, error),
@@ -226,8 +224,7 @@ impl Upload {
             }
             let finished = context.finish_directories(some).await;
             for (directory, finished) in some.iter().zip(finished) {
-                let reported = finished.and_then(|mut mismatches| {
-                    mismatches.extend(directory.mismatches.iter().cloned());
+                let reported = finished.and_then(|mismatches| {
                     let path = path_of(&directory.remote);
                     context.transfer.report_mismatches(path, mismatches)
                 });

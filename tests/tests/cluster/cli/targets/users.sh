@@ -43,3 +43,13 @@ same "$(quarry cat $home/mine/file)" data
 # A file in a directory that cannot be written stays as it is.
 exits 1 'must be writable' "${as[@]}" get $home/foreign/file got/dir/file
 same "$(cat got/dir/file)" one
+
+# A plain copy in another group, or without its ACL, gets no further readers.
+(umask 027 && "${as[@]}" mkdir $home/team && "${as[@]}" touch $home/team/file)
+quiet "${as[@]}" cp -r $home/team $home/same
+quarry chgrp -R 4243 $home/team
+exits 0 'has mode 0600 instead of 0640' "${as[@]}" cp -r $home/team $home/other
+quarry chmod 600 $home/same/file; quarry acl set user:77:r $home/same/file
+exits 0 'its ACL was not copied' "${as[@]}" cp $home/same/file $home/unlisted
+same "$(quarry stat -c %a $home/{same,other,other/file,unlisted} | xargs)" '750 700 600 600'
+exits 0 'keeps its permissions' "${as[@]}" cp $home/unlisted $home/mine/file

@@ -1,0 +1,128 @@
+//! Handles the metadata of the directories that stay in place during a restore.
+
+use super::Staying;
+use crate::client::Client;
+use crate::snapshots::side::each;
+use crate::tree::preserve::{Change, Metadata, Options};
+use crate::tree::xattrs::is_s3_setting;
+use crate::tree::{Transfer, path_of};
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::{Attr, FileKind};
+use std::collections::{HashMap, HashSet};
+
+/// Returns the directories of a live tree that have settings of S3, and their ancestors up to `top`.
+pub(super) async fn buckets(client: &Client, top: &Attr) -> Result<HashSet<InodeId>> {
+    let (mut found, mut parents, mut level) = (HashSet::new(), HashMap::new(), vec![top.clone()]);
+    while !level.is_empty() {
+        let examined = each(std::mem::take(&mut level), |dir| {
+            examine(client.clone(), dir)
+        });
+        for (dir, is_bucket, below) in examined.await? {
+            parents.extend(below.iter().map(|child| (child.inode, dir)));
+            level.extend(below);
+            let mut next = is_bucket.then_some(dir);
+            while let Some(dir) = next.filter(|dir| found.insert(*dir)) {
+                next = parents.get(&dir).copied();
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns a directory, whether it has settings of S3, and its subdirectories.
+async fn examine(client: Client, dir: Attr) -> Result<(InodeId, bool, Vec<Attr>)> {
+    let (mut is_bucket, mut below) = (false, Vec::new());
+    let read = async {
+        if dir.has_xattrs {
+            is_bucket = client
+                .list_xattr_inode(dir.inode)
+                .await?
+                .iter()
+                .any(|name| is_s3_setting(name));
+        }
+        let mut entries = client.list(dir.inode, true);
+        // Each subdirectory adds a link.
+        while dir.links != 2
+            && let Some(entry) = entries.next().await?
+        {
+            below.extend(entry.attr.filter(|attr| attr.kind == FileKind::Directory));
+        }
+        Result::<()>::Ok(())
+    };
+    match read.await {
+        Err(error)
+            if !matches!(
+                error.code,
+                Code::AccessDenied | Code::NotFound | Code::Stale
+            ) =>
+        {
+            Err(error)
+        }
+        _ => Ok((dir.inode, is_bucket, below)),
+    }
+}
+
+async fn change(live: &Client, dir: InodeId, wanted: Metadata) -> Result<Change> {
+    let options = Options {
+        prune: true,
+        ..Options::new(true)
+    };
+    Change::read(live, live.stat_inode(dir).await?, wanted, options).await
+}
+
+/// Directories that have lost access, with their former metadata.
+#[derive(Default)]
+pub(super) struct Narrowed(Vec<(InodeId, Metadata)>);
+
+impl Narrowed {
+    /// Gives the directories their metadata back, after a restore that has changed none of their entries.
+    pub(super) async fn undo(self, live: &Client, transfer: &Transfer) -> Result<()> {
+        for (dir, former) in self.0 {
+            transfer
+                .settler
+                .settle(live, change(live, dir, former).await?)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+impl Staying {
+    async fn change(&self, snapshot: &Client) -> Result<Change> {
+        // The copy has warned about the settings of S3.
+        let xattrs = snapshot
+            .xattrs_inode(&self.was, |name| !is_s3_setting(name))
+            .await?;
+        change(&snapshot.live(), self.dir, Metadata::new(&self.was, xattrs)).await
+    }
+
+    /// Takes the access that the directory did not grant, before its old entries return.
+    pub(super) async fn narrow(
+        &self,
+        snapshot: &Client,
+        narrowed: &mut Narrowed,
+        transfer: &Transfer,
+    ) -> Result<()> {
+        let mut change = self.change(snapshot).await?;
+        narrowed.0.push((
+            self.dir,
+            Metadata {
+                mtime: None,
+                ..change.present.clone()
+            },
+        ));
+        transfer
+            .settler
+            .open(&snapshot.live(), &mut change, false)
+            .await
+    }
+
+    /// Gives the directory the owner, mode, extended attributes and time that it had.
+    pub(super) async fn finish(&self, snapshot: &Client, transfer: &Transfer) -> Result<()> {
+        let change = self.change(snapshot).await?;
+        let settled = transfer.settler.settle(&snapshot.live(), change).await?;
+        transfer.warn(path_of(&self.path), settled.mismatches);
+        settled.denied.map_or(Ok(()), Err)
+    }
+}
