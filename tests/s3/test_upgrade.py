@@ -1,4 +1,4 @@
-"""A cluster that began with release 0.2.0."""
+"""Clusters that began with earlier releases."""
 
 import subprocess
 import sys
@@ -45,3 +45,31 @@ def test_an_upgraded_cluster_keeps_its_default(tmp_path: Path, monkeypatch: pyte
         check(Bucket(owner, "after"))
         before.put("public", ACL="public-read")
         wait_until("the object to be public", lambda: readable(new.anonymous(), before) == {"public"})
+
+
+def test_links_from_before_an_upgrade_publish_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    dev, file = ("--dir", tmp_path / "cluster"), tmp_path / "cluster/client.toml"
+    monkeypatch.setenv("QUARRY_CLUSTER", str(file))
+    run(RELEASE.with_name("0.3.0") / "quarry", "dev", *dev, "--no-dashboard", "--detach")
+    with ExitStack() as ending:
+        ending.callback(quarry, "dev", "stop", *dev)
+        quarry("mkdir", "-m", "1777", ROOT)
+        ending.callback((gateway := Gateway(file)).kill)
+        bucket = Bucket(gateway.client(Key.of_new_user("anna")), "site")
+        bucket.create_bucket()
+        for name in ("linked", "moved", "public/put"):
+            bucket.put(name, ACL="private")
+        bucket.copy_object(Key="public/copied", CopySource="site/moved", ACL="private")
+        bucket.publish("s3:GetObject", keys="public/*")
+        assert readable(gateway.anonymous(), bucket) == {"public/put", "public/copied"}
+        quarry("chmod", "777", bucket.path(), bucket.path("public"))
+        quarry("user", "add", "bert", "--out", tmp_path / "bert.toml")
+        for command, name in (("ln", "linked"), ("mv", "moved")):
+            quarry("--cluster", tmp_path / "bert.toml", command, bucket.path(name), bucket.path("public"))
+
+        quarry("dev", "stop", *dev)
+        quarry("dev", *dev, "--no-dashboard", "--detach")
+        assert readable(gateway.anonymous(), bucket) == {"public/put", "public/copied"}
+        quarry("upgrade", "finalize")
+        assert readable(gateway.anonymous(), bucket) == {"public/put", "public/copied"}
+        assert b"protected-hardlinks on" in subprocess.run(["quarry", "doctor"], capture_output=True).stdout

@@ -10,13 +10,14 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `listener` | Connections, TLS, and the bounds on bodies and time |
-//! | `request` | The steps from HTTP to an operation: CORS, forms, and headers that s3s would refuse |
+//! | `request` | The steps from HTTP to an operation: CORS, forms, health probes, XML bodies, and headers that s3s would refuse |
 //! | `auth` | Access keys and signatures |
 //! | `access` | The limits of keys, canned ACLs and bucket policies |
 //! | `dispatch` | The table of operations |
 //! | `buckets`, `settings`, `listing`, `multipart`, `object` | The operations |
 
 mod access;
+mod announcement;
 mod auth;
 mod buckets;
 mod config;
@@ -40,3 +41,5 @@ mod xml;
 
 pub use config::{CertificateFiles, Config, Limits, LocalKey};
 pub use server::Server;
+#[doc(hidden)]
+pub use settings::Summary;

@@ -8,7 +8,7 @@ use crate::listener::{self, tls};
 use crate::memory::Memory;
 use crate::request::Pipeline;
 use crate::settings::SettingsCache;
-use crate::{lifecycle, multipart};
+use crate::{announcement, lifecycle, multipart};
 use quarry_client::Client;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::FileKind;
@@ -86,6 +86,8 @@ impl Server {
             "s3 lifecycle",
             Box::pin(lifecycle::run(Arc::clone(&gateway))),
         );
+        let announcing = announcement::run(Arc::clone(&gateway), local_address);
+        stop.spawn_cancellable("s3 announcement", Box::pin(announcing));
         let pipeline = Arc::new(Pipeline::new(&gateway));
         let accepting = listener::accept(Arc::clone(&gateway), pipeline, socket, tls);
         stop.spawn_cancellable("s3 listener", accepting);

@@ -91,15 +91,18 @@ impl CannedAcl {
         }
     }
 
-    /// The ACL of an object or a bucket. Taking away a file's read permission for others also makes it private.
+    /// The ACL of an object or a bucket.
     pub async fn of(context: &Context, attr: &Attr) -> S3Result<CannedAcl> {
-        if attr.kind == FileKind::File && attr.mode & OTHERS_READ == 0 {
-            return Ok(Self::Private);
-        }
         let mark = settings::read(context, attr, Kind::Acl).await?;
-        Ok(mark
-            .and_then(|mark| Self::from_mark(&mark))
-            .unwrap_or_default())
+        Ok(Self::in_effect(attr, &mark.unwrap_or_default()))
+    }
+
+    /// The ACL of an inode with this mark. Taking away a file's read permission for others also makes it private.
+    pub fn in_effect(attr: &Attr, mark: &[u8]) -> CannedAcl {
+        match attr.kind == FileKind::File && attr.mode & OTHERS_READ == 0 {
+            true => Self::Private,
+            false => Self::from_mark(mark).unwrap_or_default(),
+        }
     }
 
     pub fn lets_read(self, is_signed: bool) -> bool {

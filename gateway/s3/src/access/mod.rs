@@ -5,10 +5,11 @@
 
 mod acl;
 mod admission;
+pub(crate) mod movers;
 mod policy;
 
 pub(crate) use acl::{CannedAcl, get_bucket_acl, get_object_acl, put_bucket_acl, put_object_acl};
-pub(crate) use admission::{Admission, AsGuest, BucketName};
+pub(crate) use admission::{Admission, AsGuest, BucketName, Pass};
 pub(crate) use policy::{Policy, matches};
 
 use crate::settings::Settings;

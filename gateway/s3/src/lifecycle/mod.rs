@@ -6,15 +6,18 @@ mod rules;
 
 pub(crate) use rules::Rule;
 
+use crate::access::movers::KeyPath;
 use crate::context::Context;
 use crate::error::from_cluster;
 use crate::gateway::Gateway;
 use crate::settings::{self, Kind};
 use crate::{buckets, key, multipart, object, xml};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use quarry_common::Code;
+use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::key_listing::KeyQuery;
+use quarry_common::wire::meta::object::ObjectPath;
 use quarry_common::wire::meta::{Attr, Expected, FileKind, FileVersion};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
@@ -69,6 +72,7 @@ async fn sweep(context: Context, bucket: &str, attr: Attr) -> S3Result<()> {
         .min(Nanos::now());
     let sweep = Sweep {
         context,
+        root: attr.parent,
         bucket,
         stored,
         now,
@@ -90,15 +94,89 @@ async fn sweep(context: Context, bucket: &str, attr: Attr) -> S3Result<()> {
 /// One pass over a bucket.
 struct Sweep<'a> {
     context: Context,
+    /// The directory of the buckets.
+    root: InodeId,
     bucket: &'a str,
     /// The configuration with which the pass began.
     stored: Vec<u8>,
     now: Nanos,
 }
 
+/// The result of applying a rule to one key.
+enum Outcome {
+    Kept,
+    Expired,
+    /// It may be due, but cannot be deleted for this reason.
+    Skipped(String),
+}
+
+/// The results of one rule in one pass.
+#[derive(Default)]
+struct Tally {
+    expired: u64,
+    skipped: u64,
+    /// The first skipped key, and the reason.
+    example: Option<(String, String)>,
+}
+
+impl Tally {
+    fn add(&mut self, key: &[u8], outcome: Outcome) {
+        match outcome {
+            Outcome::Kept => {}
+            Outcome::Expired => self.expired += 1,
+            Outcome::Skipped(reason) => {
+                self.skipped += 1;
+                let key = String::from_utf8_lossy(key);
+                self.example.get_or_insert_with(|| (key.into(), reason));
+            }
+        }
+    }
+}
+
+/// Since when a file has had its contents. Setting its time to the present also renews it, and setting it back does not
+/// age it.
+fn written_at(attr: &Attr) -> Nanos {
+    let latest = attr.data_version.time().max(attr.mtime);
+    latest.min(attr.ctime).max(attr.btime)
+}
+
 impl Sweep<'_> {
     async fn expire_objects(&self, rule: &Rule) -> S3Result<()> {
-        let (prefix, mut expired) = (rule.prefix().as_bytes(), 0);
+        let mut tally = Tally::default();
+        let scanned = self.scan(rule, &mut tally).await;
+        let (
+            bucket,
+            prefix,
+            Tally {
+                expired,
+                skipped,
+                example,
+            },
+        ) = (self.bucket, rule.prefix(), tally);
+        if expired > 0 {
+            tracing::info!(
+                bucket,
+                prefix,
+                expired,
+                "a lifecycle rule has deleted objects"
+            );
+        }
+        if let Some((first, reason)) = example {
+            self.context.gateway.metrics.lifecycle_skipped.add(skipped);
+            tracing::warn!(
+                bucket,
+                prefix,
+                skipped,
+                first,
+                reason,
+                "a lifecycle rule has skipped objects"
+            );
+        }
+        scanned
+    }
+
+    async fn scan(&self, rule: &Rule, tally: &mut Tally) -> S3Result<()> {
+        let prefix = rule.prefix().as_bytes();
         let mut next = Some(prefix.to_vec());
         while let Some(from) = next.filter(|from| from.starts_with(prefix) || **from < *prefix) {
             let query = KeyQuery {
@@ -107,22 +185,30 @@ impl Sweep<'_> {
                 limit: PAGE_LEN,
                 ..buckets::query(&self.context, self.bucket, "")
             };
-            let page = self
-                .context
-                .client
-                .list_keys(query)
-                .await
-                .map_err(from_cluster)?;
-            let mut due = Vec::new();
-            for entry in page
-                .entries
-                .iter()
-                .filter(|entry| entry.attr.kind == FileKind::File)
-            {
-                let key = str::from_utf8(&entry.key)
-                    .ok()
-                    .filter(|key| rule.is_due(key, &entry.attr, self.now));
-                due.extend(key.map(|key| self.expire(rule, key)));
+            let page = match self.context.client.list_keys(query).await {
+                Err(error) if error.code == Code::AccessDenied => {
+                    tally.add(prefix, Outcome::Skipped(error.text));
+                    break;
+                }
+                page => page.map_err(from_cluster)?,
+            };
+            let (mut due, mut expiring) = (Vec::new(), Vec::new());
+            for entry in &page.entries {
+                // The parts of uploads have no valid keys.
+                let key = str::from_utf8(&entry.key).unwrap_or_default();
+                let Ok(path) = key::path(self.context.root(), self.bucket, key) else {
+                    continue;
+                };
+                let attr = &entry.attr;
+                if entry.is_denied && entry.key.starts_with(prefix) {
+                    let reason = "the bucket's owner may not list this directory";
+                    tally.add(&entry.key, Outcome::Skipped(reason.to_owned()));
+                } else if attr.kind == FileKind::File
+                    && rule.is_due(key, attr.size, written_at(attr), self.now)
+                {
+                    due.push(key);
+                    expiring.push(self.expire(rule, key, path));
+                }
             }
             // The owner may have withdrawn the rule, or replaced the bucket.
             if !due.is_empty()
@@ -133,60 +219,53 @@ impl Sweep<'_> {
             {
                 break;
             }
-            expired += try_join_all(due)
-                .await?
-                .into_iter()
-                .filter(|is_deleted| *is_deleted)
-                .count();
+            for (key, result) in due.into_iter().zip(join_all(expiring).await) {
+                let outcome = result.or_else(|error| match error.code {
+                    Code::Changed | Code::Stale => Ok(Outcome::Kept),
+                    Code::AccessDenied | Code::NotPermitted | Code::Busy => {
+                        Ok(Outcome::Skipped(error.text))
+                    }
+                    _ => Err(from_cluster(error)),
+                });
+                tally.add(key.as_bytes(), outcome?);
+            }
             next = page.next;
-        }
-        if expired > 0 {
-            tracing::info!(
-                bucket = self.bucket,
-                prefix = rule.prefix(),
-                expired,
-                "a lifecycle rule has deleted objects"
-            );
         }
         Ok(())
     }
 
-    /// Deletes an object if it is still due and has the rule's tags. Returns whether it did.
-    async fn expire(&self, rule: &Rule, key: &str) -> S3Result<bool> {
+    /// Deletes an object if it has had this key and its contents for long enough, and has the rule's tags.
+    async fn expire(
+        &self,
+        rule: &Rule,
+        key: &str,
+        path: ObjectPath,
+    ) -> quarry_common::Result<Outcome> {
         let context = &self.context;
-        // The parts of uploads have no valid keys.
-        let Ok(path) = key::path(context.root(), self.bucket, key) else {
-            return Ok(false);
+        let Some(found) = context.client.find_object(&path).await?.found else {
+            return Ok(Outcome::Kept);
         };
-        let deleting = async {
-            let found = context
-                .client
-                .find_object(&path)
-                .await?
-                .found
-                .map(object::Object::from);
-            let Some(found) = found.filter(|found| {
-                rule.is_due(key, &found.attr, self.now) && rule.matches_tags(&found.metadata.tags)
-            }) else {
-                return Ok(false);
-            };
-            let unchanged = Some(Expected::Unchanged(FileVersion::of(&found.attr)));
-            context
-                .client
-                .delete_object_with_umask(path.clone(), unchanged, context.umask())
-                .await
-                .map(|()| true)
-        };
-        match deleting.await {
-            Err(error)
-                if matches!(
-                    error.code,
-                    Code::Changed | Code::AccessDenied | Code::NotPermitted | Code::Busy
-                ) =>
-            {
-                Ok(false)
-            }
-            deleted => deleted.map_err(from_cluster),
+        let (is_readable, found) = (found.is_readable, object::Object::from(found));
+        if !rule.matches_tags(&found.metadata.tags) {
+            return Ok(match is_readable {
+                true => Outcome::Kept,
+                false => Outcome::Skipped("the bucket's owner may not read its tags".to_owned()),
+            });
         }
+        let (attr, entries) = (found.attr, KeyPath::load(context, self.root, &path).await?);
+        let since = written_at(&attr).max(entries.since());
+        if !entries.leads_to(attr.inode) || !rule.is_due(key, attr.size, since, self.now) {
+            return Ok(Outcome::Kept);
+        }
+        if !entries.movers_may_change(context).await? {
+            let reason = "its directory was moved there by a user who may not delete it";
+            return Ok(Outcome::Skipped(reason.to_owned()));
+        }
+        let unchanged = Some(Expected::Unchanged(FileVersion::of(&attr)));
+        let client = &context.client;
+        client
+            .delete_object_with_umask(path, unchanged, context.umask())
+            .await?;
+        Ok(Outcome::Expired)
     }
 }

@@ -5,7 +5,7 @@ use super::conditions::{Conditions, Verdict, precondition_failed};
 use super::digest::{Digest, last_modified, version_etag};
 use super::hashing::Hashing;
 use super::metadata::Metadata;
-use crate::access::{Action, CannedAcl, not_public};
+use crate::access::{Action, CannedAcl, movers, not_public};
 use crate::context::Context;
 use crate::error::{from_cluster, in_bucket, no_such_key, not_implemented};
 use crate::key;
@@ -101,15 +101,21 @@ pub(crate) async fn open(
         error
     })?;
     let path = key::path(context.root(), bucket, key)?;
-    match look_up(&context.client, &path).await?.found {
-        Some(found) if found.is_readable => Ok(found.into()),
-        Some(_) => Err(s3_error!(
-            AccessDenied,
-            "the user '{}' may not read the object",
-            context.user.name
-        )),
-        None => Err(no_such_key()),
+    for _ in 0..ATTEMPTS_MAX {
+        let lookup = look_up(&context.client, &path).await?;
+        let found = lookup.found.ok_or_else(no_such_key)?;
+        if !found.is_readable {
+            return Err(s3_error!(
+                AccessDenied,
+                "the user '{}' may not read the object",
+                context.user.name
+            ));
+        }
+        if Box::pin(movers::check_read(context, &path, lookup.dir, &found.attr)).await? {
+            return Ok(found.into());
+        }
     }
+    Err(modified())
 }
 
 /// Finds an object whose contents the request may read. For a guest, that can depend on the object's ACL.

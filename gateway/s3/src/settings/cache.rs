@@ -4,6 +4,7 @@ use super::Kind;
 use crate::access::{CannedAcl, Policy};
 use crate::gateway::Gateway;
 use crate::{error, key, xml};
+use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{FileKind, User};
 use quarry_common::{Code, Error};
@@ -22,6 +23,8 @@ const BUCKETS_MAX: usize = 1_024;
 #[derive(Default)]
 pub(crate) struct Settings {
     pub name: String,
+    /// The directory of the buckets.
+    pub root: InodeId,
     /// Without the rights of an admin. `None` if the gateway cannot act as the owner.
     pub owner: Option<User>,
     pub acl: CannedAcl,
@@ -109,6 +112,7 @@ impl Settings {
         });
         Ok(Settings {
             name: bucket.to_owned(),
+            root: attr.parent,
             owner: Some(owner),
             acl: acl
                 .and_then(|mark| CannedAcl::from_mark(mark))

@@ -3,17 +3,19 @@
 mod absent;
 mod cache;
 mod operations;
+mod summary;
 
 pub(crate) use absent::*;
 pub(crate) use cache::{Settings, SettingsCache};
 pub(crate) use operations::*;
+pub use summary::Summary;
 
 use crate::context::Context;
 use crate::error::{from_cluster, not_finalized};
 use crate::{buckets, object};
 use quarry_common::Code;
 use quarry_common::limits::XATTR_LEN_MAX;
-use quarry_common::wire::meta::object::ACL_XATTR;
+use quarry_common::wire::meta::object::{ACL_XATTR, POLICY_XATTR};
 use quarry_common::wire::meta::{Attr, Op};
 use s3s::{S3Response, S3Result, s3_error};
 
@@ -31,7 +33,7 @@ impl Kind {
     fn xattr(self) -> &'static [u8] {
         match self {
             Kind::Acl => ACL_XATTR,
-            Kind::Policy => b"user.s3.owner.policy",
+            Kind::Policy => POLICY_XATTR,
             Kind::Cors => b"user.s3.owner.cors",
             Kind::Lifecycle => b"user.s3.owner.lifecycle",
             Kind::Tags => b"user.s3.owner.tags",

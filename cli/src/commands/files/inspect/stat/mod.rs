@@ -14,6 +14,7 @@ use crate::parse::path::{RemotePath, escaped};
 use anyhow::Result;
 use format::{Format, Subject};
 use quarry_common::wire::meta::{Attr, FileKind, FileVersion};
+use quarry_s3::Summary;
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::io::Write as _;
@@ -91,12 +92,25 @@ impl Stat {
                         out.write_all(&text)?;
                         return Ok(out.flush()?);
                     }
+                    let s3 = Box::pin(Summary::of(&client, path.bytes(), &attr)).await?;
+                    let settings = [
+                        ("s3_public", "Public", s3.public),
+                        ("s3_expiry", "Expires", s3.expiry),
+                    ];
+                    let settings = settings.into_iter().filter(|(.., all)| !all.is_empty());
                     if context.json {
                         let mut value = attr_json(path.bytes(), &attr, target.as_deref());
                         owners.add_to_json(&mut value, &attr);
+                        for (key, _, all) in settings {
+                            value[key] = all.into();
+                        }
                         return json.add(&value);
                     }
-                    context.print(&text(path.bytes(), &attr, target.as_deref(), &owners))
+                    let mut text = text(path.bytes(), &attr, target.as_deref(), &owners);
+                    for (_, word, all) in settings {
+                        text.extend(all.iter().map(|one| format!("{word:>8}: by S3 {one}\n")));
+                    }
+                    context.print(&text)
                 })
                 .await
             })
