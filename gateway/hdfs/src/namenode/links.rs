@@ -1,7 +1,8 @@
 //! Keeps recursive commands from acting through symbolic links.
 //!
 //! Hadoop's clients walk trees themselves, by path, and expect no links. The gateway cannot tell a step of a walk from
-//! a path that a user typed. So no change passes through a link, and no listing shows a link as a directory.
+//! a path that a user typed. So no listing shows a link as a directory, and no change passes through a link into
+//! another user's tree.
 
 use super::attributes::require;
 use super::names::to_hadoop;
@@ -14,14 +15,16 @@ use quarry_common::byte_path::join;
 use quarry_common::ids::{InodeId, Uid};
 use quarry_common::limits::SYMLINKS_MAX;
 use quarry_common::wire::meta::border::{Goal, PathCursor};
-use quarry_common::wire::meta::{Attr, Condition, Expected, FileKind, ReadReply, Resolved, View};
+use quarry_common::wire::meta::{
+    Attr, Condition, Expected, FileKind, Read, ReadReply, Resolved, View,
+};
 use quarry_common::{Code, Error};
 
 const ROOT_USER: Uid = Uid(0);
 
 /// Resolves the entry that a call changes. It may be missing, or be a symbolic link.
 ///
-/// Fails with `NotPermitted` if the path passes through a link that is not part of the site's layout.
+/// Fails with `NotPermitted` if the path passes through a link to another user's tree.
 pub(super) async fn resolve_entry(client: &Client, path: &[u8]) -> Result<Resolved, Error> {
     match walk(client, path, InodeId::ROOT, path).await {
         Err(error) if error.code == Code::TooManySymlinks => {
@@ -95,7 +98,9 @@ async fn walk_by_name(client: &Client, path: &[u8]) -> Result<Resolved, Error> {
             at = attr.inode;
             continue;
         }
-        if links_left == 0 || !is_site_layout(&found.parent, &attr) {
+        let is_safe = is_site_layout(&found.parent, &attr)
+            || stays_with_owner(client, &found.parent, &name, &attr).await?;
+        if links_left == 0 || !is_safe {
             return Err(refusal(&name));
         }
         links_left -= 1;
@@ -115,6 +120,28 @@ fn is_site_layout(directory: &Attr, link: &Attr) -> bool {
     let is_shared = directory.mode & 0o022 != 0;
     link.uid == ROOT_USER
         && (directory.inode == InodeId::ROOT || (directory.uid == ROOT_USER && !is_shared))
+}
+
+/// Whether a user, or root, has linked one of that user's directories to another, such as `current` to `v2`.
+async fn stays_with_owner(
+    client: &Client,
+    directory: &Attr,
+    name: &[u8],
+    link: &Attr,
+) -> Result<bool, Error> {
+    if ![ROOT_USER, directory.uid].contains(&link.uid) || directory.uid == ROOT_USER {
+        return Ok(false);
+    }
+    let read = Read::Resolve {
+        view: View::Live,
+        base: directory.inode,
+        path: name.to_vec(),
+        follow: true,
+    };
+    Ok(matches!(
+        client.read(read).await?,
+        ReadReply::Resolved(Resolved { attr: Some(target), .. }) if target.uid == directory.uid
+    ))
 }
 
 /// Returns the attributes that a listing shows for a link: the target's for a file, and its own for a directory.

@@ -6,7 +6,7 @@ use quarry_tests::run::{feed, ok};
 
 const REFUSED: &str = "cannot make changes through links";
 
-/// `/tree` has links into the private `/other`. Those named `planted` belong to a user who cannot read it.
+/// `/tree` has links into root's private `/other`. Those named `planted` belong to a user who cannot read it.
 fn site_with_links(flags: &[&'static str]) -> Result<Site> {
     let site = Site::start_with(1, flags)?;
     for line in [
@@ -15,8 +15,12 @@ fn site_with_links(flags: &[&'static str]) -> Result<Site> {
         "touch /tree/own /other/secret /source/dir/new",
         "ln -s /other /tree/dir",
         "ln -s ../other/secret /tree/file",
+        "mkdir /real/v2",
+        "ln -s v2 /real/current",
         "chown -R hadoop /tree /other /source /real",
         "chmod -R 700 /other",
+        "chown root /other",
+        "acl set user:hadoop:rwx /other",
         "ln -s /other/secret /tree/planted",
         "ln -s /source/dir/new /tree/readable",
         "chown -h bob /tree/planted /tree/readable",
@@ -55,6 +59,8 @@ fn run_shell_commands(site: &Site, file_system: &str) -> Result<()> {
         ("-mkdir -p /site/a/b", "exit 0"),
         ("-cp /tree/own /site/a", "exit 0"),
         ("-rm -r /site/a", "exit 0"),
+        ("-touchz /real/current/new", "exit 0"),
+        ("-rm /real/v2/new", "exit 0"),
         ("-touchz /indirect/new", REFUSED),
         ("-setfattr -n user.s3.owner.x /tree", "S3 setting"),
         ("-rm -r /tree", "exit 0"),
