@@ -27,11 +27,30 @@ class CallFailed(Exception):
     """An interface has returned an error. Wrong results raise AssertionError instead."""
 
 
+class NotApplicable(Exception):
+    """The tree has nothing for the operation to act on."""
+
+
+def require(condition):
+    if not condition:
+        raise NotApplicable
+
+
+def operation(weight):
+    """Marks a method for `Driver.run_one`."""
+
+    def mark(method):
+        method.weight = weight
+        return method
+
+    return mark
+
+
 class Driver:
-    def __init__(self, owner, random):
+    def __init__(self, owner, root, random):
         self.owner = owner
         self.random = random
-        self.root = f"/tree/{owner}"
+        self.root = root
         self.interfaces = {user: interfaces.of_user(user) for user in UIDS}
         self.tree = Tree()
         # The latest changes, to which a restore may go back.
@@ -40,7 +59,24 @@ class Driver:
         self.pending = None
         # A pattern for the errors that the current fault may cause.
         self.tolerated = None
+        self.open_files = collections.deque(maxlen=3)
         self.calls = collections.Counter()
+
+    def run_one(self):
+        weights = {method: method.weight for method in vars(type(self)).values() if hasattr(method, "weight")}
+        while True:
+            try:
+                return self.weighted(weights)(self)
+            except NotApplicable:
+                pass
+
+    def weighted(self, weights):
+        return self.random.choices(list(weights), list(weights.values()))[0]
+
+    def one_of(self, choices):
+        choices = sorted(choices)
+        require(choices)
+        return self.random.choice(choices)
 
     def offering(self, user, call, path=""):
         """The user's interfaces that have this call, for this path."""
@@ -66,6 +102,13 @@ class Driver:
         self.pending = Change(self.tree, after, atomic and call not in interface.partial)
         self.call(interface, call, *arguments)
         self.settle(after)
+
+    def command(self, after, user, *words):
+        self.change(after, self.interfaces[user][interfaces.CommandLine], "run", *words)
+
+    def run(self, user, *words):
+        """Runs a command that does not change the tree."""
+        self.call(self.interfaces[user][interfaces.CommandLine], "run", *words)
 
     def settle(self, tree):
         if self.pending:
@@ -101,9 +144,9 @@ class Driver:
         expected, found = self.tree.usage(path), self.call(interface, "usage", path)
         assert found == expected, f"expected {expected}, found {found}"
 
-    def check_copy(self, local):
+    def check_copy(self, local, mode_of):
         """Compares the modes and contents in a local directory with the live tree."""
-        expected = Tree({path: (node.mode, node.data) for path, node in self.tree.below(self.root).items()})
+        expected = Tree({path: (mode_of(node), node.data) for path, node in self.tree.below(self.root).items()})
         found = {}
         for path in [Path(local), *Path(local).rglob("*")]:
             data = None if path.is_dir() else Contents(path.read_bytes())

@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import enum
 import functools
+import http.client
 import io
 import json
 import os
@@ -96,6 +97,15 @@ class CommandLine(Interface):
     def link(self, source, target):
         self.run("ln", source, target)
 
+    def symlink(self, text, path):
+        self.run("ln", "-s", text, path)
+
+    def copy_preserving(self, source, target):
+        self.run("cp", "-a", source, target)
+
+    def set_group_write(self, top, is_allowed):
+        self.run("chmod", "-R", "g+w" if is_allowed else "g-w", top)
+
     def rename(self, source, target):
         self.run("mv", "-T", source, target)
 
@@ -151,6 +161,10 @@ class Python(Interface):
     def copy(self, source, target):
         self.fs.cp_file(source, target)
 
+    def symlink(self, text, path):
+        with self.fs.transaction as transaction:
+            transaction.symlink(text, path)
+
     def rename(self, source, target):
         self.fs.mv(source, target)
 
@@ -191,6 +205,7 @@ class Mount(Interface):
     put = staticmethod(Path.write_bytes)
     truncate = os.truncate
     link = os.link
+    symlink = os.symlink
     rename = os.rename
     mkdir = os.mkdir
     remove = os.remove
@@ -226,6 +241,12 @@ class Mount(Interface):
             for at in range(0, len(data), step):
                 file.write(data[at : at + step])
                 os.fsync(file.fileno())
+
+    def copy_preserving(self, source, target):
+        uid = UIDS[self.user]
+        done = subprocess.run(["cp", "-a", source, target], user=uid, group=uid, capture_output=True, check=False)
+        if done.returncode:
+            raise OSError(done.stderr.decode().strip())
 
     def chown(self, path, owner):
         os.chown(path, UIDS[owner], UIDS[owner])
@@ -284,6 +305,13 @@ class S3(Interface):
     def put_with_acl(self, path, data, acl):
         self.client.put_object(**self.name(path), Body=data, ACL=acl)
 
+    def set_acl(self, path, acl):
+        self.client.put_object_acl(**self.name(path), ACL=acl)
+
+    def objects(self, bucket):
+        entries = self.client.list_objects_v2(Bucket=basename(bucket)).get("Contents", [])
+        return {f"{bucket}/{entry['Key']}" for entry in entries if not entry["Key"].endswith("/")}
+
     def copy(self, source, target):
         self.client.copy_object(**self.name(target), CopySource=self.name(source))
 
@@ -302,6 +330,20 @@ class S3(Interface):
         page = self.client.list_multipart_uploads(Bucket="tree", Prefix=self.name(path)["Key"])
         for upload in page.get("Uploads", []):
             self.client.abort_multipart_upload(Bucket="tree", Key=upload["Key"], UploadId=upload["UploadId"])
+
+
+class Anonymous(Interface):
+    """An S3 caller without a key."""
+
+    def fetch(self, path):
+        """Returns None if the object is refused or missing."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1:9000")) as connection:
+            connection.request("GET", path)
+            response = connection.getresponse()
+            body = response.read()
+        if response.status not in (200, 403, 404):
+            raise OSError(body.decode())
+        return body if response.status == 200 else None
 
 
 class Hdfs(Interface):
@@ -356,6 +398,15 @@ class Hdfs(Interface):
 
     def chmod(self, path, mode):
         self.client.set_permission(path, mode)
+
+    def set_group_write(self, top, is_allowed):
+        """Walks the tree in the client and continues after each refused link, as `hdfs dfs -chmod -R` does."""
+        for entry in [self.client.get_file_info(top), *self.client.list_status(top, recursive=True)]:
+            try:
+                self.chmod(entry.path, entry.permission & ~0o020 | 0o020 * is_allowed)
+            except Exception as error:
+                if "is a symbolic link" not in str(error):
+                    raise
 
     def grant(self, path, reader):
         self.client.modify_acl_entries(path, [hdfs_native.AclEntry("user", "access", "r--", reader)])

@@ -32,6 +32,8 @@ class Node:
     data: Contents | None = None
     # The users whom the ACL allows to read.
     readers: frozenset = frozenset()
+    # Whether the ACL keeps the group from reading. The group's bits in the mode are then only the mask.
+    bars_group: bool = False
     settings: Settings = field(default_factory=Settings)
     # The same for all hard links of a file.
     inode: object = field(default_factory=object, compare=False, repr=False)
@@ -47,6 +49,11 @@ class Node:
         if user in self.readers:
             return bool(self.mode >> 3 & bit & 4)
         return bool(self.mode & bit)
+
+    def mode_of_plain_copy(self, keeps_group=True):
+        """A copy without the ACL has no further readers. Only files are copied into another group."""
+        mode = self.mode & ~0o070 if self.bars_group else self.mode
+        return mode if keeps_group or mode & 0o044 == 0o044 else mode & 0o700
 
 
 def is_live(path):

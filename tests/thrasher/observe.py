@@ -12,25 +12,27 @@ def observe(root):
     snapshots = [snapshot.path for snapshot in library.fs.snapshots(root) if snapshot.name.startswith("s")]
     entries = command.json("find", root, *snapshots)
     quotas = {quota["path"]: quota["bytes_limit"] for quota in command.json("quota", "list")["quotas"]}
-    readers = readers_of([entry["path"] for entry in entries if entry["has_acl"]])
+    acls = acls_of([entry["path"] for entry in entries if entry["has_acl"]])
     tree = Tree()
     for entry in entries:
         path, is_dir = entry["path"], entry["kind"] == "directory"
         assert entry["gid"] == entry["uid"], entry
+        acl = acls.get(path, [])
         tree[path] = Node(
             owner=entry["user"],
             mode=int(entry["mode"], 8),
             data=None if is_dir else Contents(library.read(path)),
-            readers=readers.get(path, frozenset()),
+            readers=frozenset(one["name"] for one in acl if one["name"]),
+            bars_group=any(one["type"] == "group" and "r" not in one["permissions"] for one in acl),
             settings=settings_of(path, quotas.get(path)) if is_dir and is_live(path) else Settings(),
             inode=entry["inode"],
         )
     return tree
 
 
-def readers_of(paths):
+def acls_of(paths):
     lists = command.json("acl", "get", *paths) if paths else []
-    return {acl["path"]: frozenset(entry["name"] for entry in acl["access"] if entry["name"]) for acl in lists}
+    return {acl["path"]: acl["access"] for acl in lists}
 
 
 def settings_of(path, quota):

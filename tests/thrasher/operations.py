@@ -2,13 +2,12 @@
 
 import re
 import shutil
-from collections import deque
 from dataclasses import replace
 from posixpath import basename, dirname
 from unittest.mock import ANY
 
-from driver import DENIED, OVER_QUOTA, CallFailed, Driver
-from interfaces import S3, CommandLine, Overwrite
+from driver import DENIED, OVER_QUOTA, CallFailed, Driver, operation, require
+from interfaces import S3, Overwrite
 from model import ADMIN, UIDS, Contents, Node, Settings, is_live
 
 MIB = 1 << 20
@@ -21,34 +20,14 @@ NODES_MAX = 30
 BYTES_MAX = 20 * MIB
 SNAPSHOTS_MAX = 2
 
-WEIGHTS = {}
-
-
-def operation(weight):
-    def register(method):
-        WEIGHTS[method] = weight
-        return method
-
-    return register
-
-
-class NotApplicable(Exception):
-    """The tree has nothing for the operation to act on."""
-
-
-def require(condition):
-    if not condition:
-        raise NotApplicable
-
 
 class Operations(Driver):
     def __init__(self, owner, random, shards, erasure):
-        super().__init__(owner, random)
+        super().__init__(owner, f"/tree/{owner}", random)
         self.shards = shards
         self.erasure = erasure
         # For each snapshot, the settings of its directories. Only a restore shows them.
         self.saved_settings = {}
-        self.open_files = deque(maxlen=3)
         shard = UIDS[owner] % shards
         self.run(ADMIN, "mkdir", "--shard", shard, self.root)
         self.change(self.tree.plus({self.root: Node(owner, 0o755)}), self.pick(ADMIN, "run"), "chown", self.root, owner)
@@ -56,22 +35,7 @@ class Operations(Driver):
         if erasure:
             self.set_policy(self.root, f"redundancy={erasure}", "after=0", redundancy=erasure)
 
-    def run_one(self):
-        while True:
-            try:
-                return self.weighted(WEIGHTS)(self)
-            except NotApplicable:
-                pass
-
     # Choices
-
-    def weighted(self, weights):
-        return self.random.choices(list(weights), list(weights.values()))[0]
-
-    def one_of(self, choices):
-        choices = sorted(choices)
-        require(choices)
-        return self.random.choice(choices)
 
     def a_file(self):
         return self.one_of(path for path, node in self.tree.below(self.root).items() if not node.is_dir)
@@ -110,13 +74,6 @@ class Operations(Driver):
 
     def apply(self, after, call, path, *arguments):
         self.change(after, self.pick(self.actor(path), call), call, path, *arguments)
-
-    def command(self, after, user, *words):
-        self.change(after, self.interfaces[user][CommandLine], "run", *words)
-
-    def run(self, user, *words):
-        """Runs a command that does not change the tree."""
-        self.call(self.interfaces[user][CommandLine], "run", *words)
 
     # Contents
 
@@ -188,7 +145,7 @@ class Operations(Driver):
         require(not node.is_dir and target not in self.tree.links(source))
         require(self.tree.usage(self.root)[0] < BYTES_MAX)
         interface = self.pick(self.actor(source, target), "copy", source)
-        mode = 0o644 if isinstance(interface, S3) else node.mode
+        mode = 0o644 if isinstance(interface, S3) else node.mode_of_plain_copy(interface.user == node.owner)
         self.change(self.written(interface, target, node.data, mode), interface, "copy", source, target)
 
     # Names
@@ -277,7 +234,8 @@ class Operations(Driver):
     def grant(self):
         path, reader = self.a_file(), self.a_stranger()
         node = self.tree[path]
-        after = self.tree.changed(path, readers=node.readers | {reader}, mode=node.mode | 0o040)
+        bars_group = node.bars_group if node.readers else not node.mode & 0o040
+        after = self.tree.changed(path, readers=node.readers | {reader}, bars_group=bars_group, mode=node.mode | 0o040)
         self.apply(after, "grant", path, reader)
 
     @operation(6)
@@ -389,14 +347,14 @@ class Operations(Driver):
     def sync(self):
         local = f"mirror-{self.owner}"
         self.run(self.actor(self.root), "sync", "--delete", f"quarry://{self.root}", local)
-        self.check_copy(local)
+        self.check_copy(local, Node.mode_of_plain_copy)
 
     @operation(1)
     def back_up(self):
         repository, local = f"backups-{self.owner}", f"restored-{self.owner}"
         self.run(ADMIN, "backup", "create", self.root, repository)
         self.run(ADMIN, "backup", "restore", repository, local)
-        self.check_copy(local)
+        self.check_copy(local, lambda node: node.mode)
         shutil.rmtree(local)
 
     @operation(0.5)

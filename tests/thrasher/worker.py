@@ -16,9 +16,6 @@ from interfaces import S3
 from model import ADMIN, is_live
 from operations import Operations
 
-# The mean pause between operations, in seconds.
-PACE = 0.02
-
 # So many operations in a row must succeed after a fault.
 PROGRESS = 5
 
@@ -36,6 +33,9 @@ TOLERATED = {
 
 
 class Worker:
+    # The mean pause between operations, in seconds.
+    pace = 0.02
+
     def __init__(self, operations):
         self.operations = operations
         self.running = True
@@ -137,7 +137,7 @@ def main(owner, seed, shards, erasure=None):
 
 def serve(worker):
     while True:
-        if not select.select([sys.stdin], [], [], random.uniform(0, 2 * PACE) if worker.running else None)[0]:
+        if not select.select([sys.stdin], [], [], random.uniform(0, 2 * worker.pace) if worker.running else None)[0]:
             worker.step()
         elif request := sys.stdin.readline().split():
             log(f"request: {request}")

@@ -17,6 +17,9 @@ pub const MOUNTS: [(&str, &str); 3] = [
     ("strict", "strict"),
 ];
 
+/// The length of a day in lifecycle rules.
+pub const DAY_SECONDS: &str = "6";
+
 /// The processes, which are killed when this is dropped.
 #[derive(Default)]
 pub struct Frontends {
@@ -30,6 +33,7 @@ impl Frontends {
             let mut command = admin::command(drill, user, words);
             command
                 .env("QUARRY_LOG", "info")
+                .env("QUARRY_TEST_DAY_SECONDS", DAY_SECONDS)
                 .stderr(admin::log(drill, name)?);
             anyhow::Ok(command)
         };

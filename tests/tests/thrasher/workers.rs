@@ -1,7 +1,7 @@
 //! The Python processes that use the cluster. `tests/thrasher/worker.py` lists the requests that they answer.
 
 use crate::admin::{self, PATIENCE};
-use crate::frontends::MOUNTS;
+use crate::frontends::{DAY_SECONDS, MOUNTS};
 use crate::shape::{Shape, USERS};
 use anyhow::{Context, Result};
 use quarry_tests::drill::{self, Drill};
@@ -29,7 +29,7 @@ struct Worker {
     log: PathBuf,
 }
 
-/// One worker for each user's part of the tree, one that runs the racers, and one that watches the cluster's health.
+/// One worker for each user's part of the tree, and one each for the racers, the shared bucket and the cluster's health.
 pub struct Workers(Vec<Worker>);
 
 impl Workers {
@@ -41,6 +41,8 @@ impl Workers {
             let line = format!("worker.py {user} {seed} {} {erasure}", shape.shards);
             workers.push(Worker::start(drill, &python, user, &line)?);
         }
+        let line = format!("bucket_worker.py {seed} {} {DAY_SECONDS}", shape.shards);
+        workers.push(Worker::start(drill, &python, "bucket", &line)?);
         workers.push(Worker::start(drill, &python, "health", "health.py")?);
         Ok(Workers(workers))
     }
