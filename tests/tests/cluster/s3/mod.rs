@@ -1,5 +1,6 @@
 //! The S3 gateway, tested with real clients. The tests in Python are in `tests/s3`.
 
+mod copy_access;
 mod long;
 
 use anyhow::{Context, Result, ensure};
@@ -57,5 +58,9 @@ fn boto3_stores_lists_and_reads_objects() -> Result<()> {
 
 #[test]
 fn a_bucket_can_span_shards() -> Result<()> {
-    pytest(1, &["--shards", "3"], &["test_shards.py", "test_trees.py"])
+    pytest(
+        1,
+        &["--shards", "3"],
+        &["test_shards.py", "test_trees.py", "test_moves.py"],
+    )
 }

@@ -14,7 +14,6 @@ use crate::parse::path::{RemotePath, escaped};
 use anyhow::Result;
 use format::{Format, Subject};
 use quarry_common::wire::meta::{Attr, FileKind, FileVersion};
-use quarry_s3::Summary;
 use std::ffi::OsString;
 use std::fmt::Write;
 use std::io::Write as _;
@@ -92,10 +91,14 @@ impl Stat {
                         out.write_all(&text)?;
                         return Ok(out.flush()?);
                     }
-                    let s3 = Box::pin(Summary::of(&client, path.bytes(), &attr)).await?;
+                    #[cfg(feature = "s3")]
+                    let quarry_s3::Summary { public, expiry } =
+                        Box::pin(quarry_s3::Summary::of(&client, path.bytes(), &attr)).await?;
+                    #[cfg(not(feature = "s3"))]
+                    let [public, expiry] = <[Vec<String>; 2]>::default();
                     let settings = [
-                        ("s3_public", "Public", s3.public),
-                        ("s3_expiry", "Expires", s3.expiry),
+                        ("s3_public", "Public", public),
+                        ("s3_expiry", "Expires", expiry),
                     ];
                     let settings = settings.into_iter().filter(|(.., all)| !all.is_empty());
                     if context.json {
