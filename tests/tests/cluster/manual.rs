@@ -142,7 +142,8 @@ fn links_resolve() -> Result<()> {
     let (mut checked, mut broken) = (0, Vec::new());
     for page in all {
         let text = fs::read_to_string(&page)?;
-        let links = text.split("](").skip(1);
+        let prose: String = text.split("\n```").step_by(2).collect();
+        let links = prose.split("](").skip(1);
         for link in links.filter_map(|rest| Some(rest.split_once(')')?.0)) {
             if link.contains("://") {
                 continue;
