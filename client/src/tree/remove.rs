@@ -62,8 +62,8 @@ impl PendingDir {
 }
 
 impl Client {
-    /// Recursively removes `path` and returns the number of entries removed. A superuser removes a tree that lies in
-    /// one shard in one operation, which counts as one entry.
+    /// Recursively removes `path` and returns the number of entries removed. A superuser removes a tree in one
+    /// operation, which counts as one entry. If the tree spans shards, that needs feature level 4.
     ///
     /// # Errors
     /// The first failure. All entries that can be removed are still removed.
@@ -151,7 +151,7 @@ impl Client {
         let path = &top.path.clone();
         let is_superuser = match self.mutate(top.remove_tree(snapshots)).await {
             Ok(_) => return Ok(1),
-            // The tree spans shards.
+            // The tree spans shards, and the cluster is below feature level 4.
             Err(error) if error.code == Code::NotSupported => true,
             Err(error) if matches!(error.code, Code::NotPermitted | Code::AccessDenied) => false,
             Err(error) => return Err(error.context(shown(path))),

@@ -16,7 +16,7 @@ use quarry_metaserver_state::shards::prepared;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval between attempts to drop shadows. It delays only the purging of empty directories.
+/// The interval between attempts to drop shadows. It delays the purging of directories and trees that span shards.
 const DROP_SHADOWS_EVERY: Duration = Duration::from_secs(5);
 
 /// Drops the shadows of this shard's removed directories until it is dropped.

@@ -250,12 +250,14 @@ impl Leader<'_> {
         if self.host.propose(Version::default(), action).await? != Reply::NeedsTransaction {
             return Ok(());
         }
+        self.run_job(Job::Schedule(dir, number, &run)).await
+    }
+
+    /// Commits a transaction that no client has requested, and retries while others are in the way.
+    pub(super) async fn run_job(self, job: Job<'_>) -> Result<()> {
         let mut retries = Retries::new(self.host);
         loop {
-            let cause = match self
-                .attempt(Job::Schedule(dir, number, &run), &mut retries)
-                .await?
-            {
+            let cause = match self.attempt(job, &mut retries).await? {
                 Attempt::Done(answer) => return answer.map(drop),
                 Attempt::Failed(result) => return result.map(drop),
                 Attempt::Blocked(cause) => cause,
@@ -298,7 +300,7 @@ impl Leader<'_> {
         }
         let (seen, request) = match job {
             Job::Request(mutation) => (mutation.seen, Some((mutation.session, mutation.number))),
-            Job::Schedule(..) => (Version::default(), None),
+            Job::Schedule(..) | Job::Dismantle(_) => (Version::default(), None),
         };
         let plan = Plan {
             seen,
@@ -380,6 +382,7 @@ impl Leader<'_> {
         let dir = match job {
             Job::Request(mutation) => mutation.op.snapshot_dir(),
             Job::Schedule(dir, ..) => Some(dir),
+            Job::Dismantle(_) => None,
         };
         let Some(dir) = dir else { return Ok(()) };
         let shards = shadowing_shards(&*self.host.view(), dir)?;

@@ -1,7 +1,7 @@
 //! Plans one transaction: repeats the dry run until it lacks nothing, and turns its result into parts.
 
 use super::facts::Facts;
-use super::fetch::{Copies, Wants, last_version};
+use super::fetch::{Copies, Want, Wants, last_version};
 use super::hints::hints;
 use super::ids::{Blocks, Pool};
 use super::leader::Mutation;
@@ -11,15 +11,16 @@ use crate::shards::link::Host;
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::wire::meta::{Caller, Op, OpReply, Outcome};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::dispatch::{self, lowering};
+use quarry_metaserver_state::dispatch::{self, dismantling, lowering};
 use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::engine::sharding::recorder::{self, Recorder};
 use quarry_metaserver_state::engine::txn::{Actor, Txn};
-use quarry_metaserver_state::format::keys::SystemKey;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
 use quarry_metaserver_state::format::op_error::{OpError, OpResult};
-use quarry_metaserver_state::format::step::{self, Step, Update};
+use quarry_metaserver_state::format::records::{Record, UsageRecord};
+use quarry_metaserver_state::format::step::{self, Step, TreeChange, Update};
 use quarry_metaserver_state::shards::prepared::{self, Fact, Part};
-use quarry_metaserver_store::{KvRead, blocking};
+use quarry_metaserver_store::{Family, KvRead, blocking};
 use std::collections::BTreeMap;
 
 /// The limit on the dry runs of one plan. A path needs one for each of its names in another shard.
@@ -35,6 +36,8 @@ pub(super) enum Job<'a> {
     Request(&'a Mutation<'a>),
     /// The run of a directory's schedule.
     Schedule(InodeId, Version, &'a step::Run),
+    /// The next steps of taking a condemned directory apart.
+    Dismantle(InodeId),
 }
 
 /// The result of planning.
@@ -67,13 +70,19 @@ pub(super) async fn plan(host: &dyn Host, pool: &Pool, job: Job<'_>) -> Result<P
             let wants = hints(&*local, shard, &user, mutation.op)?;
             (user, wants)
         }
-        Job::Schedule(..) => (String::new(), Wants::new()),
+        Job::Schedule(..) | Job::Dismantle(_) => (String::new(), Wants::new()),
     };
     let (mut copies, mut ids) = (Copies::default(), Blocks::default());
     for _ in 0..RUNS_MAX {
         copies.fetch(host, wants).await?;
         let mut run = dry_run(shard, &*local, &copies, &ids, job)?;
         wants = std::mem::take(&mut run.reads.wants);
+        measure_trees(
+            (shard, &*local),
+            &copies,
+            &mut run.recorder.steps,
+            &mut wants,
+        )?;
         if !wants.is_empty() {
             continue;
         }
@@ -89,6 +98,48 @@ pub(super) async fn plan(host: &dyn Host, pool: &Pool, job: Job<'_>) -> Result<P
          shorter paths"
     );
     Err(Error::new(Code::TooBig, text))
+}
+
+/// Fills in the bytes that removed trees have below their shadows, or adds the records for that to `wants`.
+fn measure_trees(
+    (own, local): (ShardId, &dyn KvRead),
+    copies: &Copies,
+    steps: &mut [Step],
+    wants: &mut Wants,
+) -> Result<()> {
+    for step in steps {
+        let Step::Tree {
+            target,
+            change: TreeChange::Hide {
+                bytes_elsewhere, ..
+            },
+        } = step
+        else {
+            continue;
+        };
+        let (key, mut bytes) = (keys::inode(target.inode), 0u128);
+        for shard in target.shadows.iter() {
+            let known = match shard == own {
+                true => Some(local.get(Family::Usage, &key)?),
+                false => copies
+                    .of(shard)
+                    .and_then(|copy| copy.get(Family::Usage, &key)),
+            };
+            match known {
+                Some(Some(value)) => {
+                    let usage = UsageRecord::from_bytes(&value)?;
+                    bytes = bytes.saturating_add(usage.bytes.saturating_add(usage.removed));
+                }
+                Some(None) => {}
+                None => {
+                    let want = Want::Key(Family::Usage, key.clone().into());
+                    wants.entry(shard).or_default().insert(want);
+                }
+            }
+        }
+        *bytes_elsewhere = u64::try_from(bytes).unwrap_or(u64::MAX);
+    }
+    Ok(())
 }
 
 fn dry_run(
@@ -173,7 +224,7 @@ impl Job<'_> {
     #[deny(clippy::wildcard_enum_match_arm)]
     fn is_light(self) -> bool {
         let Job::Request(mutation) = self else {
-            return true;
+            return matches!(self, Job::Schedule(..));
         };
         match mutation.op {
             Op::List { ops, .. } => ops.len() <= LIGHT_OPS_MAX,
@@ -225,6 +276,11 @@ impl Job<'_> {
                     confirmed: &[],
                 };
                 dispatch::run(txn, &actor, mutation.op)
+            }
+            Job::Dismantle(dir) => {
+                let steps = dismantling::next_steps(txn, dir)?;
+                recorder::record(txn, |recorder| recorder.steps = steps);
+                Ok(OpReply::Nothing)
             }
             Job::Schedule(dir, number, run) => {
                 let steps = lowering::lower_schedule(txn, (dir, number), run)?;

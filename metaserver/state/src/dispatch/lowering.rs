@@ -11,7 +11,9 @@ use crate::format::records::{DentryRecord, XattrRecord};
 use crate::format::refusal::Refusal;
 use crate::format::removed_record::RemovedRecord;
 use crate::format::shard_set::ShardSet;
-use crate::format::step::{self, Ancestor, Attributes, DirectoryChange, Entry, Step, Target};
+use crate::format::step::{
+    self, Ancestor, Attributes, DirectoryChange, Entry, Step, Target, TreeChange,
+};
 use crate::namespace::shadows::{self, outdated};
 use crate::namespace::undelete;
 use crate::ops::files::overwrite::{Access, keeps_access};
@@ -244,14 +246,28 @@ impl Lowering<'_, '_> {
         let reply = self.dispatch()?;
         let old = before.ok_or_else(outdated)?;
         let op = self.op;
-        if !crosses(&at, &self.target(old.inode)?) {
+        let target = self.target(old.inode)?;
+        if !crosses(&at, &target) {
             self.push_local(op.clone(), None);
         } else if let Op::RemoveTree { snapshots, .. } = op {
-            self.steps.push(Step::RemoveTree {
-                at,
-                inode: old.inode,
-                named_at: old.modified_at,
-                snapshots: *snapshots,
+            let (inode, named_at, snapshots) = (old.inode, old.modified_at, *snapshots);
+            self.steps.push(match target.shadows.is_empty() {
+                true => Step::RemoveTree {
+                    at,
+                    inode,
+                    named_at,
+                    snapshots,
+                },
+                false => Step::Tree {
+                    target,
+                    change: TreeChange::Hide {
+                        at,
+                        named_at,
+                        snapshots,
+                        // A dry run does not see the usage of other shards, so the planner adds it.
+                        bytes_elsewhere: 0,
+                    },
+                },
             });
         } else {
             self.push_removal(&at, &old, false)?;
@@ -321,6 +337,11 @@ impl Lowering<'_, '_> {
         }
         let Target { inode, shadows, .. } = target;
         if !shadows.is_empty() {
+            if self.txn.referred_inode(inode)?.links > 0 {
+                let change = TreeChange::Purge { from, at };
+                self.steps.push(Step::Tree { target, change });
+                return Ok(reply);
+            }
             self.steps.push(Step::Shadowed {
                 dir: inode,
                 shadows,
@@ -350,12 +371,7 @@ impl Lowering<'_, '_> {
     }
 
     fn target(&self, inode: InodeId) -> OpResult<Target> {
-        let record = self.txn.referred_inode(inode)?;
-        Ok(Target {
-            inode,
-            kind: record.kind,
-            shadows: record.shadowed_by(),
-        })
+        Ok(Target::of(inode, &self.txn.referred_inode(inode)?))
     }
 
     /// The attributes that the operation has given an inode, with these extended attributes.
@@ -441,7 +457,7 @@ impl Lowering<'_, '_> {
                 break;
             }
             if record.parent == at {
-                // Purging a removed tree cannot follow a remote entry.
+                // A removed tree gains no shards, because a hidden directory has no shadows.
                 return Err(OpError::from(Refusal::MoveIntoRemoved { dir }));
             }
             at = record.parent;

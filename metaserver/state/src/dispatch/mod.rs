@@ -3,6 +3,8 @@
 //! Lists, transactions, delegated batches and dry runs are here too, because they dispatch the operations in them.
 
 pub mod delegation;
+#[doc(hidden)]
+pub mod dismantling;
 pub mod list;
 pub mod lowering;
 pub mod once;

@@ -27,3 +27,11 @@ pub fn is_hidden(inode: InodeId) -> bool {
 pub fn is_kept(inode: InodeId) -> bool {
     inode.sequence() == KEPT_DIRECTORY.sequence()
 }
+
+/// For a hidden directory of any shard, the same one of `shard`. Any other directory is returned as it is.
+pub(crate) fn counterpart(dir: InodeId, shard: ShardId) -> InodeId {
+    match is_hidden(dir) {
+        true => InodeId::new(shard.slot(), dir.sequence()),
+        false => dir,
+    }
+}

@@ -4,6 +4,7 @@
 //! runs its own halves of it.
 
 use super::place::Place;
+use super::records::InodeRecord;
 use super::shard_set::ShardSet;
 use quarry_common::ids::{Gid, InodeId, SessionId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
@@ -127,6 +128,43 @@ pub enum Step {
     },
     /// A change in one shard that a user transaction or a gateway call makes besides its operations.
     Update(Update),
+    /// From feature level 4 on: removes a tree that spans shards, or takes it apart.
+    Tree {
+        /// The top of the tree, or the inode that leaves it.
+        target: Target,
+        /// The change.
+        change: TreeChange,
+    },
+}
+
+/// A stage in the removal of a tree that spans shards.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TreeChange {
+    /// Moves the top and its shadows to hidden directories.
+    Hide {
+        /// The name.
+        at: Entry,
+        /// The version at which the directory got the name.
+        named_at: Version,
+        /// Whether the snapshots of directories in the tree are deleted too.
+        snapshots: bool,
+        /// The tree's bytes in the shards that shadow it.
+        bytes_elsewhere: u64,
+    },
+    /// Condemns a retired tree. `NotEmpty` while any shard has removed names in its top.
+    Expire,
+    /// Ends the undelete period of a removed name, and condemns a shadowed directory.
+    Purge {
+        /// The removed name.
+        from: Entry,
+        /// The version of its removal.
+        at: Version,
+    },
+    /// Removes an entry of a condemned directory. A subdirectory becomes a removed tree itself.
+    Detach(Entry),
+    /// Deletes the shadows of a condemned directory that is empty.
+    DropShadows,
 }
 
 /// A name in a directory.
@@ -220,10 +258,18 @@ impl Step {
             Step::Purge { inode, .. } => owner(inode),
             Step::Shadowed { dir, shadows, .. } => shadows.union(owner(dir)),
             Step::Update(update) => ShardSet::of(update.shard()),
+            Step::Tree { target, change } => match change {
+                TreeChange::Hide { at, .. } | TreeChange::Detach(at) => {
+                    parent(at).union(target.shards())
+                }
+                TreeChange::Expire | TreeChange::Purge { .. } | TreeChange::DropShadows => {
+                    target.shards()
+                }
+            },
         }
     }
 
-    /// The directory whose shadows this step drops.
+    /// The retired directory that this step takes off the list.
     pub fn dropped_directory(&self) -> Option<InodeId> {
         match self {
             Step::Shadowed {
@@ -231,6 +277,10 @@ impl Step {
                 change: DirectoryChange::DropShadows,
                 ..
             } => Some(*dir),
+            Step::Tree {
+                target,
+                change: TreeChange::Expire,
+            } => Some(target.inode),
             _ => None,
         }
     }
@@ -255,6 +305,14 @@ impl Entry {
 }
 
 impl Target {
+    pub(crate) fn of(inode: InodeId, record: &InodeRecord) -> Target {
+        Target {
+            inode,
+            kind: record.kind,
+            shadows: record.shadowed_by(),
+        }
+    }
+
     /// Its owner and the shards that shadow it.
     pub(crate) fn shards(&self) -> ShardSet {
         self.shadows.with(self.inode.shard())

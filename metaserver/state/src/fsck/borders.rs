@@ -5,8 +5,8 @@
 use super::paths::Paths;
 use super::{Limits, Recount, after};
 use crate::engine::txn::{load, shard_of};
-use crate::format::keys;
 use crate::format::records::{DentryRecord, InodeRecord, Record};
+use crate::format::{hidden, keys};
 use crate::shards::prepared;
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::wire::meta::FileKind;
@@ -105,10 +105,16 @@ pub fn half(state: &dyn KvRead, shared: &Shared) -> Result<Half> {
                 false => record.is_shadow(),
             });
             let found = record.map(|record| {
+                // Each shard has its own hidden directories, and its own version in the name of a kept tree.
+                let parent = hidden::counterpart(record.parent, dir.shard());
+                let name = match hidden::is_kept(parent) {
+                    true => Vec::new(),
+                    false => record.name.clone(),
+                };
                 let shadow = Value::Shadow {
                     undelete: record.undelete,
                     quota: record.quota(),
-                    place: (record.links > 0).then_some((record.parent, record.name)),
+                    place: (record.links > 0).then_some((parent, name)),
                 };
                 (shadow, record.modified_at)
             });

@@ -146,7 +146,8 @@ fn shadow(state: &dyn KvRead, id: InodeId, record: &InodeRecord, sink: Sink<'_>)
     if let Some(directory) = usage::removed_from(record) {
         let kept = UsageChange::removed(total.bytes.wrapping_add(total.removed));
         usage_of(directory, Side::Counted, kept, sink);
-    } else if record.parent != id {
+    }
+    if record.parent != id {
         usage_of(record.parent, Side::Counted, total, sink);
     }
     Ok(())

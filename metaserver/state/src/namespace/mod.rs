@@ -12,6 +12,8 @@ pub mod placement;
 pub(crate) mod quota;
 pub mod retired_directories;
 pub(crate) mod shadows;
+#[doc(hidden)]
+pub mod spanning_trees;
 pub(crate) mod subtrees;
 pub mod undelete;
 pub mod xattr_store;

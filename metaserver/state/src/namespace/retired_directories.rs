@@ -3,11 +3,12 @@
 //! A shadowed directory neither expires nor becomes an orphan, because other shards may still keep names that were
 //! removed from it. It is listed here instead, and continues on its way once its shadows are gone.
 
-use crate::engine::sharding::crossing::shadowing_shards;
-use crate::engine::txn::Txn;
+use crate::engine::txn::{Txn, load};
 use crate::format::data_records::Present;
 use crate::format::keys;
-use crate::format::step::{DirectoryChange, Step};
+use crate::format::records::InodeRecord;
+use crate::format::shard_set::ShardSet;
+use crate::format::step::{DirectoryChange, Step, Target, TreeChange};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
@@ -34,7 +35,8 @@ pub fn is_retired(state: &dyn KvRead, dir: InodeId) -> Result<bool> {
     Ok(state.get(Family::System, &key(dir))?.is_some())
 }
 
-/// For at most `max` listed directories after `after`, the step that drops its shadows. Each is a whole transaction.
+/// For at most `max` listed directories after `after`, the step that drops its shadows, or that condemns it if it
+/// is a whole tree. Each is a whole transaction.
 pub fn retired(state: &dyn KvRead, after: Option<InodeId>, max: usize) -> Result<Vec<Step>> {
     let from = key(after.map_or(InodeId(0), |dir| InodeId(dir.0.saturating_add(1))));
     let (to, mut dirs) = (after_prefix(PREFIX), Vec::new());
@@ -46,11 +48,19 @@ pub fn retired(state: &dyn KvRead, after: Option<InodeId>, max: usize) -> Result
         Ok(ControlFlow::Continue(()))
     })?;
     let step = |dir| {
-        Ok(Step::Shadowed {
-            dir,
-            shadows: shadowing_shards(state, dir)?,
-            change: DirectoryChange::DropShadows,
-        })
+        Ok(
+            match load::<InodeRecord>(state, Family::Inodes, &keys::inode(dir))? {
+                Some(record) if record.links > 0 => Step::Tree {
+                    target: Target::of(dir, &record),
+                    change: TreeChange::Expire,
+                },
+                record => Step::Shadowed {
+                    dir,
+                    shadows: record.map_or(ShardSet::EMPTY, |record| record.shadowed_by()),
+                    change: DirectoryChange::DropShadows,
+                },
+            },
+        )
     };
     dirs.into_iter().map(step).collect()
 }

@@ -11,10 +11,10 @@ use super::quota;
 use crate::engine::history;
 use crate::engine::txn::Txn;
 use crate::engine::usage::{self, UsageChange, removed_from};
-use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{Flags, InodeRecord};
 use crate::format::step::{Ancestor, Entry};
+use crate::format::{hidden, keys};
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
@@ -73,7 +73,7 @@ pub(crate) fn is_named(record: &InodeRecord, at: &Entry) -> bool {
     record.links == 1 && record.parent == at.parent && record.name == at.name
 }
 
-/// Follows a rename of the directory.
+/// Follows a rename of the directory, or its move to a hidden directory.
 pub(crate) fn relocate(txn: &mut Txn<'_>, dir: InodeId, from: &Entry, to: &Entry) -> OpResult<()> {
     let mut shadow = find(txn, dir)?;
     require(is_named(&shadow, from))?;
@@ -83,6 +83,10 @@ pub(crate) fn relocate(txn: &mut Txn<'_>, dir: InodeId, from: &Entry, to: &Entry
         let inside = leave(txn, dir, &mut shadow)?;
         enter(txn, &mut shadow, to);
         txn.usage().note(to.parent, inside);
+        if hidden::is_kept(to.parent) {
+            let kept = kept_bytes(txn, dir)?;
+            txn.usage().note(from.parent, kept);
+        }
     }
     write(txn, dir, &shadow);
     Ok(())
@@ -146,10 +150,13 @@ pub(crate) fn find(txn: &Txn<'_>, dir: InodeId) -> OpResult<InodeRecord> {
     record.filter(InodeRecord::is_shadow).ok_or_else(outdated)
 }
 
-/// Finds the shadow of a removed directory, and stops counting its bytes where it was removed.
+/// Finds the shadow of a removed directory or tree, and stops counting its bytes where it was removed.
 fn find_removed(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<InodeRecord> {
-    let shadow = find(txn, dir)?;
-    require(shadow.links == 0)?;
+    let mut shadow = find(txn, dir)?;
+    if shadow.links > 0 {
+        require(hidden::is_hidden(shadow.parent))?;
+        leave(txn, dir, &mut shadow)?;
+    }
     if let Some(from) = removed_from(&shadow) {
         let kept = kept_bytes(txn, dir)?;
         txn.usage().note(from, kept.negated());

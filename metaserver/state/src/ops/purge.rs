@@ -11,6 +11,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
 use crate::format::records::{DentryRecord, Flags, InodeRecord, XattrRecord};
 use crate::format::reply::Reply;
+use crate::namespace::spanning_trees::is_condemned_name;
 use crate::namespace::{names, quota, undelete, xattr_store};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
@@ -150,9 +151,13 @@ fn remove_xattrs(
 /// Whether there are truncated files, removed trees or deleted snapshots to purge, or trees to scan for hard links.
 pub fn waits(state: &dyn KvRead) -> Result<bool> {
     let hidden = hidden_directory(shard_of(state)?);
+    let has_tree = match first_key(state, Family::Dentries, &keys::inode(hidden))? {
+        Some(key) => !is_condemned_name(keys::parse_dentry(&key)?.1),
+        None => false,
+    };
     Ok(
         first_key(state, Family::System, &keys::trimmed())?.is_some()
-            || first_key(state, Family::Dentries, &keys::inode(hidden))?.is_some()
+            || has_tree
             || names::primary::has_scans(state)?
             || history_release::waits(state)?,
     )
@@ -187,7 +192,8 @@ fn purge_truncated(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
 /// removed trees themselves, and empty it becomes an orphan. Whether there was one.
 fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
     let hidden = hidden_directory(txn.shard());
-    let Some((tree_name, tree)) = children(txn, hidden, 1)?.pop() else {
+    let first = children(txn, hidden, 1)?.pop();
+    let Some((tree_name, tree)) = first.filter(|(name, _)| !is_condemned_name(name)) else {
         return Ok(false);
     };
     for (name, child) in children(txn, tree.inode, *left)? {

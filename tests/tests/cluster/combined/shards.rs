@@ -52,7 +52,7 @@ ok q snapshot hold --release $T/a outer && q snapshot hold $T/a/c inner
 no q rm -r --snapshots $T/a
 ok q snapshot hold --release $T/a/c inner && q append $T/a/c/f data && q mv $T/a/c/more $T/a/more
 ok q snapshot diff $T/a outer && q cat --at outer $T/a/c/f && q du -sb --at outer $T/a
-ok q snapshot restore $T/a --at outer c/f >/dev/null && q undelete purge $T >/dev/null
+ok q snapshot restore $T/a --at outer c/f >/dev/null
 ok q rm -r --snapshots $T/a
 ok q undelete $T/a >/dev/null
 ok q snapshot create $T whole >/dev/null && q rm -r $T/a/c && q snapshot restore $T --at whole >/dev/null
@@ -80,6 +80,14 @@ ok q df $T/q/a && q df -i $T/q/c/f && q quota get $T/q/b
 ok q rm $T/q/c/f $T/q/c/3 && q mkdir $T/q/a/old && q put data $T/q/a/old/f && q ln $T/q/a/old/f $T/q/a/linked
 ok q rm -r $T/q/a/old
 no q append $T/q/a/linked data
+
+ok q mkdir -p $T/u/job && q policy set $T/u/job undelete=0 && q mkdir --shard $ONE $T/u/job/sub $T/u/far
+ok q touch $T/u/{job/f,job/sub/f,far/in,far/out,kept,earlier} && q mv $T/u/far/in $T/u/job && q mv $T/u/far/out $T/u
+ok q rm $T/u/earlier && q rm -r $T/u && q undelete $T/u
+ok q rm -r $T/u && q undelete $T/u --to $T/b/u
+ok q rm -r $T/b/u && q mkdir $T/b/u && q undelete -R $T/b/u >/dev/null
+ok q rm -r $T/b/u && q undelete purge $T/b/u >/dev/null
+no q undelete $T/b/u
 "#;
 
 const PRELUDE: &str = r#"

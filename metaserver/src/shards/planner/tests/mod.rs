@@ -4,6 +4,7 @@ mod oracle;
 mod quotas;
 mod restores;
 mod snapshots;
+mod trees;
 
 use super::testing::Cluster;
 use crate::testing::{inline, publish, refusal, root, user};

@@ -1,6 +1,7 @@
 //! Applies random operations to three shards and to a single one. Both must answer alike and end with the same tree.
 
-use super::quotas::{limit, raise_level};
+use super::quotas::limit;
+use super::restores::raise_level;
 use super::{Cluster, ROOT, chmod, delete_object, put_object, to};
 use crate::testing::{World, publish, root, user};
 use quarry_common::ids::{InodeId, ShardId, Version};
@@ -358,17 +359,16 @@ fn may_prune(op: &Op, states: &[Box<dyn KvRead>]) -> bool {
 }
 
 /// Returns how many operations changed the log of more than one shard, and how many a quota refused.
-fn run(seed: u64, has_quota: bool) -> (usize, usize) {
+fn run(seed: u64, level: u32, has_quota: bool) -> (usize, usize) {
     let (cluster, mut oracle) = (Cluster::new(3), World::in_memory());
-    oracle.act(Action::RaiseFeatureLevel(2)).unwrap();
+    raise_level(&cluster, level);
+    oracle.act(Action::RaiseFeatureLevel(level)).unwrap();
     let seconds = Some(100_000);
     for op in [chmod(ROOT, 0o777), Op::SetUndelete { dir: ROOT, seconds }] {
         cluster.op(&root(), op.clone()).unwrap();
         oracle.op(&root(), op).unwrap();
     }
     if has_quota {
-        raise_level(&cluster);
-        oracle.act(Action::RaiseFeatureLevel(3)).unwrap();
         let op = limit(ROOT, 6 + seed % 10, 15 + seed % 20);
         cluster.op(&root(), op.clone()).unwrap();
         oracle.op(&root(), op).unwrap();
@@ -382,7 +382,7 @@ fn run(seed: u64, has_quota: bool) -> (usize, usize) {
         };
         let op_seed = rng.random();
         let op = generate(op_seed, &cluster.views());
-        if has_quota && may_prune(&op, &cluster.views()) {
+        if level >= 3 && may_prune(&op, &cluster.views()) {
             continue;
         }
         let context = format!("seed {seed}, operation {at} by {}: {op:?}", caller.uid);
@@ -392,11 +392,9 @@ fn run(seed: u64, has_quota: bool) -> (usize, usize) {
         let entries = std::mem::take(&mut cluster.shared().entries);
         crossing += usize::from(entries.iter().any(|shard| *shard != entries[0]));
         exceeding += usize::from(gist(&answer).0.is_some_and(Code::is_quota));
-        // Hard links across shards, and the removal of a tree that spans them in one step, are refused by design.
-        if !matches!(
-            gist(&answer).0,
-            Some(Code::CrossDevice | Code::NotSupported)
-        ) {
+        // Hard links across shards are refused by design. Below level 4, so is removing a tree that spans them.
+        let code = gist(&answer).0;
+        if code != Some(Code::CrossDevice) && (level >= 4 || code != Some(Code::NotSupported)) {
             let same = generate(op_seed, &[oracle.kv.view()]);
             let expected = oracle.op(&caller, same);
             assert_eq!(
@@ -421,14 +419,18 @@ fn run(seed: u64, has_quota: bool) -> (usize, usize) {
 #[test]
 fn three_shards_enforce_a_quota_like_one() {
     let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
-    let exceeding: usize = (0..seeds).map(|seed| run(seed, true).1).sum();
+    let exceeding: usize = (0..seeds)
+        .map(|seed| run(seed, [3, 4][seed as usize % 2], true).1)
+        .sum();
     assert!(exceeding as u64 >= 5 * seeds, "only {exceeding} refusals");
 }
 
 #[test]
 fn three_shards_answer_like_one() {
     let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
-    let crossing: usize = (0..seeds).map(|seed| run(seed, false).0).sum();
+    let crossing: usize = (0..seeds)
+        .map(|seed| run(seed, [2, 4][seed as usize % 2], false).0)
+        .sum();
     assert!(
         crossing as u64 >= 10 * seeds,
         "only {crossing} operations spanned shards"

@@ -103,7 +103,7 @@ fn restore(original: &Cluster, moments: [&Moment; 3]) -> (Cluster, Reconciliatio
     (cluster, report)
 }
 
-fn raise_level(cluster: &Cluster, level: u32) {
+pub(super) fn raise_level(cluster: &Cluster, level: u32) {
     for world in &mut cluster.shared().worlds {
         world.act(Action::RaiseFeatureLevel(level)).unwrap();
     }
@@ -148,7 +148,7 @@ fn named(state: &dyn KvRead) -> Vec<InodeId> {
 }
 
 /// Lets all removed names expire, and runs one round of maintenance.
-fn maintain(cluster: &Cluster) {
+pub(super) fn maintain(cluster: &Cluster) {
     cluster.pass(EXPIRY);
     for shard in 0..3 {
         let dropping = Box::pin(cluster.leader(ShardId(shard)).drop_shadows());
@@ -182,13 +182,18 @@ fn random_op(cluster: &Cluster, rng: &mut StdRng) -> Op {
             };
             Op::SetQuota { dir, change }
         }
+        (9, _) => Op::RemoveTree {
+            parent,
+            name,
+            snapshots: true,
+        },
         (3..6, _) => Op::Rmdir { parent, name },
         (6..9, _) => rename((parent, &name), (*dirs.choose(rng).unwrap(), &name)),
         _ => generate(rng.random(), &states),
     }
 }
 
-fn rename((from, from_name): (InodeId, &[u8]), (to, to_name): (InodeId, &[u8])) -> Op {
+pub(super) fn rename((from, from_name): (InodeId, &[u8]), (to, to_name): (InodeId, &[u8])) -> Op {
     Op::Rename {
         from,
         from_name: from_name.to_vec(),
@@ -216,7 +221,7 @@ fn trace(cluster: &Cluster, op: Op) -> Vec<Moment> {
 }
 
 /// Deletes everything, and asserts that no record of it remains.
-fn empty(cluster: &Cluster) {
+pub(super) fn empty(cluster: &Cluster) {
     for snapshot in snapshots(&cluster.views()) {
         cluster.op(&root(), delete_snapshot(snapshot)).unwrap();
     }
@@ -256,7 +261,7 @@ struct History {
 impl History {
     fn new(rng: &mut StdRng) -> History {
         let cluster = Cluster::new(3);
-        raise_level(&cluster, rng.random_range(2..=3));
+        raise_level(&cluster, *[2, 3, 4, 4].choose(rng).unwrap());
         let seconds = [0, 100_000, 100_000].choose(rng).copied();
         cluster
             .op(&root(), Op::SetUndelete { dir: ROOT, seconds })

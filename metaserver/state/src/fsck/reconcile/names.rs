@@ -10,6 +10,7 @@ use crate::format::shard_set::ShardSet;
 use crate::format::step::Entry;
 use crate::fsck::paths::Paths;
 use crate::namespace::names::{entry, links};
+use crate::namespace::quota;
 use crate::namespace::shadows::is_named;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId, Version};
@@ -35,6 +36,9 @@ struct Survey {
     missing: Vec<(Name, Version)>,
     /// The directories whose parents are in other shards. Every cycle contains one.
     remote_directories: Vec<InodeId>,
+    /// The inodes with a remote entry that are live according to their own shard, but in a removed tree according to
+    /// another. Each comes after its depth.
+    buried: Vec<(usize, InodeId)>,
     /// The keys of the removed names in directories that are gone or in a cycle.
     removed: Vec<(ShardId, Vec<u8>)>,
     shadows: Shadows,
@@ -71,6 +75,7 @@ impl Survey {
         match states.status(dir)? {
             Status::Gone => {}
             Status::Removed if states.is_in_cycle(dir)? => {}
+            Status::Live if states.is_in_cycle(dir)? && states.is_in_removed_tree(dir)? => {}
             Status::Live | Status::Removed => return Ok(()),
         }
         states.each(
@@ -97,6 +102,12 @@ impl Survey {
             let name = Name::of(inode, record);
             if entry_at(states, &name.at)? != Some(inode) {
                 self.missing.push((name, record.linked_at));
+            }
+            if states.is_in_removed_tree(record.parent)? {
+                let own = quota::ancestry(states.of(inode.shard()), record.parent)?;
+                if own.last().is_some_and(|(top, _)| *top == InodeId::ROOT) {
+                    self.buried.push((own.len(), inode));
+                }
             }
             self.remote_directories
                 .extend(record.is_directory().then_some(inode));
@@ -170,6 +181,13 @@ pub(super) fn repair(states: &mut States<'_>, report: &mut Reconciliation) -> Re
     for (shard, key) in survey.removed {
         rescue.removed_name(shard, &key)?;
     }
+    // A directory takes the inodes below it along.
+    survey.buried.sort_unstable();
+    for (_, inode) in survey.buried {
+        if rescue.states.is_in_removed_tree(inode)? {
+            rescue.named_inode(inode)?;
+        }
+    }
     let rescued = rescue.moved;
     survey.shadows.repair(states)?;
 
@@ -181,8 +199,9 @@ pub(super) fn repair(states: &mut States<'_>, report: &mut Reconciliation) -> Re
         }
     }
     for inode in relinked.difference(&rescued) {
-        let (_, path) = Paths::new(states.of(inode.shard())).of(*inode)?;
-        report.add(RepairKind::Relinked, path, None);
+        if let (Kept::Live, path) = Paths::new(states.of(inode.shard())).of(*inode)? {
+            report.add(RepairKind::Relinked, path, None);
+        }
     }
     Ok(())
 }
@@ -242,10 +261,16 @@ impl Rescue<'_, '_> {
 
     /// Moves a remote directory if it is its own ancestor.
     fn break_cycle(&mut self, dir: InodeId) -> Result<()> {
-        if self.states.is_in_cycle(dir)?
-            && let Some(record) = self.states.inode(dir)?
-        {
-            let name = Name::of(dir, &record);
+        match self.states.is_in_cycle(dir)? {
+            true => self.named_inode(dir),
+            false => Ok(()),
+        }
+    }
+
+    /// Moves an inode that has a remote entry.
+    fn named_inode(&mut self, inode: InodeId) -> Result<()> {
+        if let Some(record) = self.states.inode(inode)? {
+            let name = Name::of(inode, &record);
             name.remove_entry(self.states)?;
             self.inode(&name)?;
         }

@@ -4,11 +4,11 @@ use super::states::{States, Status, above};
 use crate::engine::history;
 use crate::engine::txn::Txn;
 use crate::engine::usage::{self, UsageChange};
-use crate::format::keys;
 use crate::format::op_error::OpResult;
 use crate::format::records::{Flags, InodeRecord};
 use crate::format::shard_set::ShardSet;
-use crate::namespace::{quota, retired_directories};
+use crate::format::{hidden, keys};
+use crate::namespace::{quota, retired_directories, spanning_trees};
 use quarry_common::Result;
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
@@ -31,7 +31,9 @@ impl Shadows {
     /// Gives a shard correct shadows of a directory and its ancestors. Working from the top down never forms a cycle.
     pub fn align(&mut self, states: &mut States<'_>, shard: ShardId, dir: InodeId) -> Result<()> {
         let ancestry = states.ancestry(dir)?.into_iter().rev();
-        for (dir, original) in ancestry.filter(|(dir, _)| dir.shard() != shard) {
+        let foreign = ancestry.filter(|(dir, _)| dir.shard() != shard && !hidden::is_hidden(*dir));
+        for (dir, mut original) in foreign {
+            original.parent = hidden::counterpart(original.parent, shard);
             let shadow: Option<InodeRecord> =
                 states.get(shard, Family::Inodes, &keys::inode(dir))?;
             if !shadow.is_some_and(|shadow| agrees(dir, &shadow, &original)) {
@@ -72,7 +74,8 @@ impl Shadows {
 }
 
 fn has_same_parent(dir: InodeId, shadow: &InodeRecord, original: &InodeRecord) -> bool {
-    shadow.links == original.links && above(dir, shadow) == above(dir, original)
+    (shadow.links, shadow.parent) == (original.links, original.parent)
+        && above(dir, shadow) == above(dir, original)
 }
 
 fn agrees(dir: InodeId, shadow: &InodeRecord, original: &InodeRecord) -> bool {
@@ -80,7 +83,7 @@ fn agrees(dir: InodeId, shadow: &InodeRecord, original: &InodeRecord) -> bool {
     let is_detached = original.links == 0 && above(dir, shadow).is_none();
     (is_detached || has_same_parent(dir, shadow, original))
         // The name of a removed directory contains a version of each shard's own.
-        && (shadow.links == 0 || shadow.name == original.name)
+        && (shadow.links == 0 || hidden::is_kept(shadow.parent) || shadow.name == original.name)
         && shadow.undelete == original.undelete
         && shadow.quota() == original.quota()
 }
@@ -95,15 +98,13 @@ fn follow(txn: &mut Txn<'_>, dir: InodeId, original: &InodeRecord) -> OpResult<(
         new
     });
     if !has_same_parent(dir, &shadow, original) {
-        if let Some(from) = above(dir, &shadow) {
-            let share = usage_share(txn, dir, &shadow)?;
+        for (from, share) in usage_shares(txn, dir, &shadow)? {
             txn.usage().note(from, share.negated());
-            if shadow.links > 0 {
-                history::leave(txn, from, shadow.linked_at, &mut shadow)?;
-            }
         }
-        if let Some(to) = above(dir, original) {
-            let share = usage_share(txn, dir, original)?;
+        if shadow.parent != dir {
+            history::leave(txn, shadow.parent, shadow.linked_at, &mut shadow)?;
+        }
+        for (to, share) in usage_shares(txn, dir, original)? {
             txn.usage().note(to, share);
         }
         shadow.linked_at = txn.version();
@@ -116,12 +117,21 @@ fn follow(txn: &mut Txn<'_>, dir: InodeId, original: &InodeRecord) -> OpResult<(
     Ok(())
 }
 
-/// The usage that a shadow in the state of `record` adds to the directory above it.
-fn usage_share(txn: &Txn<'_>, dir: InodeId, record: &InodeRecord) -> OpResult<UsageChange> {
-    Ok(match record.links {
-        0 => UsageChange::removed(usage::kept_for(txn, dir)?.cast_signed()),
-        _ => usage::stored(txn, dir)?.into(),
-    })
+/// The usage that a shadow in the state of `record` adds to its parent, and to the directory that it was removed from.
+fn usage_shares(
+    txn: &Txn<'_>,
+    dir: InodeId,
+    record: &InodeRecord,
+) -> OpResult<Vec<(InodeId, UsageChange)>> {
+    let mut shares = Vec::new();
+    if record.parent != dir {
+        shares.push((record.parent, usage::stored(txn, dir)?.into()));
+    }
+    if let Some(from) = record.removed_name().and(above(dir, record)) {
+        let kept = usage::kept_for(txn, dir)?.cast_signed();
+        shares.push((from, UsageChange::removed(kept)));
+    }
+    Ok(shares)
 }
 
 fn delete(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<()> {
@@ -135,9 +145,10 @@ fn delete(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<()> {
 fn set_shadowed_by(txn: &mut Txn<'_>, dir: InodeId, shards: ShardSet) -> OpResult<()> {
     let mut record = txn.referred_inode(dir)?;
     record.set_shadowed_by(shards);
-    if shards.is_empty() && record.links == 0 {
+    if shards.is_empty() {
         retired_directories::unlist(txn, dir);
-        if record.removed_names == 0 {
+        spanning_trees::set_bytes_elsewhere(txn, dir, None);
+        if record.links == 0 && record.removed_names == 0 {
             txn.make_orphan(dir, &mut record);
         }
     }

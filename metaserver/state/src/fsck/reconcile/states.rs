@@ -36,7 +36,7 @@ pub(super) enum Status {
     Live,
     /// It was removed, and is not purged while other shards shadow it.
     Removed,
-    /// It is missing, an orphan, or part of a removed tree. No other shard may refer to it.
+    /// It is missing, an orphan, or part of a removed tree that lies in one shard. No other shard may refer to it.
     Gone,
 }
 
@@ -148,16 +148,22 @@ impl<'a> States<'a> {
         Ok(top.is_some_and(|(top, record)| above(top, &record) == Some(dir)))
     }
 
+    /// Whether a directory is part of a removed tree, according to the owners of its ancestors.
+    pub fn is_in_removed_tree(&self, dir: InodeId) -> Result<bool> {
+        let ancestry = self.ancestry(dir)?;
+        Ok(ancestry.iter().any(|(_, record)| is_hidden(record.parent)))
+    }
+
     /// The status of a directory. Ancestors in other shards do not affect it, because their children move to
     /// `/lost+found` if they are gone.
     pub fn status(&self, dir: InodeId) -> Result<Status> {
         let ancestry = self.ancestry(dir)?;
         let mut local = ancestry
             .iter()
-            .take_while(|(at, _)| at.shard() == dir.shard());
+            .take_while(|(at, _)| at.shard() == dir.shard() && !is_hidden(*at));
         let is_gone = local.any(|(_, record)| {
             let is_unnamed = record.links == 0 && record.removed_names == 0;
-            is_hidden(record.parent) || is_unnamed && record.shadowed_by().is_empty()
+            (is_hidden(record.parent) || is_unnamed) && record.shadowed_by().is_empty()
         });
         Ok(match ancestry.first().filter(|_| !is_gone) {
             Some((_, record)) if record.links > 0 => Status::Live,

@@ -3,13 +3,15 @@
 //! A file counts in the usage of the directory of its primary name. A tree is removed or undeleted without visiting its
 //! files, so it is scanned for them: a small tree in the same command, and the rest of a large one by `Purge`. All of
 //! this starts at feature level 3.
+//!
+//! A shard cannot walk a tree that spans shards, so it then *sweeps* all its files with hard links instead.
 
 use super::miscounted;
 use crate::engine::txn::Txn;
 use crate::engine::usage::{UsageChange, parent_of};
 use crate::format::data_records::Present;
 use crate::format::op_error::{OpError, OpResult};
-use crate::format::records::{DentryRecord, InodeRecord, NameRecord};
+use crate::format::records::{DentryRecord, InodeRecord, NameRecord, NumberRecord};
 use crate::format::{hidden, keys};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
@@ -21,6 +23,9 @@ use std::ops::ControlFlow;
 
 /// The prefix of the unfinished scans in `system`. The key in `dentries` at which a directory's scan continues follows.
 const PREFIX: &[u8] = b"link_scan/";
+
+/// The key in `system` of the inode id at which an unfinished sweep continues.
+const SWEEP: &[u8] = b"link_sweep";
 
 /// The limit on the names that a removal or undelete examines itself, because it delays all other commands.
 const EXAMINED_AT_ONCE: u64 = 512;
@@ -34,7 +39,7 @@ pub(super) struct Link {
 
 /// Whether a quota may refuse the move of a file's usage.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Charge {
+pub(crate) enum Charge {
     Checked,
     /// It follows from a deletion.
     Exempt,
@@ -143,7 +148,8 @@ pub(super) fn follow_directory(
 
 /// Whether a scan is unfinished.
 pub(crate) fn has_scans(state: &dyn KvRead) -> Result<bool> {
-    Ok(first_key(state, Family::System, PREFIX)?.is_some())
+    Ok(first_key(state, Family::System, PREFIX)?.is_some()
+        || state.get(Family::System, SWEEP)?.is_some())
 }
 
 /// Continues the unfinished scans until `left` names are examined.
@@ -157,7 +163,40 @@ pub(crate) fn continue_scans(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()
         txn.delete(Family::System, key);
         scan(txn, start, until, Charge::Exempt)?;
     }
+    if let Some(NumberRecord(next)) = txn.get(Family::System, SWEEP)? {
+        sweep(txn, InodeId(next), until, Charge::Exempt)?;
+    }
     *left = until.saturating_sub(txn.names_seen()) as usize;
+    Ok(())
+}
+
+/// Starts a sweep, after a tree that spans shards has left the live tree or returned to it.
+pub(crate) fn start_sweep(txn: &mut Txn<'_>, charge: Charge) -> OpResult<()> {
+    // The walk from the tree's top may have used the first half.
+    sweep(txn, InodeId(0), 2 * EXAMINED_AT_ONCE, charge)
+}
+
+/// Examines the files with hard links from `next` on, until the command has seen `until` names, and stores the rest.
+fn sweep(txn: &mut Txn<'_>, mut next: InodeId, until: u64, charge: Charge) -> OpResult<()> {
+    while txn.names_seen() < until {
+        let mut found = None;
+        txn.scan::<NameRecord>(Family::Names, &keys::inode(next), None, |key, _| {
+            found = Some(keys::parse_name(key)?.0);
+            Ok(ControlFlow::Break(()))
+        })?;
+        let Some(inode) = found else {
+            txn.delete(Family::System, SWEEP.to_vec());
+            return Ok(());
+        };
+        txn.see_names(1);
+        if let Some(mut record) = txn.find_inode(inode)?
+            && reassign(txn, inode, &mut record, charge)?
+        {
+            txn.put_inode(inode, &mut record)?;
+        }
+        next = InodeId(inode.0 + 1);
+    }
+    txn.put(Family::System, SWEEP.to_vec(), &NumberRecord(next.0));
     Ok(())
 }
 
@@ -175,7 +214,7 @@ fn scan(txn: &mut Txn<'_>, start: Vec<u8>, until: u64, charge: Charge) -> OpResu
             entry = Some(dentry);
             Ok(ControlFlow::Break(()))
         })?;
-        // A remote entry was never part of a removed tree.
+        // A sweep covers the files beyond a remote entry.
         let Some(entry) = entry.filter(|entry| entry.inode.shard() == dir.shard()) else {
             continue;
         };

@@ -2,6 +2,7 @@
 
 use super::rmdir::check_directory;
 use crate::engine::audit::Target;
+use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage;
 use crate::format::hidden::{hidden_directory, kept_directory};
@@ -10,15 +11,19 @@ use crate::format::place::Place;
 use crate::format::records::InodeRecord;
 use crate::format::refusal::{Name, Refusal};
 use crate::namespace::subtrees;
-use crate::namespace::{names, undelete};
+use crate::namespace::{names, spanning_trees, undelete};
 use crate::ops::history::snapshot;
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::OpReply;
 use quarry_common::{Code, Error};
 
-/// Moves the tree to a hidden directory, from where it is emptied in bounded commands, as soon as it is not kept any more. Nobody
-/// asks whether each directory in it may be changed, so it is for superusers. With `snapshots` those of directories in it go
-/// too; else they keep it.
+/// Moves a tree to a hidden directory, where it is purged in bounded steps after its undelete period. The permissions
+/// inside it are not checked, so only superusers may do this. With `snapshots`, the snapshots inside it are deleted.
+///
+/// # Errors
+/// `NotEmpty` if it has snapshots that stay; `NotSupported` if it spans shards below feature level 4.
 pub fn remove_tree(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -34,6 +39,14 @@ pub fn remove_tree(
     let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
     let mut record = txn.referred_inode(dentry.inode)?;
     check_directory(&record)?;
+    if !record.shadowed_by().is_empty() && txn.level() < FeatureLevel::V4 {
+        let text = format!(
+            "'{}' spans several shards and cannot be removed in one step: remove its entries first",
+            Name::of(name)
+        );
+        return Err(Error::new(Code::NotSupported, text).into());
+    }
+    crossing::check_unshadowed(txn, &record)?;
     let from = Place { parent, name };
     let tree = (dentry.inode, &mut record);
     let (parent, name) = hide(txn, from, dentry.modified_at, tree, snapshots)?;
@@ -47,9 +60,6 @@ pub fn remove_tree(
 
 /// Prepares the removal of a tree that has had its name since `named_at`. Returns the hidden directory and the name to
 /// which the caller must move it.
-///
-/// # Errors
-/// `NotSupported` for a shadowed directory, because purging cannot follow a remote entry.
 pub(crate) fn hide(
     txn: &mut Txn<'_>,
     from: Place<'_>,
@@ -57,25 +67,28 @@ pub(crate) fn hide(
     (top, record): (InodeId, &mut InodeRecord),
     snapshots: bool,
 ) -> OpResult<(InodeId, Vec<u8>)> {
-    if !record.shadowed_by().is_empty() {
-        let text = format!(
-            "'{}' spans several shards and cannot be removed in one step: remove its entries first",
-            Name::of(from.name)
-        );
-        return Err(Error::new(Code::NotSupported, text).into());
-    }
     snapshot::leave_tree(txn, top, snapshots)?;
-    // What is in the tree is removed from it as well.
-    let until = undelete::until(txn, from.parent)?.max(undelete::until(txn, top)?);
     // No two removed trees have the same name.
-    Ok(match until {
+    Ok(match kept_until(txn, from.parent, top)? {
         Some(until) => {
             let bytes = usage::kept_for(txn, top)?;
             let key = undelete::keep(txn, from, (top, record), (named_at, until), Some(bytes));
             (kept_directory(top.shard()), key)
         }
-        None => (hidden_directory(top.shard()), top.to_string().into_bytes()),
+        None => {
+            let name = spanning_trees::hidden_name(top, !record.shadowed_by().is_empty());
+            (hidden_directory(top.shard()), name)
+        }
     })
+}
+
+/// Until when a tree that is now removed from `parent` is kept. Its own period counts too, because its entries go with it.
+pub(crate) fn kept_until(
+    txn: &mut Txn<'_>,
+    parent: InodeId,
+    top: InodeId,
+) -> OpResult<Option<Nanos>> {
+    Ok(undelete::until(txn, parent)?.max(undelete::until(txn, top)?))
 }
 
 #[cfg(test)]

@@ -251,6 +251,13 @@ pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpRe
     let table = txn.snapshots()?;
     for dir in inside(txn, &table, top)? {
         let snapshots = all(txn, dir)?;
+        if txn.referred_ancestor(dir)?.is_shadow() {
+            // The directory's owner takes part in the same transaction, and makes the checks.
+            for (at, _) in snapshots {
+                erase(txn, dir, at)?;
+            }
+            continue;
+        }
         if !with_snapshots {
             let record = txn.referred_inode(dir)?;
             return Err(history::has_snapshots(&record.name, snapshots.len()).into());

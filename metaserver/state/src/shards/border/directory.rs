@@ -87,7 +87,7 @@ fn forget_shadows(txn: &mut Txn<'_>, dir: InodeId, mut record: InodeRecord) -> O
     Ok(())
 }
 
-fn check_nothing_kept(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
+pub(super) fn check_nothing_kept(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
     if undelete::until_empty(txn, dir)?.is_none() {
         return Ok(());
     }

@@ -4,23 +4,24 @@
 //! that an outdated plan is refused and can never damage the state. The inode's shard writes the audit record, because
 //! it has the paths of both directories.
 
-use super::directory;
+use super::{directory, tree};
 use crate::dispatch;
 use crate::engine::audit::{self, Value};
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage;
-use crate::format::hidden::kept_directory;
+use crate::format::hidden::{is_kept, kept_directory};
 use crate::format::keys;
 use crate::format::op_error::OpResult;
 use crate::format::records::InodeRecord;
 use crate::format::removed_record::RemovedRecord;
 use crate::format::shard_set::ShardSet;
 use crate::format::step::{Attributes, Entry, Step, Target};
+use crate::namespace::names::primary::{self, Charge};
 use crate::namespace::names::{entry, links};
 use crate::namespace::quota::Share;
 use crate::namespace::shadows::{self, outdated, require};
-use crate::namespace::{retired_directories, undelete, xattr_store};
-use crate::ops::entries::{remove_tree, rename};
+use crate::namespace::{retired_directories, spanning_trees, undelete, xattr_store};
+use crate::ops::entries::rename;
 use crate::sessions::session;
 use quarry_common::ids::{InodeId, SessionId, Version};
 use quarry_common::time::Nanos;
@@ -91,7 +92,15 @@ fn run_step(txn: &mut Txn<'_>, actor: &Actor<'_>, step: &Step) -> OpResult<()> {
             inode,
             named_at,
             snapshots,
-        } => hide_tree(txn, at, *inode, *named_at, *snapshots),
+        } => {
+            let target = Target {
+                inode: *inode,
+                kind: FileKind::Directory,
+                shadows: ShardSet::EMPTY,
+            };
+            tree::hide(txn, at, &target, *named_at, *snapshots)
+        }
+        Step::Tree { target, change } => tree::change(txn, target, change),
         Step::Rename {
             from,
             to,
@@ -213,7 +222,7 @@ fn give_first_name(
     txn.put_inode(inode, record)
 }
 
-fn remove(
+pub(super) fn remove(
     txn: &mut Txn<'_>,
     at: &Entry,
     target: &Target,
@@ -236,35 +245,6 @@ fn remove(
     skip_used_versions(txn, at)?;
     links::remove(txn, at.place(), inode, &mut record, named_at, kept_until)?;
     txn.put_inode(inode, &mut record)
-}
-
-fn hide_tree(
-    txn: &mut Txn<'_>,
-    at: &Entry,
-    inode: InodeId,
-    named_at: Version,
-    snapshots: bool,
-) -> OpResult<()> {
-    remove_entry(txn, at, inode)?;
-    let target = Target {
-        inode,
-        kind: FileKind::Directory,
-        shadows: ShardSet::EMPTY,
-    };
-    let Some(mut record) = find_named(txn, at, &target)? else {
-        return Ok(());
-    };
-    skip_used_versions(txn, at)?;
-    let tree = (inode, &mut record);
-    let (parent, name) = remove_tree::hide(txn, at.place(), named_at, tree, snapshots)?;
-    let hidden = Entry { parent, name };
-    let mut directory = txn.referred_inode(parent)?;
-    entry::add(txn, hidden.place(), &mut directory, inode, record.kind)?;
-    txn.put_inode(parent, &mut directory)?;
-    links::relocate(txn, at.place(), hidden.place(), inode, &mut record)?;
-    txn.put_inode(inode, &mut record)?;
-    txn.audit("remove_tree", audit::Target::Name(at.place(), inode), &[]);
-    Ok(())
 }
 
 fn exchange(
@@ -294,6 +274,30 @@ fn restore(
     let inode = target.inode;
     check_destination(txn, to, target)?;
     add_entry(txn, to, inode, target.kind)?;
+    let is_spanning_tree = !target.shadows.is_empty()
+        && target.shards().contains(txn.shard())
+        && txn
+            .find_ancestor(inode)?
+            .is_some_and(|top| is_kept(top.parent));
+    relink(txn, (from, at), to, target)?;
+    if is_spanning_tree {
+        primary::start_sweep(txn, Charge::Checked)?;
+    }
+    if is_own(txn, inode) {
+        let fields = [("from", Value::Path(from.place()))];
+        txn.audit("undelete", audit::Target::Name(to.place(), inode), &fields);
+    }
+    Ok(())
+}
+
+/// Moves the inode or the shadow of a removed name to `to`, if this shard has either. The caller adds the entry.
+pub(super) fn relink(
+    txn: &mut Txn<'_>,
+    (from, at): (&Entry, Version),
+    to: &Entry,
+    target: &Target,
+) -> OpResult<()> {
+    let inode = target.inode;
     if target.shadows.contains(txn.shard()) {
         return shadows::restore(txn, inode, to);
     }
@@ -308,6 +312,10 @@ fn restore(
         entry::remove(txn, kept.place(), &mut directory, record.kind)?;
         txn.put_inode(kept.parent, &mut directory)?;
         links::relocate(txn, kept.place(), to.place(), inode, &mut record)?;
+        if !target.shadows.is_empty() {
+            retired_directories::unlist(txn, inode);
+            spanning_trees::set_bytes_elsewhere(txn, inode, None);
+        }
     } else {
         links::add(txn, to.place(), inode, &mut record)?;
         record.orphaned_at = None;
@@ -317,13 +325,10 @@ fn restore(
             retired_directories::unlist(txn, inode);
         }
     }
-    txn.put_inode(inode, &mut record)?;
-    let fields = [("from", Value::Path(from.place()))];
-    txn.audit("undelete", audit::Target::Name(to.place(), inode), &fields);
-    Ok(())
+    txn.put_inode(inode, &mut record)
 }
 
-fn is_own(txn: &Txn<'_>, inode: InodeId) -> bool {
+pub(super) fn is_own(txn: &Txn<'_>, inode: InodeId) -> bool {
     inode.shard() == txn.shard()
 }
 
@@ -339,7 +344,11 @@ fn add_entry(txn: &mut Txn<'_>, at: &Entry, inode: InodeId, kind: FileKind) -> O
 }
 
 /// Removes an entry, if its directory is in this shard, and then returns since when it has referred to the inode.
-fn remove_entry(txn: &mut Txn<'_>, at: &Entry, inode: InodeId) -> OpResult<Option<Version>> {
+pub(super) fn remove_entry(
+    txn: &mut Txn<'_>,
+    at: &Entry,
+    inode: InodeId,
+) -> OpResult<Option<Version>> {
     if !is_own(txn, at.parent) {
         return Ok(None);
     }
@@ -353,7 +362,7 @@ fn remove_entry(txn: &mut Txn<'_>, at: &Entry, inode: InodeId) -> OpResult<Optio
 }
 
 /// The record of the target, if this shard owns it. Every shard that shadows it must be part of the step.
-fn find_own(txn: &Txn<'_>, target: &Target) -> OpResult<Option<InodeRecord>> {
+pub(super) fn find_own(txn: &Txn<'_>, target: &Target) -> OpResult<Option<InodeRecord>> {
     if !is_own(txn, target.inode) {
         return Ok(None);
     }
@@ -363,7 +372,11 @@ fn find_own(txn: &Txn<'_>, target: &Target) -> OpResult<Option<InodeRecord>> {
 }
 
 /// As [`find_own`], for a target that must have this name.
-fn find_named(txn: &Txn<'_>, at: &Entry, target: &Target) -> OpResult<Option<InodeRecord>> {
+pub(super) fn find_named(
+    txn: &Txn<'_>,
+    at: &Entry,
+    target: &Target,
+) -> OpResult<Option<InodeRecord>> {
     let record = find_own(txn, target)?;
     if let Some(record) = &record {
         // One of several names is in this shard, so the directory's half has verified it.
@@ -372,7 +385,7 @@ fn find_named(txn: &Txn<'_>, at: &Entry, target: &Target) -> OpResult<Option<Ino
     Ok(record)
 }
 
-fn find_removed(
+pub(super) fn find_removed(
     txn: &Txn<'_>,
     (from, at): (&Entry, Version),
     inode: InodeId,
@@ -395,7 +408,12 @@ fn check_destination(txn: &mut Txn<'_>, to: &Entry, target: &Target) -> OpResult
 }
 
 /// Moves the inode or the shadow of the target, if this shard has either.
-fn relocate(txn: &mut Txn<'_>, from: &Entry, to: &Entry, target: &Target) -> OpResult<()> {
+pub(super) fn relocate(
+    txn: &mut Txn<'_>,
+    from: &Entry,
+    to: &Entry,
+    target: &Target,
+) -> OpResult<()> {
     if target.shadows.contains(txn.shard()) {
         return shadows::relocate(txn, target.inode, from, to);
     }
@@ -407,7 +425,7 @@ fn relocate(txn: &mut Txn<'_>, from: &Entry, to: &Entry, target: &Target) -> OpR
 }
 
 /// Continues at a version at which no earlier step has removed this name, because the version is part of its key.
-fn skip_used_versions(txn: &mut Txn<'_>, at: &Entry) -> OpResult<()> {
+pub(super) fn skip_used_versions(txn: &mut Txn<'_>, at: &Entry) -> OpResult<()> {
     loop {
         let key = keys::removed(at.parent, &at.name, txn.version());
         if txn.get_bytes(Family::Removed, &key)?.is_none() {

@@ -13,5 +13,6 @@ mod directory;
 mod halves;
 #[cfg(test)]
 mod tests;
+mod tree;
 
 pub use halves::run;

@@ -274,7 +274,7 @@ fn an_unnamed_file_replaces_a_file_of_a_third_shard() {
 }
 
 #[test]
-fn a_tree_is_removed_in_one_step_only_if_it_lies_in_one_shard() {
+fn below_level_4_a_tree_is_removed_in_one_step_only_if_it_lies_in_one_shard() {
     let mut cluster = Cluster::new();
     cluster.run(keep_for(ROOT, 60)).unwrap();
     let top = cluster.mkdir(ROOT, "top", 0);
