@@ -208,11 +208,8 @@ class Operations(Driver):
         require(path != self.root)
         if not self.tries_undelete():
             return self.apply(before.minus(path), "remove_tree", path)
-        if self.shards > 1:
-            # A tree that spans shards is emptied entry by entry, so undelete would restore earlier deletions too.
-            self.run(ADMIN, "undelete", "purge", path)
         self.change(before.minus(path), self.pick(ADMIN, "run"), "remove_tree", path)
-        self.change(before, self.pick(ADMIN, "run"), "run", "undelete", path, atomic=self.shards == 1)
+        self.change(before, self.pick(ADMIN, "run"), "run", "undelete", path)
 
     @operation(1)
     def remove_prefix(self):
