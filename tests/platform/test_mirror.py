@@ -36,7 +36,7 @@ def change(top, outside, rng, count):
         file = rng.choice([path for path in others if path.is_file()] or [top / "file"])
         one, other = rng.choices(folders[1:] + others or [new], k=2)
         with suppress(OSError):
-            match rng.randrange(20):
+            match rng.randrange(24):
                 case 0 | 1 | 2:
                     new.mkdir()
                 case 3 | 4 | 5:
@@ -72,6 +72,37 @@ def change(top, outside, rng, count):
                 case 19:
                     away = outside / rng.choice("xy")
                     away.rename(new) if os.path.lexists(away) else file.rename(away)
+                case 20 | 21 | 22:
+                    away = outside / rng.choice("uv")
+                    away.rename(new) if away.exists() else rng.choice(folders[1:] or [away]).rename(away)
+                case 23:
+                    os.link(file, outside / rng.choice(["x", "u/a", "v/a"]))
+
+
+def verify(target, source, path, *flags):
+    """Returns the findings by their paths below the mirror."""
+    found = target.json("mirror", "verify", path, "--from", source.file, *flags)
+    assert found["equal"] == (not found["differences"])
+    return {os.path.relpath(one["path"], path): one for one in found["differences"]}
+
+
+def hide_changes(source, path):
+    """Takes the mirror's snapshot again, so that no round learns of the changes since."""
+    [name] = source.snapshots(path)
+    source("snapshot", "hold", path, name, "mirror", "--release")
+    source("snapshot", "delete", path, name)
+    source("snapshot", "create", path, name)
+
+
+def lose(site, data):
+    """Damages all replicas of the chunk with this data."""
+    chunks = [path for path in site.folder.glob("dataserver-*/*/chunks/**/*") if path.is_file()]
+    damaged = 0
+    for path in chunks:
+        with suppress(FileNotFoundError), path.open("r+b") as replica:
+            if (offset := replica.read().find(data[:64])) >= 0:
+                damaged += os.pwrite(replica.fileno(), bytes(64), offset)
+    assert damaged
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", 2))))
@@ -103,6 +134,88 @@ def test_random_changes_through_kills_and_failovers(primary, standby, seed):
             assert (target.root / name / ".snapshot" / target.snapshots(path, "diverged-")[-1] / "slow").exists()
         assert_equal(source.root / name, target.root / name / ".snapshot" / snapshot, links)
         assert source.snapshots(path) == [snapshot]
+    assert not verify(target, source, path, "--deep")
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("QUARRY_SEEDS", 1))))
+def test_random_differences_are_repaired_through_kills(primary, standby, seed):
+    rng, name, path = random.Random(seed), f"repair{seed}", f"/repair{seed}"
+    top, outside = primary.root / name, primary.root / f"{name}-outside"
+    primary("mkdir", path, f"{path}-outside")
+    if seed % 2:
+        primary("policy", "set", path, "placement=spread")
+    standby.mirror(primary, path)
+    for _ in range(3):
+        change(top, outside, rng, 60)
+        hide_changes(primary, path)
+        assert verify(standby, primary, path)
+        change(top, outside, rng, 20)
+        with standby.running("mirror", "run", path, path, "--from", primary.file):
+            time.sleep(rng.uniform(0.05, 0.3))
+        assert_equal(top, standby.root / name / ".snapshot" / standby.mirror(primary, path)["snapshot"])
+    assert not verify(standby, primary, path, "--deep")
+
+
+def test_verify_names_each_difference_and_a_service_repairs_it(primary, standby):
+    def shell(script):
+        run("bash", "-ec", f"{script}; touch -hd @1 . *", cwd=primary.root / "verified")
+
+    primary("mkdir", "/verified")
+    shell("echo 1 | tee a b c contents kind mode only_target owner size xattrs; ln c d; ln -s 1 link_target")
+    standby.mirror(primary, "/verified")
+    shell(
+        "ln -f a b; rm d kind; cp c d; mkdir kind; echo 2 > contents; echo 22 > size; chmod 400 mode; chown 7 owner;"
+        "mv only_target only_source; ln -sf 2 link_target"
+    )
+    os.setxattr(primary.root / "verified/xattrs", "user.note", b"new")
+    hide_changes(primary, "/verified")
+    names = "kind", "mode", "only_source", "only_target", "owner", "size", "xattrs", "link_target"
+    found = {name: one["difference"] for name, one in verify(standby, primary, "/verified").items()}
+    assert found == {name: name for name in names} | {"b": "hard_links", "d": "hard_links"}
+    assert standby.json("mirror", "status", "/verified")[0]["repair_pending"]
+    with standby.running("mirror", "run", "/verified", "/verified", "--from", primary.file, "--every=1s") as service:
+        assert service.stdout.readline()
+        assert list(verify(standby, primary, "/verified", "--deep")) == ["contents"]
+        eventually(lambda: not standby.json("mirror", "status", "/verified")[0]["repair_pending"], 60)
+        standby("mirror", "verify", "/verified", "--from", primary.file, "--deep")
+    assert_equal(primary.root / "verified", standby.root / "verified")
+    assert "check --from" in standby("mirror", "verify", "/verified", "--from", standby.file, fails=True)
+    assert "not the target" in primary("mirror", "verify", "/verified", "--from", standby.file, fails=True)
+
+
+def test_a_round_releases_the_hold_of_a_killed_verification(primary, standby):
+    primary("mkdir", "/held")
+    primary("snapshot", "hold", "/held", standby.mirror(primary, "/held")["snapshot"], "mirror-verify-1")
+    assert [standby.mirror(primary, "/held")["snapshot"]] == primary.snapshots("/held")
+
+
+def test_hard_links_leave_and_return_with_their_directories(primary, standby):
+    top = primary.root / "border"
+    script = "mkdir -p border/{a,b,c}; cd border; echo 1 | tee a/f b/g c/h; ln a/f b; ln a/f c; ln b/g c/h a"
+    run("bash", "-ec", script, cwd=primary.root)
+    standby.mirror(primary, "/border")
+    primary("rm", "-r", "/border/b")
+    primary("mv", "/border/c", "/border-c")
+    standby.mirror(primary, "/border")
+    for name in "fgh":
+        assert "read-only" in standby("chmod", "777", f"/border/a/{name}", fails=True)
+    primary("undelete", "/border/b")
+    primary("mv", "/border-c", "/border/c")
+    assert standby.mirror(primary, "/border")["bytes"] == 0
+    run("bash", "-ec", "echo 2 | tee -a a/*; chmod 600 a/*", cwd=top)
+    standby.mirror(primary, "/border")
+    assert_equal(top, standby.root / "border")
+
+
+def test_names_leave_a_public_directory_before_new_contents_arrive(primary, standby):
+    top, copy = primary.root / "private", standby.root / "private"
+    run("bash", "-ec", "mkdir -p private/{hr,d}; cd private; echo 1 | tee hr/f moved; ln hr/f d/f; ln hr/f f", cwd=primary.root)
+    standby.mirror(primary, "/private")
+    run("bash", "-ec", "chmod 700 hr; mv moved d hr; rm f; echo 2 | tee -a hr/f hr/moved hr/d/new", cwd=top)
+    (top / "hr/moved").write_bytes(os.urandom(MIB))
+    with standby.running("mirror", "run", "/private", "/private", "--from", primary.file, "--bwlimit=200K"):
+        eventually(lambda: standby("cat", "/private/hr/f") == "1\n2\n", 60)
+    assert os.listdir(copy) == ["hr"] and (copy / "hr").stat().st_mode & 0o777 == 0o700
 
 
 def test_the_cost_follows_the_change(primary, standby):
@@ -235,3 +348,34 @@ def test_sync_copies_between_clusters(primary, standby, tmp_path, monkeypatch):
         assert_equal(primary.root / "synced", standby.root / "synced")
     primary("check", "quarry://far/synced", "quarry:///synced")
     assert "quarry:///typo/x" in primary("sync", "quarry:///synced", "quarry://typo/x", fails=True)
+
+
+def test_lost_data_is_copied_only_from_the_end_that_has_it(primary, standby):
+    def losses(*flags):
+        found = verify(standby, primary, "/lost", *flags)
+        return {name: (one["source_data"], one["target_data"]) for name, one in found.items()}
+
+    data = {name: os.urandom(3 * MIB) for name in ("here", "there", "both", "removed")}
+    primary("mkdir", "/lost")
+    for name, contents in data.items():
+        (primary.root / "lost" / name).write_bytes(contents)
+    primary("ln", "/lost/here", "/lost/link")
+    standby.mirror(primary, "/lost")
+    for site, names in (standby, ["here", "both"]), (primary, ["there", "both", "removed"]):
+        for name in names:
+            lose(site, data[name])
+    remaining = {"there": ("lost", None), "removed": ("lost", None), "both": ("lost", "lost")}
+    assert losses("--deep") == remaining | {"here": (None, "lost"), "link": (None, "lost")}
+    assert standby.mirror(primary, "/lost")["bytes"] == 3 * MIB
+    for site in primary, standby:
+        subprocess.run(site.command("scrub", "start", "--wait"), capture_output=True)
+    assert losses() == remaining
+    standby("mirror", "verify", "/lost", "--from", primary.file, fails=True)
+
+    primary("rm", "/lost/removed")
+    standby("mirror", "promote", "/lost")
+    standby("rm", "/lost/both")
+    standby("append", "/lost/there", input="more")
+    primary.mirror(standby, "/lost", "--resync")
+    assert not verify(primary, standby, "/lost", "--deep")
+    assert (primary.root / "lost/there").read_bytes() == data["there"] + b"more"

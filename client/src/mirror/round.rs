@@ -1,6 +1,8 @@
 //! Runs the rounds of a mirror. Each one snapshots the source, replays the difference, and snapshots the target.
 
 use super::admission::Ends;
+use super::compare::Depth;
+use super::holds;
 use super::record::{self, TAKEN_OVER, Writer};
 use super::refuse;
 use super::replay::{self, Base};
@@ -61,11 +63,11 @@ impl Settings {
 
 /// One process's run of a mirror. It keeps no progress of its own.
 pub struct Runner {
-    settings: Settings,
-    number: u64,
+    pub(super) settings: Settings,
+    pub(super) number: u64,
     /// The mirror, once both of its directories were found.
-    id: Option<u64>,
-    has_run: bool,
+    pub(super) id: Option<u64>,
+    pub(super) has_run: bool,
 }
 
 /// A round with its snapshots.
@@ -73,6 +75,8 @@ struct Work {
     round: Round,
     base: Option<Base>,
     next: Snapshot,
+    /// The target's snapshots, if this round has done the repairs that their holds request.
+    repaired: Vec<Snapshot>,
 }
 
 impl Runner {
@@ -103,7 +107,9 @@ impl Runner {
                 let (mut writer, state) = ends
                     .claim(&self.settings, self.number, self.has_run)
                     .await?;
+                let is_resync = self.settings.resync && !self.has_run;
                 self.has_run = true;
+                request_repair(&ends, &state, is_resync).await?;
                 match interrupted(&ends, &state).await? {
                     Some(work) => {
                         Box::pin(self.finish(&ends, &mut writer, &work, transfer)).await?
@@ -144,7 +150,7 @@ impl Runner {
         })
     }
 
-    /// Returns the target to the newest common snapshot, and takes the next one of the source.
+    /// Returns the target to the newest common snapshot, repairs it on request, and takes the next one of the source.
     async fn begin(
         &self,
         ends: &Ends,
@@ -176,19 +182,32 @@ impl Runner {
             source: source.clone(),
             target: target.clone(),
         });
-        match &mut base {
-            // A rollback gives deleted files new inodes, so the old snapshot cannot identify them.
-            Some(base) if is_changed => {
-                replay::roll_back(writer, &base.target, transfer).await?;
-                base.target = snapshots::take(
-                    &writer.client,
-                    dir,
-                    &snapshots::name(TEMPORARY, id, Nanos::now()),
-                )
-                .await?;
+        let mut repaired = snapshots::complete_snapshots(&writer.client, dir, id).await?;
+        if let Some(base) = &mut base {
+            let mut depth = holds::requested(&repaired);
+            if is_changed {
+                match depth.is_some()
+                    && !state.has_own_changes
+                    && replay::is_being_repaired(writer, base).await?
+                {
+                    true => depth = depth.max(Some(Depth::Metadata)),
+                    false => replay::roll_back(writer, &base.target, transfer).await?,
+                }
             }
-            Some(_) => {}
-            None => replay::clear(writer).await?,
+            if let Some(depth) = depth
+                && !replay::repair(&ends.source.client, base, depth, writer, transfer)
+                    .await
+                    .map_err(explain)?
+            {
+                repaired.clear();
+            }
+            // Rollbacks and repairs give files new inodes, so the old snapshot cannot identify them.
+            if is_changed || depth.is_some() {
+                let name = snapshots::name(TEMPORARY, id, Nanos::now());
+                base.target = snapshots::take(&writer.client, dir, &name).await?;
+            }
+        } else {
+            replay::clear(writer).await?;
         }
         let began = record::list(&writer.client).await?.now;
         let round = Round {
@@ -201,7 +220,12 @@ impl Runner {
             .await?;
         let next = snapshots::take(&ends.source.client, ends.source.site.dir, &round.name).await?;
         ends.check_incarnation().await?;
-        Ok(Work { round, base, next })
+        Ok(Work {
+            round,
+            base,
+            next,
+            repaired,
+        })
     }
 
     async fn finish(
@@ -211,7 +235,13 @@ impl Runner {
         work: &Work,
         transfer: &Arc<Transfer>,
     ) -> Result<()> {
-        let (Work { round, base, next }, id, dir) = (work, writer.id, writer.dir);
+        let (
+            Work {
+                round, base, next, ..
+            },
+            id,
+            dir,
+        ) = (work, writer.id, writer.dir);
         let (source, keep) = (&ends.source.client, self.settings.keep);
         snapshots::hold(source, next).await?;
         let copy = match named(&ends.target.snapshots, &next.name) {
@@ -233,6 +263,12 @@ impl Runner {
         };
         writer.update(complete).await?;
         self.report_to_source(ends, Some(next.taken_at())).await?;
+        holds::release_requests(&writer.client, &work.repaired).await?;
+        // The source has requests only from its time as a target.
+        holds::release_requests(source, &ends.source.snapshots).await?;
+        for end in [&ends.source, &ends.target] {
+            holds::release_expired(&end.client, &end.snapshots, round.began).await?;
+        }
         snapshots::prune(source, id, next, 1).await?;
         snapshots::prune(&writer.client, id, &copy, keep).await?;
         snapshots::delete_temporary(&writer.client, dir, id).await
@@ -259,6 +295,17 @@ impl Runner {
     }
 }
 
+/// Has a resync repair the target. The request outlasts an interruption.
+async fn request_repair(ends: &Ends, state: &Target, is_resync: bool) -> Result<()> {
+    let (ours, depth) = match ends.common() {
+        // A failback does not wait for a listing of the other site unless data is lost.
+        Some((_, ours)) if state.has_own_changes => (ours, Depth::Losses),
+        Some((_, ours)) if is_resync => (ours, Depth::Metadata),
+        _ => return Ok(()),
+    };
+    holds::request_repair(&ends.target.client, ours, depth).await
+}
+
 /// The round that was interrupted, if all of its snapshots still exist.
 async fn interrupted(ends: &Ends, state: &Target) -> Result<Option<Work>> {
     let Some(round) = state.round.clone() else {
@@ -280,7 +327,12 @@ async fn interrupted(ends: &Ends, state: &Target) -> Result<Option<Work>> {
     });
     let next =
         named(theirs, round.name.as_bytes()).filter(|_| base.is_some() == round.base.is_some());
-    Ok(next.cloned().map(|next| Work { round, base, next }))
+    Ok(next.cloned().map(|next| Work {
+        round,
+        base,
+        next,
+        repaired: Vec::new(),
+    }))
 }
 
 fn explain(error: Error) -> Error {

@@ -171,7 +171,8 @@ fn record(
     Ok(())
 }
 
-fn by_attributes(pair: &Pair) -> Option<CheckMismatch> {
+/// The difference in existence, type or size.
+pub fn by_attributes(pair: &Pair) -> Option<CheckMismatch> {
     let (source, target) = match (&pair.source, &pair.target) {
         (Some(source), Some(target)) => (&source.attr, &target.attr),
         (Some(source), None) => return Some(CheckMismatch::Missing(source.attr.kind)),

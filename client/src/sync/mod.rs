@@ -15,12 +15,14 @@ mod schedule;
 mod side;
 mod top;
 
+pub(crate) use check::by_attributes;
 pub use check::{CheckEvent, CheckMismatch, CheckOptions, CheckReport, check};
-pub(crate) use contents::LongFiles;
+pub(crate) use contents::{LongFiles, are_equal};
+pub(crate) use pairs::{Pair, Trees};
+pub(crate) use side::{Node, Place};
 
 use crate::client::Client;
 use crate::tree::Transfer;
-use pairs::Trees;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::FileKind;

@@ -12,11 +12,13 @@ mod judge;
 mod repair;
 mod report;
 mod sources;
+mod unreadable;
 
 pub use report::{
     AffectedFile, BadReplica, CountProblem, FileState, FsckEvent, FsckReport, ProblemKind,
     UncheckedDisk,
 };
+pub(crate) use unreadable::Unreadable;
 
 use crate::client::Client;
 use crate::meta::expect_reply;

@@ -129,7 +129,7 @@ async fn check_slice(
 /// The chunks of a range of a file, and the offset at which its next range begins.
 type FileRange = (Vec<(PoolId, ChunkId)>, Option<u64>);
 
-async fn chunks_from(client: &Client, file: InodeId, offset: u64) -> Result<FileRange> {
+pub async fn chunks_from(client: &Client, file: InodeId, offset: u64) -> Result<FileRange> {
     let window = Window::fetch_to(&client.context, file, offset, FILE_LEN_MAX).await?;
     let sources = window.extents().iter().map(|extent| &extent.source);
     let chunks = sources.filter_map(|source| match source {

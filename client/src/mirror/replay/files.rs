@@ -30,6 +30,9 @@ impl Replay {
             }
             Some(kept) if kept.has_one_name() => return self.rename(kept, entry).await,
             Some(kept) if kept.target.inode.shard() == shard => {
+                if kept.is_modified {
+                    self.narrow(kept, true).await?;
+                }
                 return self.link(kept.target.inode, entry, there).await;
             }
             _ if entry.attr.links <= 1 => return self.copy(entry, there).await.map(drop),
@@ -38,6 +41,12 @@ impl Replay {
         match self.links.turn((inode, shard)).await {
             Turn::Link(first) => self.link(first, entry, there).await,
             Turn::Copy(mut first) => {
+                if let Some(arrivals) = &self.arrivals
+                    && let Some(copy) = Box::pin(arrivals.counterpart(inode, shard)).await?
+                {
+                    *first = Some(copy);
+                    return self.link(copy, entry, there).await;
+                }
                 if kept.is_some()
                     || *lock(&self.first_shards).entry(inode).or_insert(shard) != shard
                 {

@@ -3,12 +3,18 @@
 //! The plan depends only on snapshots, and each step recognizes its own result. An interrupted replay therefore
 //! continues by running again.
 
+mod arrivals;
 mod attributes;
 mod contents;
 mod directories;
 mod files;
+mod own;
 mod plan;
+mod repair;
 mod settings;
+
+pub(super) use own::clear;
+pub(super) use repair::{is_being_repaired, repair};
 
 use super::record::Writer;
 use super::snapshots::{self, TEMPORARY};
@@ -18,6 +24,7 @@ use crate::client::namespace::shown;
 use crate::snapshots::side::{Side, each};
 use crate::sync::LongFiles;
 use crate::tree::{HardLinks, Transfer};
+use arrivals::Arrivals;
 use plan::{Counterpart, Plan, Surplus};
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
@@ -67,6 +74,7 @@ struct Replay {
     /// The source's snapshot of the base, or 0.
     since: Version,
     counterparts: HashMap<InodeId, Counterpart>,
+    arrivals: Option<Arrivals>,
     /// The copy of each source file with several names, in each shard of the target.
     links: HardLinks<(InodeId, ShardId), InodeId>,
     first_shards: Mutex<HashMap<InodeId, ShardId>>,
@@ -89,8 +97,7 @@ pub(super) fn replay<'a>(
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         match Box::pin(attempt(source, base, next, writer, transfer)).await {
-            // The source may be over its quota, and a replay adds before it removes. Quotas also restrict hard links.
-            Err(error) if error.code.is_quota() || error.code == Code::CrossDevice => {
+            Err(error) if is_refused_by_quota(&error) => {
                 writer.renew().await?;
                 settings::lift_quotas(writer).await?;
                 Box::pin(attempt(source, base, next, writer, transfer)).await
@@ -98,6 +105,11 @@ pub(super) fn replay<'a>(
             done => done,
         }
     })
+}
+
+/// The source may be over its quota, and a replay adds before it removes. Quotas also restrict hard links.
+fn is_refused_by_quota(error: &Error) -> bool {
+    error.code.is_quota() || error.code == Code::CrossDevice
 }
 
 /// Makes the target equal to one of its own snapshots. Files share their chunks with it.
@@ -119,22 +131,6 @@ pub(super) async fn roll_back(
     snapshots::delete_temporary(&writer.client, *dir, *id).await
 }
 
-/// Removes everything in the target.
-pub(super) async fn clear(writer: &Writer) -> Result<()> {
-    let mut entries = writer.client.list(writer.dir, false);
-    while let Some(entry) = entries.next().await? {
-        remove(
-            &writer.client,
-            writer.dir,
-            &entry.name,
-            entry.inode,
-            entry.kind,
-        )
-        .await?;
-    }
-    Ok(())
-}
-
 async fn remove(
     client: &Client,
     parent: InodeId,
@@ -149,6 +145,37 @@ async fn remove(
     if_found(removed).map(drop)
 }
 
+/// Unlinks the files with several names in a tree that is about to be removed.
+///
+/// A removed tree is kept whole for `undelete`, and its names still count as links. A plan relies on the link counts
+/// of the target, and the fence on a file's primary name being inside.
+async fn unlink_shared(client: &Client, top: InodeId) -> Result<()> {
+    let mut level = vec![top];
+    while !level.is_empty() {
+        let below = each(level, |dir| {
+            let client = client.clone();
+            async move {
+                let (mut entries, mut dirs, mut shared) =
+                    (client.list(dir, true), Vec::new(), Vec::new());
+                while let Some(entry) = entries.next().await? {
+                    if entry.kind == FileKind::Directory {
+                        dirs.push(entry.inode);
+                    } else if entry.attr.is_some_and(|attr| attr.links > 1) {
+                        shared.push(entry.name);
+                    }
+                }
+                let unlinked = each(shared, |name| {
+                    let client = client.clone();
+                    async move { client.unlink_in(dir, &name).await }
+                });
+                unlinked.await.map(|_| dirs)
+            }
+        });
+        level = below.await?.concat();
+    }
+    Ok(())
+}
+
 fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.code == Code::NotFound => Ok(None),
@@ -156,7 +183,7 @@ fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-fn side(client: &Client, snapshot: &Snapshot) -> Side {
+pub(super) fn side(client: &Client, snapshot: &Snapshot) -> Side {
     Side {
         client: client.in_snapshot(snapshot, b"/"),
         dir: snapshot.dir,
@@ -190,36 +217,52 @@ async fn attempt(
         Some(base) => Box::pin(Plan::new(source, base, next, &writer.client)).await?,
         None => Plan::default(),
     };
-    let replay = Arc::new(Replay {
-        source: side(source, next),
-        writer: writer.clone(),
-        transfer: transfer.clone(),
-        since: base.map_or(Version(0), |base| base.source.at),
-        counterparts: std::mem::take(&mut plan.counterparts),
-        links: HardLinks::default(),
-        first_shards: Mutex::default(),
-        recreated: Mutex::default(),
-        shard_count: writer.client.shard_count().await?,
-        slots: Arc::new(Semaphore::new(SLOTS)),
-        listings: Arc::new(Semaphore::new(LISTINGS)),
-        long_files: LongFiles::new(transfer.rate_limit()),
-    });
+    let since = base.map_or(Version(0), |base| base.source.at);
+    let replay = Replay::new(side(source, next), since, &mut plan, writer, transfer).await?;
     match base {
         Some(_) => replay.apply(plan).await?,
-        None => replay.clone().fill_top().await?,
+        None => {
+            Box::pin(replay.prune_directories()).await?;
+            replay.clone().fill_top().await?;
+        }
     }
     Box::pin(replay.copy_settings()).await?;
     check_exists(&replay.source).await
 }
 
 impl Replay {
+    /// Takes the parts of `plan` that all tasks share.
+    async fn new(
+        source: Side,
+        since: Version,
+        plan: &mut Plan,
+        writer: &Writer,
+        transfer: &Arc<Transfer>,
+    ) -> Result<Arc<Replay>> {
+        Ok(Arc::new(Replay {
+            source,
+            writer: writer.clone(),
+            transfer: transfer.clone(),
+            since,
+            counterparts: std::mem::take(&mut plan.counterparts),
+            arrivals: plan.arrivals.take(),
+            links: HardLinks::default(),
+            first_shards: Mutex::default(),
+            recreated: Mutex::default(),
+            shard_count: writer.client.shard_count().await?,
+            slots: Arc::new(Semaphore::new(SLOTS)),
+            listings: Arc::new(Semaphore::new(LISTINGS)),
+            long_files: LongFiles::new(transfer.rate_limit()),
+        }))
+    }
+
     async fn apply(self: &Arc<Self>, plan: Plan) -> Result<()> {
         let exposed = self
             .counterparts
             .iter()
             .filter(|(_, one)| one.may_lose_access());
         let exposed = exposed.map(|(inode, _)| *inode).collect();
-        each(exposed, |inode| self.clone().narrow(inode)).await?;
+        each(exposed, |inode| self.clone().narrow_first(inode)).await?;
         let displaced = plan
             .surplus
             .iter()
@@ -239,29 +282,33 @@ impl Replay {
             });
             some.map(|(inode, _)| *inode).collect::<Vec<_>>()
         };
-        each(of_kind(false), |inode| self.clone().update(inode)).await?;
-        // Removals come late, because entries move out of the removed directories.
+        // Entries have moved out of the removed directories by now. A removed link must not show its file's new contents.
         each(plan.surplus, |surplus| self.clone().remove(surplus)).await?;
+        each(of_kind(false), |inode| self.clone().update(inode)).await?;
         each(of_kind(true), |inode| self.clone().update(inode))
             .await
             .map(drop)
     }
 
-    /// Narrows the access to an inode that the target keeps. [`Replay::update`] widens it.
-    async fn narrow(self: Arc<Self>, inode: InodeId) -> Result<()> {
+    async fn narrow_first(self: Arc<Self>, inode: InodeId) -> Result<()> {
         let kept = &self.counterparts[&inode];
+        let narrowed = self.narrow(kept, kept.has_moved()).await;
+        narrowed.map_err(|error| error.context(shown(&kept.path)))
+    }
+
+    /// Narrows the access to an inode that the target keeps. [`Replay::update`] widens it.
+    async fn narrow(&self, kept: &Counterpart, gets_new_place: bool) -> Result<()> {
         let mut source = kept.new.clone();
         // Only its former directory may have protected its old contents.
-        if kept.has_moved() {
+        if gets_new_place {
             source.mode &= !0o077;
         }
-        let narrowed = match self.writer.client.stat_inode(kept.target.inode).await {
+        match self.writer.client.stat_inode(kept.target.inode).await {
             Ok(now) => self.restrict(&source, &now).await,
             // An earlier attempt has replaced it by a copy in another shard.
             Err(error) if error.code == Code::Stale => Ok(()),
             Err(error) => Err(error),
-        };
-        narrowed.map_err(|error| error.context(shown(&kept.path)))
+        }
     }
 
     /// Frees a name for another inode.
@@ -288,14 +335,19 @@ impl Replay {
 
     async fn remove(self: Arc<Self>, surplus: Surplus) -> Result<()> {
         let name = surplus.aside.unwrap_or(surplus.name);
-        remove(
-            &self.writer.client,
-            surplus.parent,
-            &name,
-            surplus.inode,
-            surplus.kind,
-        )
-        .await
+        let client = &self.writer.client;
+        if surplus.kind == FileKind::Directory {
+            match if_found(client.lookup(surplus.parent, &name).await)? {
+                Some(there) => {
+                    unlink_shared(client, there.inode).await?;
+                    if self.set_aside(surplus.parent, &name, there.inode).await? {
+                        return Ok(());
+                    }
+                }
+                None => return Ok(()),
+            }
+        }
+        remove(client, surplus.parent, &name, surplus.inode, surplus.kind).await
     }
 
     async fn add_when_free(self: Arc<Self>, entry: Entry) -> Result<()> {
@@ -308,7 +360,7 @@ impl Replay {
         let file = &self.counterparts[&inode];
         let updated = async {
             let mut now = match self.writer.client.stat_inode(file.target.inode).await {
-                // An earlier attempt has replaced it by a copy in another shard.
+                // It was replaced by a copy in another shard.
                 Err(error) if error.code == Code::Stale && file.new.kind != FileKind::Directory => {
                     return Ok(());
                 }

@@ -2,6 +2,7 @@
 //!
 //! No map of inodes is stored. The path of a source inode in the base leads to its counterpart in the target's base.
 
+use super::arrivals::Arrivals;
 use super::{Base, Entry, check_exists, side, temporary_name};
 use crate::client::Client;
 use crate::client::namespace::{not_found, shown};
@@ -73,13 +74,15 @@ pub(super) struct Plan {
     pub directories: BTreeMap<usize, Vec<Entry>>,
     pub files: Vec<Entry>,
     pub surplus: Vec<Surplus>,
+    pub arrivals: Option<Arrivals>,
 }
 
+/// The base and the next snapshot of the source, and the base of the target.
 #[derive(Clone)]
-struct Sides {
-    old: Side,
-    new: Side,
-    target: Side,
+pub(super) struct Sides {
+    pub old: Side,
+    pub new: Side,
+    pub target: Side,
 }
 
 impl Plan {
@@ -99,7 +102,8 @@ impl Plan {
         let (mut inodes, mut names) = source.all_touched(both[0], Some(both[1])).await?;
         inodes.extend(names.iter().map(|(dir, _)| *dir));
         let mut plan = Plan {
-            counterparts: Box::pin(sides.counterparts(Vec::from_iter(inodes))).await?,
+            counterparts: Box::pin(sides.counterparts(inodes.iter().copied().collect())).await?,
+            arrivals: Some(Arrivals::new(sides.clone(), inodes)),
             ..Plan::default()
         };
 
@@ -183,7 +187,8 @@ impl Plan {
         Ok(plan)
     }
 
-    fn add(&mut self, (dir, name): Name, attr: Attr, replaces: Option<InodeId>) {
+    /// Adds a name to a directory that has a counterpart.
+    pub fn add(&mut self, (dir, name): Name, attr: Attr, replaces: Option<InodeId>) {
         let dir = &self.counterparts[&dir];
         let path = byte_path::join(&dir.path, &name);
         let list = match attr.kind {

@@ -2,6 +2,7 @@
 
 mod run;
 mod status;
+mod verify;
 
 use crate::commands::files::transfer::sync::report_event;
 use crate::context::Context;
@@ -28,6 +29,7 @@ enum Action {
         /// Show only the mirrors of this directory
         dir: Option<OsString>,
     },
+    Verify(verify::Verify),
     /// Stop a mirror, and make its target writable
     ///
     /// The directory returns to its newest complete snapshot. The source is not
@@ -36,6 +38,9 @@ enum Action {
     Promote {
         /// The mirror's directory in this cluster
         target_dir: OsString,
+        /// Resume the schedules that ran here before the failover, to complete a failback
+        #[arg(long)]
+        resume_schedules: bool,
     },
     /// Delete this cluster's record and snapshots of a mirror that has ended
     ///
@@ -63,16 +68,22 @@ impl Mirror {
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Run(run) => Box::pin(run.run(context)).await,
+            Action::Verify(verify) => Box::pin(verify.run(context)).await,
             Action::Status { dir } => {
                 let dir = dir.as_ref().map(RemotePath::parse).transpose()?;
                 context
                     .ask(async |client| status::print(context, client, dir).await)
                     .await
             }
-            Action::Promote { target_dir } => {
+            Action::Promote {
+                target_dir,
+                resume_schedules,
+            } => {
                 let dir = RemotePath::parse(&target_dir)?;
                 context
-                    .with_client(async |client| promote(context, client, dir.trimmed()).await)
+                    .with_client(async |client| {
+                        promote(context, client, dir.trimmed(), resume_schedules).await
+                    })
                     .await
             }
             Action::Forget { dir, id } => {
@@ -91,10 +102,10 @@ impl Mirror {
     }
 }
 
-async fn promote(context: &Context, client: &Client, dir: &[u8]) -> Result<()> {
+async fn promote(context: &Context, client: &Client, dir: &[u8], resume: bool) -> Result<()> {
     let transfer = Transfer::new(TreeOptions::default(), Arc::default())
         .with_listener(|event| report_event("mirror", event));
-    let snapshot = mirror::promote(client, dir, &Arc::new(transfer)).await?;
+    let snapshot = mirror::promote(client, dir, &Arc::new(transfer), resume).await?;
     let name = snapshot.map(|snapshot| escaped(&snapshot.name));
     if context.json {
         return context.print_json(&json_object(&[("path", dir)], json!({ "snapshot": name })));

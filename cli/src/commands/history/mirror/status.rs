@@ -59,6 +59,13 @@ pub async fn print(context: &Context, client: &Client, dir: Option<RemotePath>) 
         let (snapshot, bytes) = snapshots(client, mirror).await.unzip();
         let (path, mut json) = (escaped(&mirror.here.path), mirrors::json(mirror, now));
         (json["snapshot"], json["snapshot_bytes"]) = (snapshot.into(), bytes.into());
+        let needs_repair = mirror.target.is_some()
+            && mirror::complete_snapshots(client, mirror.here.dir, mirror.id())
+                .await
+                .is_ok_and(|all| mirror::is_repair_pending(&all));
+        json["repair_pending"] = needs_repair.into();
+        notes
+            .extend(needs_repair.then(|| format!("  {path}: the next round repairs the mirror\n")));
         listed.push(json);
         let failure = mirror
             .error
