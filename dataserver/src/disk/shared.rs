@@ -7,7 +7,7 @@ use super::directory::data_file::Buffers;
 use super::directory::health::Health;
 use super::directory::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
 use super::directory::preallocation::Preallocated;
-use super::directory::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
+use super::directory::space::{COLLECT_FREE_PERMILLE, INDEX_FREE_LEN, REPAIR_FREE_PERMILLE, Space};
 use super::format::chunk_format::Owner;
 use super::format::entry::Entry;
 use super::format::name::ChunkName;
@@ -15,6 +15,7 @@ use super::format::segment_format::SegmentId;
 use super::index::Index;
 use super::reclaim::trash::Trash;
 use super::writes::open_chunks::OpenChunks;
+use quarry_common::limits::CHUNK_LEN_MAX;
 use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::fs::File;
@@ -204,7 +205,8 @@ impl Shared {
     fn check_free(&self, permille: u16, len: u64, unused: u64) -> Result<Space> {
         let mut space = self.space_with(unused)?;
         let lacking = space.lacking(permille, len);
-        if lacking > 0 {
+        // A write that fails anyway must not cost the trash.
+        if (1..=self.trash.len()).contains(&lacking) {
             self.trash.free(lacking)?;
             space = self.space_with(unused)?;
         }
@@ -212,12 +214,15 @@ impl Shared {
         Ok(space)
     }
 
-    /// Empties the trash until the free space is twice the reserve for client writes, or the trash is empty. Writes
-    /// to another disk on the same file system cannot empty this trash, so they need the margin until the next
-    /// call.
+    /// Frees trash for the writers that cannot do so themselves: the index, and other disks on the same file system.
+    /// Those need a margin above the clients' reserve until the next call, unless clients cannot write anyway.
     pub fn reclaim_space(&self) -> Result<()> {
-        let permille = (2 * u16::from(self.free_percent) * 10).min(1000);
-        let lacking = self.file_system()?.lacking(permille, 0);
+        let (space, permille) = (self.file_system()?, u16::from(self.free_percent) * 10);
+        let mut lacking = space.lacking(0, INDEX_FREE_LEN);
+        if space.lacking(permille, 0) < self.trash.len() && !self.trash.hold.keeps_old_trash() {
+            let margin = u64::from(CHUNK_LEN_MAX).clamp(space.total / 100, space.total / 20);
+            lacking = lacking.max(space.lacking(permille, margin));
+        }
         self.trash.free(lacking)
     }
 

@@ -5,8 +5,9 @@ use super::damage::quarantine::Quarantine;
 use super::directory::data_file::{self, Buffers};
 use super::directory::health::Health;
 use super::directory::identity::{self, DiskIdentity, DiskPaths, State};
-use super::directory::space::{self, Space};
+use super::directory::space::{INDEX_FREE_LEN, Space};
 use super::directory::volume::Volume;
+use super::reclaim::hold;
 use super::reclaim::trash::Trash;
 use super::recovery::{Recovered, Recovery};
 use super::shared::Shared;
@@ -19,9 +20,6 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, mpsc};
-
-/// The space that startup may need for index files before anything can be freed.
-const OPEN_LEN: u64 = 16 << 20;
 
 impl Disk {
     /// Returns the state of the directory `path`, without changing it.
@@ -50,9 +48,8 @@ impl Disk {
         let lock = identity::lock(path)?;
         let paths = DiskPaths::of(path);
         // Free space first, because opening the index writes to the disk.
-        let permille = space::COLLECT_FREE_PERMILLE.min(u16::from(options.free_percent) * 10);
-        let lacking = Space::of(path)?.lacking(permille, OPEN_LEN);
-        if lacking > 0 {
+        let lacking = Space::of(path)?.lacking(0, INDEX_FREE_LEN);
+        if lacking > 0 && !hold::is_saved(path) {
             Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
         }
         // 0 is reserved for a disk that was never opened.

@@ -235,13 +235,12 @@ impl Collector {
             return Ok(None);
         }
         blocking(&self.disk, move |disk| {
-            let mut pools = Vec::new();
-            for (id, pool) in &map.topology.pools {
-                let stored = disk.stored_pools(&map, *id)?.into_iter();
-                pools.extend(stored.map(|stored| (stored, pool.pg_count)));
-            }
             let mut all = Vec::new();
-            for (pool, pg_count) in pools {
+            for pool in disk.pools()? {
+                let chunk = ChunkId(0);
+                // A restore of the metadata can take a pool out of the map.
+                let known = map.pool(ChunkName { pool, chunk }.cluster_pool());
+                let pg_count = known.map_or(1, |known| known.pg_count);
                 // A bad replica may exist only as a quarantine marker.
                 let bad = disk.bad_copies().into_iter();
                 let bad = bad.filter(|name| name.pool == pool);

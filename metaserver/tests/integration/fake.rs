@@ -512,11 +512,20 @@ pub fn receipt<'a>(
     epoch: Epoch,
     members: impl IntoIterator<Item = &'a Dataserver>,
 ) -> Receipt {
+    receipt_of_len(chunk, 5, epoch, members)
+}
+
+pub fn receipt_of_len<'a>(
+    chunk: ChunkId,
+    len: u32,
+    epoch: Epoch,
+    members: impl IntoIterator<Item = &'a Dataserver>,
+) -> Receipt {
     let durable = Durable {
         pool: POOL,
         chunk,
         epoch,
-        len: 5,
+        len,
         crc: Crc(7),
     };
     let words = members

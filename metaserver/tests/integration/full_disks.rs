@@ -1,10 +1,12 @@
 //! How the leader frees space when disks are full.
 
-use crate::fake::{Cluster, DISK_LEN, Dataserver};
-use quarry_common::ids::InodeId;
-use quarry_common::limits::LIST_OPS_MAX;
+use crate::fake::{Cluster, DISK_LEN, Dataserver, POOL, receipt_of_len};
+use quarry_common::ids::{ChunkId, FileOffset, InodeId, PgId};
+use quarry_common::map::ClusterMap;
+use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{
-    Contents, MetaBody, MetaReply, Op, Publish, Read, ReadReply, Removed,
+    Contents, MetaBody, MetaReply, NewExtent, Op, OpReply, Publish, Read, ReadReply, Removed,
+    Source,
 };
 use std::time::{Duration, Instant};
 
@@ -14,8 +16,16 @@ fn name(number: usize) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// An empty file of that length.
-fn publish(number: usize, size: u64) -> Op {
+/// A file of one chunk.
+fn publish(number: usize, size: u64, receipt: Receipt) -> Op {
+    let extent = NewExtent {
+        offset: FileOffset(0),
+        len: size,
+        source: Source::Chunk {
+            receipt: 0,
+            chunk_offset: 0,
+        },
+    };
     Op::Publish(Publish {
         parent: DIR,
         name: name(number),
@@ -25,8 +35,8 @@ fn publish(number: usize, size: u64) -> Op {
         xattrs: Vec::new(),
         contents: Contents::Extents {
             size,
-            extents: Vec::new(),
-            receipts: Vec::new(),
+            extents: vec![extent],
+            receipts: vec![receipt],
         },
     })
 }
@@ -36,7 +46,7 @@ fn unlink(number: usize) -> Op {
     Op::Unlink { parent, name }
 }
 
-/// What can still be had back.
+/// The number of files that can be restored.
 async fn removed(cluster: &Cluster) -> usize {
     let (mut count, mut after) = (0, None);
     loop {
@@ -70,8 +80,28 @@ async fn of_removed_files_so_much_goes_as_full_disks_need_however_many_they_are(
     // Disks are to have a twentieth more free: two thirds of these files with one copy on each.
     let size = DISK_LEN / 20 * 3 / 2 / FILES as u64;
     let numbers: Vec<usize> = (0..FILES).collect();
-    for some in numbers.chunks(LIST_OPS_MAX / 2) {
-        let made = some.iter().map(|number| publish(*number, size));
+    let is_placed = |map: &ClusterMap| {
+        let mut rows = map.rows.values().flatten();
+        rows.any(|row| row.present() == 3)
+    };
+    cluster.until("placed", is_placed).await;
+    for some in numbers.chunks(50) {
+        let (pool, count) = (POOL, 50);
+        let OpReply::Range(grant) = cluster
+            .mutate(Op::GrantRange { pool, count })
+            .await
+            .unwrap()
+        else {
+            panic!("no chunk ids");
+        };
+        let epoch = cluster.row(PgId(0)).await.epoch;
+        let made = some
+            .iter()
+            .zip(grant.range.first.0..)
+            .map(|(number, chunk)| {
+                let receipt = receipt_of_len(ChunkId(chunk), size as u32, epoch, &all);
+                publish(*number, size, receipt)
+            });
         let ops = made.chain(some.iter().copied().map(unlink)).collect();
         let expectations = Vec::new();
         cluster

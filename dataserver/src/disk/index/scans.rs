@@ -68,6 +68,22 @@ impl Index {
         })
     }
 
+    /// The stored pool numbers that have sealed chunks. Costs a seek for each of them.
+    pub fn pools(&self) -> Result<Vec<PoolId>> {
+        let (mut pools, mut next) = (Vec::new(), Some(0));
+        while let Some(pool) = next {
+            let from = group_key(PoolId(pool), 0, ChunkId(0));
+            let Some(item) = scan(&self.db, &from, &from[..1]).next() else {
+                break;
+            };
+            let (key, _) = item.map_err(|error| self.refused(error))?;
+            let name = parse_group_key(&key).ok_or_else(|| self.damaged("malformed key"))?;
+            pools.push(name.pool);
+            next = name.pool.0.checked_add(1);
+        }
+        Ok(pools)
+    }
+
     /// The placement groups of a pool that have sealed chunks. Costs a seek for each of them.
     pub fn groups(&self, pool: PoolId, pg_count: u32) -> Result<Vec<PgId>> {
         let mut groups = Vec::new();

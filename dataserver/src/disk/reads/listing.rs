@@ -173,6 +173,12 @@ impl Disk {
         Ok(pools)
     }
 
+    /// The stored pool numbers of all sealed and quarantined chunks, whether or not the map has their pools. Blocks.
+    pub(crate) fn pools(&self) -> Result<BTreeSet<PoolId>> {
+        let bad = self.bad_copies().into_iter().map(|name| name.pool);
+        Ok(bad.chain(self.0.shared.index.pools()?).collect())
+    }
+
     /// All quarantined chunks. Excludes those that are only missing.
     pub fn bad_copies(&self) -> Vec<ChunkName> {
         self.0.shared.quarantine.names()

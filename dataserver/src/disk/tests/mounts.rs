@@ -167,3 +167,41 @@ async fn only_data_counts_as_used_and_a_chunk_grows_until_the_reserve() {
     assert_eq!(preallocated.len(), 0);
     same(read(&disk, 1).unwrap(), &data[..FLUSHED]);
 }
+
+#[tokio::test]
+async fn the_trash_goes_only_if_that_lets_a_write_succeed_and_never_during_a_hold() {
+    let host = Host::new();
+    host.run("mkdir small && mount -t tmpfs -o size=400m none small");
+    let path = host.path("small");
+    Disk::format(&path, IDENTITY).unwrap();
+    let open = || Disk::open(&path, CLUSTER, DiskOptions::default()).unwrap();
+    let leave_free = |name: &str, mebibytes: u64| {
+        let len = Space::of(&path).unwrap().free - (mebibytes << 20);
+        host.run(&format!("fallocate -l {len} small/{name}"));
+    };
+    let disk = open();
+    write(&disk, 1, &bytes(1, 1 << 20)).await.unwrap();
+    settled(&disk).await;
+    assert!(disk.delete(POOL, ChunkId(1), || true).unwrap());
+    // Clients leave 20 MiB free.
+    leave_free("other", 18);
+    assert_eq!(
+        disk.0.shared.check_space(1).unwrap_err().code,
+        Code::DiskFull
+    );
+    disk.tidy().unwrap();
+    assert!(disk.trash_len() > 0);
+
+    disk.hold().set_restore(true);
+    disk.tidy().unwrap();
+    disk.stop().unwrap();
+    drop(disk);
+    leave_free("more", 12);
+    let disk = open();
+    assert!(disk.trash_len() > 0);
+
+    host.run("rm small/other small/more");
+    leave_free("other", 20);
+    disk.0.shared.check_space(500_000).unwrap();
+    assert_eq!(disk.trash_len(), 0);
+}

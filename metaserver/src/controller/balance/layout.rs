@@ -53,6 +53,7 @@ struct Bin {
     /// Its rack, or its zone if that is the failure domain.
     rack: usize,
     is_full: bool,
+    sheds: bool,
     /// Its groups, in the order in which it gives them away.
     groups: BTreeSet<(Stored, u64, usize)>,
 }
@@ -139,6 +140,7 @@ impl<'a> Layout<'a> {
                     host: number(&mut hosts, &server.host),
                     rack: number(&mut racks, above_host.label(server)),
                     is_full: space.full.contains(disk),
+                    sheds: space.shedding.contains(disk),
                     groups: BTreeSet::new(),
                 });
             }
@@ -301,8 +303,10 @@ impl<'a> Layout<'a> {
 
     /// Plans the moves that bring the disks close to the mean.
     pub(super) fn balance(&mut self) {
-        let groups = self.members.iter().map(Vec::len).sum();
-        let mean = load(groups, self.bins.iter().map(|bin| bin.weight).sum());
+        self.shed();
+        let others = || self.bins.iter().filter(|bin| !bin.sheds);
+        let groups = others().map(|bin| bin.groups.len()).sum();
+        let mean = load(groups, others().map(|bin| bin.weight).sum());
         self.keep_earlier_moves(mean);
         let tolerance = match self.pool.in_use {
             true => mean / 100 * TOLERANCE_PERCENT,
@@ -316,6 +320,18 @@ impl<'a> Layout<'a> {
         }
         if self.bins.iter().any(|bin| bin.load() > mean + tolerance) {
             self.level(&vec![true; self.bins.len()]);
+        }
+    }
+
+    /// Plans to move every group off the disks that are about to refuse clients, as far as others can take them. The
+    /// moves start a few at a time, and the next plan cancels the rest once the disk has space again.
+    fn shed(&mut self) {
+        for from in 0..self.bins.len() {
+            while self.bins[from].sheds
+                && let Some((pg, to)) = self.find_move(from, Load::MAX, |_| true)
+            {
+                self.transfer(pg, from, to);
+            }
         }
     }
 
@@ -348,7 +364,9 @@ impl<'a> Layout<'a> {
             let bins = self.bins.iter().enumerate();
             let mut donors: BTreeSet<_> = bins.map(|(at, bin)| (bin.load(), at)).collect();
             while let Some((_, from)) = donors.pop_last() {
-                let Some((pg, to)) = self.find_move(from, may_receive) else {
+                let Some((pg, to)) =
+                    self.find_move(from, self.bins[from].load(), |to| may_receive[to])
+                else {
                     continue;
                 };
                 donors.remove(&(self.bins[to].load(), to));
@@ -359,13 +377,18 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// A group of `from`, and the emptiest disk that can take it and stay emptier than `from` is now.
-    fn find_move(&self, from: usize, may_receive: &[bool]) -> Option<(usize, usize)> {
+    /// A group of `from`, and the emptiest disk that can take it and stay `below` a load.
+    fn find_move(
+        &self,
+        from: usize,
+        below: Load,
+        may_receive: impl Fn(usize) -> bool,
+    ) -> Option<(usize, usize)> {
         let donor = &self.bins[from];
         let mut refused = BTreeSet::new();
-        for (_, to) in self.receivers.range(..(donor.load(), 0)) {
+        for (_, to) in self.receivers.range(..(below, 0)) {
             let domain = (self.bins[*to].host, self.bins[*to].rack);
-            if !may_receive[*to] || refused.contains(&domain) {
+            if !may_receive(*to) || refused.contains(&domain) {
                 continue;
             }
             let mut groups = donor.groups.iter().map(|(_, _, pg)| *pg);

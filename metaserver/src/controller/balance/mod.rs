@@ -10,6 +10,7 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use space::critical_free;
 pub use space::{FULL_PERCENT, Space};
 pub(crate) use survey::survey;
 
@@ -73,6 +74,7 @@ pub struct Conditions {
     /// The size, redundancy and rules of each pool.
     pools: Vec<(PoolId, Pool)>,
     full: BTreeSet<DiskId>,
+    shedding: BTreeSet<DiskId>,
     overfull: BTreeSet<DiskId>,
     paused: bool,
 }
@@ -95,6 +97,7 @@ impl Conditions {
             disks: map.topology.disks.keys().filter_map(describe).collect(),
             pools: pools.map(|(id, pool)| (*id, settings(pool))).collect(),
             full: space.full.clone(),
+            shedding: space.shedding.clone(),
             overfull: space.overfull.clone(),
             paused,
         }

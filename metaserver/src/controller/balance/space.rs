@@ -1,7 +1,7 @@
 //! Derives from the disks' reports how many placement groups may move at once, and onto which disks.
 
 use quarry_common::ids::DiskId;
-use quarry_common::limits::kept_from_clients;
+use quarry_common::limits::{CHUNK_LEN_MAX, kept_from_clients, kept_from_copies};
 use quarry_common::map::rules::Rules;
 use quarry_common::map::{ClusterMap, Pool};
 use quarry_common::wire::meta::DiskReport;
@@ -20,6 +20,13 @@ const MOVING_BYTES_MAX: u64 = 64 << 30;
 const MOVES_MIN: u32 = 4;
 const MOVES_MAX: u32 = 64;
 
+/// The free bytes below which a disk is about to refuse clients. It lies halfway between where background copies stop
+/// and where a chunk no longer fits, so that copies alone never reach it.
+pub(crate) fn critical_free(total: u64) -> u64 {
+    let full = kept_from_clients(total) + u64::from(CHUNK_LEN_MAX);
+    full.max(full.midpoint(kept_from_copies(total)))
+}
+
 /// The space on the disks, in placement groups. The default stands for empty disks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Space {
@@ -29,6 +36,8 @@ pub struct Space {
     fitting: BTreeMap<DiskId, u32>,
     /// Disks that are given no further groups.
     pub(super) full: BTreeSet<DiskId>,
+    /// Full disks that give their groups away, from [`critical_free`] until background copies would fit again.
+    pub(super) shedding: BTreeSet<DiskId>,
     /// Disks that are too full for clients. Their unfinished groups go elsewhere.
     pub(super) overfull: BTreeSet<DiskId>,
 }
@@ -52,12 +61,17 @@ impl Space {
         for (disk, DiskReport { total, free, .. }) in reports {
             let own = lens.iter().filter(|(rules, _)| rules.allows(*disk));
             let len = own.map(|(_, len)| *len).max();
-            let spare = |percent: u64| groups(free.saturating_sub(total / 100 * percent), len);
-            let reserve = match self.full.contains(disk) {
-                true => 100 - FULL_PERCENT + REOPEN_PERCENT,
-                false => 100 - FULL_PERCENT,
+            let kept = kept_from_copies(*total);
+            let sheds =
+                *free < kept && (*free < critical_free(*total) || self.shedding.contains(disk));
+            if sheds {
+                space.shedding.insert(*disk);
+            }
+            let reserve = match sheds || self.full.contains(disk) {
+                true => kept + total / 100 * REOPEN_PERCENT,
+                false => total / 100 * (100 - FULL_PERCENT),
             };
-            let fitting = spare(reserve);
+            let fitting = groups(free.saturating_sub(reserve), len);
             if fitting < moves_max {
                 space.fitting.insert(*disk, fitting);
             }

@@ -11,8 +11,10 @@ use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::wire::meta::MetaReply;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::recovery::abandoned_chunks;
 use quarry_metaserver_state::contents::gc::{self, ChunkPage};
 use quarry_metaserver_state::engine::sharding::shard_table;
+use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
 
 /// Chunks with their pools.
@@ -124,6 +126,15 @@ impl ClusterService {
             map.locate(*pool, *chunk)
                 .is_ok_and(|(_, row)| !gc::has_part(row, disk))
         });
+        let count = shard_table::count(&*self.kv)?;
+        if chunks
+            .iter()
+            .any(|(pool, chunk)| chunk.shard().0 >= count || map.pool(*pool).is_err())
+        {
+            // The view must include a shard or pool that was added just now.
+            self.consensus.read_barrier().await?;
+            doomed.extend(blocking(|| abandoned_chunks(&*self.kv.view(), &chunks))?);
+        }
         Ok(MetaReply::Due {
             chunks: doomed,
             next: None,

@@ -11,7 +11,7 @@ use crate::shards::link::{self, BoxFuture};
 use crate::shards::planner;
 use bytes::Bytes;
 use quarry_common::identity::Role;
-use quarry_common::ids::{ShardId, Version};
+use quarry_common::ids::{DiskId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::shards::ShardTable;
@@ -20,10 +20,12 @@ use quarry_metaserver_raft::GroupMember;
 use quarry_metaserver_state::engine::sharding::cancellation::{Cancellations, Step};
 use quarry_metaserver_state::engine::sharding::shard_table::{self, Change};
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::read::census::reclaimable;
 use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The time for a call whose caller can do without the reply, such as one for `quarry status`.
@@ -91,9 +93,13 @@ pub(in crate::serve) enum Call {
         /// The bytes that are enough.
         room: u64,
     },
+    /// From shard 0, at feature level 4. Reply: a `reclaimable::Page` of the items that would free space on these disks.
+    Reclaimable(BTreeSet<DiskId>, reclaimable::Cursor),
+    /// From shard 0, at feature level 4: purges deleted entries of such a page. Reply: `()`.
+    PurgeDeleted(Vec<Vec<u8>>),
 }
 
-/// The watermark that the fullest disk has passed.
+/// The watermark that a pool has passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::serve) enum Pressure {
     /// Garbage is deleted early.
@@ -230,6 +236,8 @@ impl ShardService {
             Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
             Call::Usage => encoded(self.own_usage().await),
             Call::Pressure { pressure, wanted } => encoded(self.handle_pressure(pressure, wanted)?),
+            Call::Reclaimable(disks, from) => encoded(self.reclaimable(&disks, &from)?),
+            Call::PurgeDeleted(keys) => encoded(self.purge_deleted(keys).await?),
             Call::Expiries => encoded(self.expiries()?),
             Call::Purge { through, room } => encoded(self.purge_early(through, room).await?),
             Call::ConversionSkipped => encoded(self.own_skipped()),

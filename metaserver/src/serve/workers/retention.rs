@@ -24,7 +24,7 @@ const LAG_CHECK_EVERY: Duration = Duration::from_secs(4);
 /// While space is short, a shard that retains chunks asks about them at least this often.
 const ASKED_WITHIN: Duration = Duration::from_secs(10);
 
-/// To free retained chunks, the schedule runs up to this many times as often.
+/// To replace an unprotected checkpoint, the schedule runs up to this many times as often.
 const SCHEDULE_SPEEDUP: u32 = 12;
 
 type Chunks = Vec<(PoolId, ChunkId)>;
@@ -77,10 +77,10 @@ impl ShardService {
         })
     }
 
-    /// An upper bound on the age of the members' logs. `None` if all are current, or if space is short.
+    /// An upper bound on the age of the members' logs. `None` if all are current, or if writes are about to fail.
     async fn lag_of_members(&self, now: Nanos) -> Result<Option<Duration>> {
         let members = self.consensus.members().len();
-        if members == 1 || self.pressure().is_some() {
+        if members == 1 || self.pressure() == Some(Pressure::Critical) {
             return Ok(None);
         }
         let lagged_at = self.reclaim_state().retention.lagged_at;
@@ -104,26 +104,36 @@ impl ShardService {
     pub(in crate::serve) fn retention_horizon(&self) -> Result<Option<Nanos>> {
         let view = self.kv.view();
         let (record, checkpoints) = (protection::load(&*view)?, recovery::checkpoints(&*view)?);
-        Ok(record.horizon(&checkpoints, self.clock.now(), self.pressure().is_some()))
+        Ok(record.horizon(&checkpoints, self.clock.now()))
     }
 
-    /// Answers [`Call::ProtectedAge`]. Nearly full disks end all protection, because writes would fail otherwise.
+    /// Answers [`Call::ProtectedAge`]. Below feature level 4, all protection ends when writes are about to fail.
     pub(in crate::serve) async fn answer_protected_age(&self) -> Result<Option<Duration>> {
         let Some(horizon) = self.retention_horizon()? else {
             return Ok(None);
         };
         self.reclaim_state().retention.asked_at = Some(Instant::now());
-        if self.pressure() != Some(Pressure::Critical) {
+        if self.pressure() != Some(Pressure::Critical) || self.level()? >= FeatureLevel::V4 {
             return Ok(Some(self.clock.now().since(horizon)));
         }
         if !self.is_newest_released()? {
+            self.release_checkpoints(self.clock.now()).await?;
+        }
+        Ok(None)
+    }
+
+    /// In shard 0: ends the protection of the checkpoints from before `time`, for lack of space.
+    pub(super) async fn release_checkpoints(&self, time: Nanos) -> Result<()> {
+        if self
+            .retention_horizon()?
+            .is_some_and(|horizon| horizon < time)
+        {
             tracing::warn!(
                 "disks are nearly full: deleting the old copies of converted and merged chunks"
             );
-            self.change_protection(Change::Release(self.clock.now()))
-                .await?;
+            self.change_protection(Change::Release(time)).await?;
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Applies a change in shard 0. Does nothing below feature level 3, where no chunks are retained.
@@ -145,12 +155,12 @@ impl ShardService {
         asked_at.is_some_and(|at| at.elapsed() < ASKED_WITHIN) && self.pressure().is_some()
     }
 
-    /// Whether the schedule should run early, to free retained chunks or to replace a checkpoint that has lost them.
+    /// Whether the schedule should run early, to replace a checkpoint that has lost its retained chunks.
     pub(in crate::serve) fn needs_early_checkpoint(&self, status: &ScheduleStatus) -> bool {
         let pause = Duration::from_secs(status.schedule.every_seconds.into()) / SCHEDULE_SPEEDUP;
         let last = status.last.as_ref().filter(|_| status.failure.is_none());
         last.is_some_and(|last| self.clock.now().since(last.taken_at) >= pause)
-            && (self.retains_scarce_space() || self.is_newest_released().unwrap_or(false))
+            && self.is_newest_released().unwrap_or(false)
     }
 
     /// Asks for a new checkpoint if one is needed and no schedule will write it.
@@ -169,7 +179,7 @@ impl ShardService {
             return Ok(None);
         };
         Ok(Some(format!(
-            "{cause}: write a new one with 'quarry metaserver checkpoint DIR'"
+            "{cause}: write a new one with 'quarry metaserver checkpoint DIR --release-older'"
         )))
     }
 }

@@ -57,21 +57,14 @@ impl Record for ProtectionRecord {
 }
 
 impl ProtectionRecord {
-    /// The time from which rewritten chunks must be retained, or `None` if there is no checkpoint. If space is short,
-    /// only the newest checkpoint counts.
-    pub fn horizon(
-        &self,
-        checkpoints: &CheckpointsRecord,
-        now: Nanos,
-        is_space_short: bool,
-    ) -> Option<Nanos> {
+    /// The time from which rewritten chunks must be retained, or `None` if there is no checkpoint.
+    pub fn horizon(&self, checkpoints: &CheckpointsRecord, now: Nanos) -> Option<Nanos> {
         let newest = checkpoints.newest.as_ref().map(|newest| newest.taken_at);
         let schedule = checkpoints.schedule.as_ref();
         let scheduled = schedule.map(|schedule| self.scheduled.unwrap_or(schedule.set_at));
         let untracked = self.untracked.range(hour(now)..).map(|(_, time)| *time);
-        let oldest = untracked.chain(scheduled).chain(newest).min();
-        let protected = newest.filter(|_| is_space_short).or(oldest)?;
-        Some(Nanos(protected.0.saturating_sub(DATING_NANOS))).max(self.released)
+        let oldest = untracked.chain(scheduled).chain(newest).min()?;
+        Some(Nanos(oldest.0.saturating_sub(DATING_NANOS))).max(self.released)
     }
 
     fn protect_untracked(&mut self, time: Nanos, now: Nanos) {
@@ -152,20 +145,15 @@ mod tests {
     #[test]
     fn a_manual_checkpoint_is_protected_for_a_week_and_while_it_is_the_newest() {
         let (mut record, none) = (ProtectionRecord::default(), CheckpointsRecord::default());
-        assert_eq!(record.horizon(&none, day(1), false), None);
+        assert_eq!(record.horizon(&none, day(1)), None);
         record.update(&Change::Begin, day(1));
-        assert_eq!(record.horizon(&none, day(1), true), covering(1));
+        assert_eq!(record.horizon(&none, day(1)), covering(1));
         record.update(&Change::Begin, day(3));
-        for (now, is_space_short, oldest) in
-            [(8, false, 1), (8, true, 3), (9, false, 3), (99, false, 3)]
-        {
-            assert_eq!(
-                record.horizon(&newest_on(3), day(now), is_space_short),
-                covering(oldest)
-            );
+        for (now, oldest) in [(8, 1), (9, 3), (99, 3)] {
+            assert_eq!(record.horizon(&newest_on(3), day(now)), covering(oldest));
         }
         record.update(&Change::Release(day(1_000)), day(4));
-        assert_eq!(record.horizon(&newest_on(3), day(4), false), Some(day(4)));
+        assert_eq!(record.horizon(&newest_on(3), day(4)), Some(day(4)));
     }
 
     #[test]
@@ -181,7 +169,7 @@ mod tests {
             last: None,
             failure: None,
         });
-        assert_eq!(record.horizon(&checkpoints, day(30), false), covering(1));
+        assert_eq!(record.horizon(&checkpoints, day(30)), covering(1));
         for (found, kept, oldest) in [(1, 2, 2), (2, 5, 5), (30, 30, 5)] {
             record.update(
                 &Change::Pruned {
@@ -190,11 +178,8 @@ mod tests {
                 },
                 day(30),
             );
-            assert_eq!(
-                record.horizon(&checkpoints, day(30), false),
-                covering(oldest)
-            );
+            assert_eq!(record.horizon(&checkpoints, day(30)), covering(oldest));
         }
-        assert_eq!(record.horizon(&checkpoints, day(38), false), covering(30));
+        assert_eq!(record.horizon(&checkpoints, day(38)), covering(30));
     }
 }

@@ -257,6 +257,12 @@ pub enum Action {
     /// Adopts the certificate authority that was created at this time, with a random seed for new keys. → `Nothing`
     #[doc(hidden)]
     AdoptAuthority(Nanos, [u8; 32]),
+    /// Sets or removes notes about other clusters. → `Nothing`
+    #[doc(hidden)]
+    PeerNotes(Vec<(Vec<u8>, Option<quarry_common::wire::meta::mirror::PeerNote>)>),
+    /// Purges deleted entries early, given their keys in the list of expiries. → `Nothing`
+    #[doc(hidden)]
+    PurgeDeleted(Vec<Vec<u8>>),
 }
 
 impl Action {
@@ -265,6 +271,7 @@ impl Action {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Action::Account(accounts::Change::Request { change, .. }) => change.level(),
+            Action::PeerNotes(_) => FeatureLevel::V4,
             Action::Token(..)
             | Action::Audit(_)
             | Action::Mirror(_)
@@ -281,10 +288,12 @@ impl Action {
             Action::Retire(_) | Action::CreatePool(_) => FeatureLevel::V2,
             Action::ShardCancellation(_) => FeatureLevel::V3,
             Action::Balance(_) => FeatureLevel::V2,
+            Action::PurgeDeleted(_) => FeatureLevel::V4,
             Action::Pools(_) => FeatureLevel::V3,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Protection(_) => FeatureLevel::V3,
             Action::Scrub(_) => FeatureLevel::V2,
+            Action::Recovery(recovery::Change::NoteMount { .. }) => FeatureLevel::V4,
             Action::Recovery(_) => FeatureLevel::V2,
             Action::OpenSession { .. }
             | Action::EndSession { .. }

@@ -272,6 +272,17 @@ pub fn expire(txn: &mut Txn<'_>, room: u64, left: &mut usize) -> OpResult<u64> {
     Ok(freed)
 }
 
+/// Purges the entries with these keys in the list of expiries, unless they were restored or purged meanwhile.
+pub(crate) fn expire_early(txn: &mut Txn<'_>, expiries: &[Vec<u8>]) -> OpResult<()> {
+    for expiry in expiries {
+        let (_, key) = keys::parse_expiry(expiry)?;
+        if txn.get_bytes(Family::System, expiry)?.is_some() && !postpone(txn, key)? {
+            release(txn, key)?;
+        }
+    }
+    Ok(())
+}
+
 /// The removed name that goes first, and when.
 pub fn first(state: &dyn KvRead) -> Result<Option<(Nanos, Vec<u8>)>> {
     Ok(going(state, Nanos(i64::MAX), 1)?.pop())

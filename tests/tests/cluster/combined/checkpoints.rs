@@ -298,6 +298,38 @@ mod long {
     }
 
     #[test]
+    fn a_confirmed_restore_collects_the_chunks_of_later_shards_and_pools() -> Result<()> {
+        let mut site = Site::start(1, 4)?;
+        let bytes = content(3, 2 << 20);
+        site.put("/early", &bytes)?;
+        let saved = site.checkpoint(&[])?;
+        let add_shard = |site: &Site, id: &str| {
+            site.cluster.ok(["shard", "add"])?;
+            site.cluster
+                .ok(["mkdir", "--shard", id, &format!("/{id}")])?;
+            site.put(&format!("/{id}/f"), &bytes)
+        };
+        let lost = [add_shard(&site, "1")?, add_shard(&site, "2")?];
+        erasure::create_pool(&site.cluster, "2+2")?;
+        site.convert("cold", || Ok(()))?;
+        let fragments = "f0?";
+        ensure!(site.copies(fragments)? == 4);
+        site.restore(&saved, &[])?;
+        // Shard 1 reuses its id, and shard 2 stays unknown.
+        let kept = add_shard(&site, "1")?;
+        site.cluster.ok(["metaserver", "confirm-restore"])?;
+        let dataservers = Vec::from_iter((1..=4).map(|id| format!("dataserver-{id}")));
+        site.cluster.kill_all(&dataservers)?;
+        site.cluster.set("QUARRY_COLLECT_EVERY_SECONDS", "1");
+        site.cluster.start_several(&dataservers)?;
+        for chunk in [&lost[0], &lost[1], fragments] {
+            site.wait_deleted(chunk)?;
+        }
+        ensure!(site.copies(&kept)? >= 3);
+        site.check("/1/f", &bytes)
+    }
+
+    #[test]
     fn old_copies_are_freed_on_request_and_as_the_disks_fill() -> Result<()> {
         let site = Site::start(1, 4)?;
         erasure::create_pool(&site.cluster, "2+2")?;
@@ -308,18 +340,20 @@ mod long {
 
         let _low = fill(&site.disk.path().join("low"), 87)?;
         site.wait_for_output("status", "short of space, but keep the old copies")?;
-        site.collect_garbage("")?;
-        ensure!(site.copies(&second)? == 3);
-        // The second run is due after more time than a test waits.
-        let third = site.convert("third", || site.checkpoint(&["--every", "3m"]).map(drop))?;
-        site.wait_deleted(&second)?;
-        site.wait_deleted(&third)?;
-
-        site.cluster
-            .ok(["metaserver", "checkpoint", "--unschedule"])?;
-        let fourth = site.convert("fourth", checkpoint)?;
+        let third = site.convert("third", checkpoint)?;
         let _critical = fill(&site.disk.path().join("critical"), 94)?;
-        site.wait_deleted(&fourth)?;
+        site.collect_garbage("")?;
+        // Writes still succeed, and the old copies are too small to end the shortage.
+        ensure!(site.copies(&second)? == 3 && site.copies(&third)? == 3);
+
+        let (local, mut count) = (site.write_local("large", content(2, 32 << 20))?, 0);
+        poll_until("a refused write frees the old copies", || {
+            count += 1;
+            site.cluster
+                .quarry(["put", &local, &format!("/{count}")])
+                .output()?;
+            Ok(site.copies(&second)? + site.copies(&third)? == 0)
+        })?;
         site.wait_for_output("status", "restoring the newest checkpoint may lose files")
     }
 }

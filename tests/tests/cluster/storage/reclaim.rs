@@ -144,7 +144,7 @@ async fn a_writer_waits_for_purges_and_open_files_keep_their_data() -> Result<()
 async fn early_purges_follow_the_order_of_deletion_across_shards() -> Result<()> {
     let site = Box::pin(Site::start(256 << 20)).await?;
     // Shard 0 has the oldest and the newest deleted entry, and shard 1 has enough bytes between them.
-    site.cluster.ok(["touch", "/oldest"])?;
+    site.put("/oldest", 1).await?;
     site.cluster.ok(["rm", "/oldest"])?;
     for number in 1..=11 {
         site.put("/far/key", number).await?;
@@ -170,6 +170,26 @@ async fn early_purges_follow_the_order_of_deletion_across_shards() -> Result<()>
     site.cluster.ok(["undelete", "/far/key"])?;
     let kind = site.client.stat(b"/far/key").await?.kind;
     ensure!(kind == FileKind::Directory, "an older version was restored");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_files_stay_if_purging_them_would_not_let_a_write_succeed() -> Result<()> {
+    let site = Box::pin(Site::start(512 << 20)).await?;
+    site.put("/far/precious", 1).await?;
+    site.cluster.ok(["rm", "/far/precious"])?;
+    // Another program takes most of the disk's reserve.
+    let space = rustix::fs::statvfs(site.disk.path())?;
+    let len = space.f_bavail * space.f_frsize - 4 * MIB as u64;
+    let other = fs::File::create(site.disk.path().join("other"))?;
+    rustix::fs::fallocate(&other, rustix::fs::FallocateFlags::empty(), 0, len)?;
+    let refusal = site
+        .put("/new", 2)
+        .await
+        .err()
+        .context("the disk is not full")?;
+    ensure!(refusal.code == Code::ClusterFull, "{refusal}");
+    ensure!(site.restorable("/far").await? == 1, "the file was purged");
     Ok(())
 }
 

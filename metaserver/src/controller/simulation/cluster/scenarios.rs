@@ -99,6 +99,27 @@ fn the_status_names_the_host_or_rack_that_prevents_even_filling() {
 }
 
 #[test]
+fn data_leaves_a_disk_that_is_about_to_refuse_writes_and_returns_when_it_has_space() {
+    let mut cluster = equal(1, 128, 6);
+    cluster.report_free(DiskId(1), 9);
+    assert!(cluster.settle() == 0.0);
+    for percent in [7, 11] {
+        cluster.report_free(DiskId(1), percent);
+        cluster.settle();
+        assert_eq!(cluster.groups_on(1), 0);
+    }
+    cluster.report_free(DiskId(1), 50);
+    cluster.balance("space was freed");
+}
+
+#[test]
+fn a_full_disk_keeps_the_groups_that_no_other_host_can_take() {
+    let mut cluster = equal(1, 64, 3);
+    cluster.report_free(DiskId(1), 1);
+    assert!(cluster.settle() == 0.0);
+}
+
+#[test]
 fn nothing_moves_onto_a_nearly_full_disk() {
     let mut cluster = equal(1, 128, 4);
     cluster.add_hosts(&[(0, &[4])]);

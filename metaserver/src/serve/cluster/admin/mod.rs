@@ -55,6 +55,8 @@ impl ClusterService {
             AdminOp::Protection(op) => self.protection(peer, op).await.map(AdminReply::Protection),
             AdminOp::Mirrors => self.mirrors(peer).await,
             AdminOp::ChangeMirror(change) => Box::pin(self.change_mirror(peer, change)).await,
+            AdminOp::PeerNotes { prefix, from } => self.peer_notes(peer, &prefix, &from).await,
+            AdminOp::ChangePeerNotes(changes) => self.change_peer_notes(peer, changes).await,
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
@@ -65,7 +67,7 @@ impl ClusterService {
                 .map(AdminReply::ReadEncryption),
             // Writers fail after a "no", and the leader cannot see a shortage on disks that have not reported.
             AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
-                self.is_reclaiming() || self.is_settling(),
+                self.handle_refused_writer() || self.is_settling(),
             )),
             AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {

@@ -3,7 +3,7 @@
 use crate::serve::lookup;
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, InodeId, PoolId, Version};
-use quarry_metaserver_state::contents::gc;
+use quarry_metaserver_state::contents::{gc, rewrites};
 use quarry_metaserver_state::engine::txn::load;
 use quarry_metaserver_state::format::data_records::DoomedRecord;
 use quarry_metaserver_state::format::keys;
@@ -25,9 +25,15 @@ pub(super) fn chunk_len(
 }
 
 /// Returns the bytes in orphans that are not `open`, in unreferenced chunks and in pending deletes, up to `wanted`.
+/// Chunks that a restore may need count only `with_retained`.
 ///
 /// A backlog that is too long to measure counts as enough, because purging too little is the lesser harm.
-pub(super) fn measure(state: &dyn KvRead, open: &HashSet<InodeId>, wanted: u64) -> Result<u64> {
+pub(super) fn measure(
+    state: &dyn KvRead,
+    open: &HashSet<InodeId>,
+    wanted: u64,
+    with_retained: bool,
+) -> Result<u64> {
     let orphans = lookup::orphans(
         state,
         &mut keys::orphans(),
@@ -47,10 +53,15 @@ pub(super) fn measure(state: &dyn KvRead, open: &HashSet<InodeId>, wanted: u64) 
             false => ControlFlow::Break(()),
         })
     })?;
-    let mut from = None;
-    while chunks.len() < RECORDS_MAX {
+    let (mut from, mut listed) = (None, chunks.len());
+    while listed < RECORDS_MAX {
         let page = gc::unreferenced(state, from)?;
-        chunks.extend(page.chunks);
+        listed += page.chunks.len();
+        for chunk in page.chunks {
+            if with_retained || rewrites::needed_before(state, chunk)?.is_none() {
+                chunks.push(chunk);
+            }
+        }
         from = page.next;
         if from.is_none() {
             break;

@@ -1,4 +1,6 @@
 //! Purges deleted files before their undelete period ends, in the order of expiry across all shards.
+//!
+//! Below feature level 4 this is the only way, although it also purges entries that free nothing on the full disks.
 
 use super::shortage::ANSWER_WITHIN;
 use crate::controller::PendingReclaim;
@@ -78,7 +80,7 @@ impl ShardService {
         Ok(true)
     }
 
-    fn record_purge(
+    pub(super) fn record_purge(
         &self,
         freed: Result<u64>,
         room: u64,
@@ -91,7 +93,7 @@ impl ShardService {
             }
         })?;
         if freed > 0 {
-            self.reclaim_state().reclaiming_at = Some(Instant::now());
+            self.note_reclaiming();
             tracing::warn!(
                 bytes = freed,
                 "disks are nearly full: purging the oldest deleted files before their undelete period ends"
@@ -121,8 +123,7 @@ impl ShardService {
         blocking(|| undelete::next_to_expire(&*self.kv.view(), PAGE))
     }
 
-    /// Purges up to `room` bytes of this shard's entries that expire by `through`, and returns the bytes freed.
-    pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
+    pub(super) fn check_may_purge(&self) -> Result<()> {
         self.check_not_held("purging")?;
         if self.clock.is_in_doubt() {
             // A purge also expires undelete periods by its timestamp, so a wrong clock could destroy restorable files.
@@ -132,6 +133,12 @@ impl ShardService {
             );
             return Err(Error::new(Code::Busy, text));
         }
+        Ok(())
+    }
+
+    /// Purges up to `room` bytes of this shard's entries that expire by `through`, and returns the bytes freed.
+    pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
+        self.check_may_purge()?;
         let count = self
             .expiries()?
             .partition_point(|(until, _)| *until <= through);

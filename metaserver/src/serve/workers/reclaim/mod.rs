@@ -7,7 +7,9 @@ mod backlog;
 mod early_purge;
 mod ledger;
 mod overwrites;
+mod safety_nets;
 mod shortage;
+mod survey;
 mod watermarks;
 
 pub(super) use shortage::Purging;
@@ -43,6 +45,8 @@ pub(super) struct ReclaimState {
     older_reader_at: Option<Instant>,
     /// In shard 0: when space was last being reclaimed for nearly full disks.
     reclaiming_at: Option<Instant>,
+    /// In shard 0: when a writer that found the disks full last asked whether to wait.
+    writer_asked_at: Option<Instant>,
 }
 
 impl ShardService {
@@ -50,7 +54,7 @@ impl ShardService {
         lock(&self.pending_deletes.reclaim)
     }
 
-    /// How short of space the fullest disk is, if at all.
+    /// How short of space the pools are, if at all.
     pub(super) fn pressure(&self) -> Option<Pressure> {
         let (pressure, since) = self.reclaim_state().pressure?;
         (since.elapsed() < PRESSURE_LASTS).then_some(pressure)

@@ -2,7 +2,9 @@
 //!
 //! Shard 0's leader decides this for all shards, since it alone hears from the disks.
 
-use super::{backlog, watermarks};
+use super::backlog;
+use super::survey::Survey;
+use super::watermarks::{self, Disks, PoolSpace, Shortage};
 use crate::controller::{DiskLiveness, PendingReclaim};
 use crate::serve::ShardService;
 use crate::serve::shards::{Call, Pressure};
@@ -24,7 +26,7 @@ const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
 /// The limits on waiting for a shard's backlog, and on the purges of one pass.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const PURGE_WITHIN: Duration = Duration::from_secs(3);
+pub(super) const PURGE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Writers do not wait for fewer bytes than this.
 const AWAITED_MIN: u64 = 1 << 20;
@@ -32,7 +34,10 @@ const AWAITED_MIN: u64 = 1 << 20;
 /// Recent purges and backlogs, which keep one shortage from being covered twice.
 #[derive(Debug, Default)]
 pub(in crate::serve::workers) struct Purging {
-    purged: PendingReclaim,
+    pub(super) purged: PendingReclaim,
+    /// An unfinished survey and its start, and the earliest start of the next.
+    pub(super) survey: Option<(Instant, Survey)>,
+    pub(super) rests_until: Option<Instant>,
     backlogs: Vec<(Instant, u64)>,
 }
 
@@ -42,11 +47,16 @@ impl ShardService {
         &self,
         purging: &mut Purging,
     ) -> Result<()> {
-        let Some((pressure, shortage)) = self.shortage() else {
+        let (is_low, shortage) = self.assess_space();
+        let Some(shortage) = shortage else {
+            purging.survey = None;
+            if is_low {
+                self.announce_pressure(Pressure::Low, AWAITED_MIN).await?;
+            }
             return Ok(());
         };
         let (backlog, is_complete) = self
-            .announce_pressure(pressure, shortage.max(AWAITED_MIN))
+            .announce_pressure(Pressure::Critical, shortage.wanted.max(AWAITED_MIN))
             .await?;
         let begun = Instant::now();
         purging
@@ -59,18 +69,20 @@ impl ShardService {
             .map(|(_, bytes)| *bytes)
             .fold(0, u64::max);
         if backlog >= AWAITED_MIN {
-            self.reclaim_state().reclaiming_at = Some(begun);
+            self.note_reclaiming();
         }
         // If a shard's backlog is unknown, assume the longest delay until purged bytes are freed.
         let within = match is_complete {
             true => MEASURED_WITHIN,
             false => self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace,
         };
+        let uncovered = shortage.wanted.saturating_sub(backlog);
+        if self.level()? >= FeatureLevel::V4 {
+            let coming = shortage.wanted - purging.purged.missing(uncovered, within, begun);
+            return Box::pin(self.relieve(&shortage, coming, purging)).await;
+        }
         while begun.elapsed() < PURGE_WITHIN {
-            let room =
-                purging
-                    .purged
-                    .missing(shortage.saturating_sub(backlog), within, Instant::now());
+            let room = purging.purged.missing(uncovered, within, Instant::now());
             if room == 0 || !self.purge_oldest(room, &mut purging.purged).await? {
                 break;
             }
@@ -78,8 +90,13 @@ impl ShardService {
         Ok(())
     }
 
-    /// Whether a writer that finds the disks full should wait for space.
-    pub(in crate::serve) fn is_reclaiming(&self) -> bool {
+    pub(super) fn note_reclaiming(&self) {
+        self.reclaim_state().reclaiming_at = Some(Instant::now());
+    }
+
+    /// Records that a writer has found the disks full. Returns whether it should wait for space.
+    pub(in crate::serve) fn handle_refused_writer(&self) -> bool {
+        self.reclaim_state().writer_asked_at = Some(Instant::now());
         let at = self.reclaim_state().reclaiming_at;
         at.is_some_and(|at| at.elapsed() < MEASURED_WITHIN)
     }
@@ -109,15 +126,17 @@ impl ShardService {
             return Ok(0);
         }
         let open = self.leases().open_inodes();
-        let garbage = blocking(|| backlog::measure(&*self.kv.view(), &open, wanted))?;
+        let with_retained = self.level()? < FeatureLevel::V4;
+        let garbage =
+            blocking(|| backlog::measure(&*self.kv.view(), &open, wanted, with_retained))?;
         Ok(garbage.max(self.reclaim_state().ledger.due_len()))
     }
 
-    /// The pressure, and the bytes of files that must go. If pools differ, the one with the most replicas counts, so
-    /// that too little is purged rather than too much.
-    fn shortage(&self) -> Option<(Pressure, u64)> {
+    /// Whether any pool is low on space, and the shortage of the one that clients write to. If another pool is full,
+    /// data only stays unconverted.
+    fn assess_space(&self) -> (bool, Option<Shortage>) {
         if !self.is_first() {
-            return None;
+            return (false, None);
         }
         let map = self.map();
         let health = self.health();
@@ -125,14 +144,28 @@ impl ShardService {
         let disks = servers.iter().flat_map(|server| &server.disks);
         // The last report of a disk that is down never improves.
         let up = disks.filter(|disk| health.liveness(disk.disk) == DiskLiveness::Up);
-        let (pressure, bytes) =
-            watermarks::assess(up.map(|disk| (disk.report.total, disk.report.free)))?;
-        let pools = map.topology.pools.values();
-        let copies = pools.map(|pool| match pool.redundancy.scheme() {
-            Some(scheme) => scheme.fragments().div_ceil(scheme.data()),
-            None => pool.redundancy.members(),
-        });
-        let copies = copies.max();
-        Some((pressure, bytes / copies.unwrap_or(1).max(1) as u64))
+        let disks: Disks = up
+            .filter(|disk| disk.report.total > 0)
+            .map(|disk| (disk.disk, (disk.report.total, disk.report.free)))
+            .collect();
+        drop(health);
+        if disks
+            .values()
+            .all(|(total, free)| *free >= watermarks::low(*total))
+        {
+            return (false, None);
+        }
+        blocking(|| {
+            let pools = map.topology.pools.iter().map(|(id, pool)| {
+                let rows = map.rows.get(id).into_iter().flatten();
+                let writable = rows.filter(|row| row.present() >= pool.redundancy.min_members());
+                PoolSpace::new(&disks, writable.map(|row| row.chain().collect()).collect())
+            });
+            let pools: Vec<_> = pools.collect();
+            (
+                pools.iter().any(PoolSpace::is_low),
+                pools.first().and_then(PoolSpace::shortage),
+            )
+        })
     }
 }

@@ -14,7 +14,7 @@ use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::NumberRecord;
 use crate::sessions::session;
-use quarry_common::ids::{DiskId, Epoch, KeyNumber, PgId, ServerId, Version};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, KeyNumber, PgId, PoolId, ServerId, Version};
 use quarry_common::map::{DiskState, Topology};
 use quarry_common::time::Nanos;
 use quarry_common::token::Key;
@@ -62,6 +62,29 @@ pub fn unused_metaserver(state: &dyn KvRead, number: u16) -> Result<ServerId> {
     let next = next.max(last.map_or(1, |id| u64::from(id.0) + 1));
     let steps = u64::from(number.saturating_sub(map.epoch.incarnation()));
     narrow(next + steps * METASERVER_STRIDE).map(ServerId)
+}
+
+/// Selects the chunks of shards and pools that only a lost history had. There are none until the restore is confirmed.
+///
+/// `state` must be a view of shard 0 that was current after a disk listed the chunks. It then knows every shard and pool
+/// of this history that can have written one. The result is final, because a shard that reuses an id starts beyond the
+/// lost sequence numbers, and chunk ids are unique across pools.
+#[doc(hidden)]
+pub fn abandoned_chunks(
+    state: &dyn KvRead,
+    chunks: &[(PoolId, ChunkId)],
+) -> Result<Vec<(PoolId, ChunkId)>> {
+    let Some(restore) = last_restore(state)?.filter(|restore| !restore.held) else {
+        return Ok(Vec::new());
+    };
+    let topology = map_state::topology(&mut Txn::new(state))?;
+    let shards = shard_table::count(state)?;
+    let new_from = u64::from(restore.incarnation.number) * SEQUENCE_STRIDE;
+    let is_abandoned = |(pool, chunk): &(PoolId, ChunkId)| match chunk.shard().0 < shards {
+        true => !topology.pools.contains_key(pool),
+        false => chunk.sequence() < new_from,
+    };
+    Ok(chunks.iter().copied().filter(is_abandoned).collect())
 }
 
 pub(super) fn begin(txn: &mut Txn<'_>, restore: Restore) -> OpResult<()> {

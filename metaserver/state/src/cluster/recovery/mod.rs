@@ -3,6 +3,7 @@
 //! | Key in `system` | Record |
 //! | --- | --- |
 //! | `recovery/checkpoints` | [`CheckpointsRecord`] |
+//! | `recovery/mounts` | See [`mounts`] |
 //! | `recovery/restore` | [`RestoreRecord`] |
 
 mod checkpoints;
@@ -11,8 +12,8 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-pub use checkpoints::{CheckpointsRecord, checkpoints};
-pub use incarnation::{Restore, unused_metaserver};
+pub use checkpoints::{CheckpointsRecord, checkpoints, mounts};
+pub use incarnation::{Restore, abandoned_chunks, unused_metaserver};
 pub(crate) use incarnation::{end_sessions, skip_sequences};
 pub(crate) use search::readmit;
 
@@ -69,6 +70,15 @@ pub enum Change {
     },
     /// Ends the hold on deletion.
     Confirm,
+    /// Records where a metaserver has found the directory of the schedule. From feature level 4 on.
+    NoteMount {
+        /// When the schedule was set.
+        set_at: Nanos,
+        /// The metaserver.
+        server: ServerId,
+        /// The mount point of the directory's file system.
+        point: String,
+    },
 }
 
 /// `system`: the last restore.
@@ -136,6 +146,11 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         Change::SetSchedule(schedule) => checkpoints::set_schedule(txn, schedule),
         Change::NoteCheckpoint(checkpoint) => checkpoints::note(txn, checkpoint),
         Change::NoteRun { set_at, outcome } => checkpoints::note_run(txn, set_at, outcome),
+        Change::NoteMount {
+            set_at,
+            server,
+            point,
+        } => checkpoints::note_mount(txn, set_at, server, point),
         Change::Restore(restore) => incarnation::begin(txn, restore),
         Change::Renumber(number) => update(txn, |txn, record| {
             incarnation::renumber(txn, record, number)

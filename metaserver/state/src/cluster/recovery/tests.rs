@@ -6,7 +6,7 @@ use crate::format::reply::Reply;
 use crate::machine::command::Action;
 use crate::testing::data::{POOL, new_disk, registration};
 use crate::testing::{World, refusal, root};
-use quarry_common::ids::{InodeId, OpenNumber, Version};
+use quarry_common::ids::{ChunkId, InodeId, OpenNumber, ShardId, Version};
 use quarry_common::map::MemberState;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{DiskReport, Op};
@@ -183,4 +183,22 @@ fn a_disk_that_has_chunks_stays_a_source_until_the_members_have_checked_again() 
     change(&mut world, Change::Searched { disk, recovered: 2 });
     let record = last_restore(&*world.kv).unwrap().unwrap();
     assert_eq!(record.unsearched(&before.topology), [1, 2, 3].map(DiskId));
+}
+
+#[test]
+fn only_a_confirmed_restore_abandons_the_chunks_of_later_shards_and_pools() {
+    let chunk = |shard, sequence| ChunkId::new(ShardId(shard).slot(), sequence);
+    let chunks = [
+        (POOL, chunk(1, 5)),
+        (PoolId(2), chunk(0, 5)),
+        (POOL, chunk(0, 5)),
+        // The first chunk of a shard that is added after the restore.
+        (POOL, chunk(1, 1 << 40)),
+    ];
+    let abandoned = |world: &World| abandoned_chunks(&*world.kv, &chunks).unwrap();
+    let source = cluster();
+    let mut world = restored(&source, 1);
+    assert!(abandoned(&source).is_empty() && abandoned(&world).is_empty());
+    change(&mut world, Change::Confirm);
+    assert_eq!(abandoned(&world), chunks[..2]);
 }

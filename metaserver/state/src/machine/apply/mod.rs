@@ -259,7 +259,7 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     if let Action::RunSchedule { .. } = action {
         txn.settle_usage()?;
     }
-    let is_purge = matches!(action, Action::Purge { .. });
+    let is_purge = matches!(action, Action::Purge { .. } | Action::PurgeDeleted(_));
     // A restore must not wait. It ends only sessions that no transaction uses, and snapshots show nothing of theirs.
     let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
     let apply = |txn: &mut Txn<'_>| {
@@ -367,11 +367,18 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Mirror(change) => {
             crate::cluster::mirrors::apply(txn, *change).map(|()| Reply::Nothing)
         }
+        Action::PeerNotes(changes) => {
+            crate::cluster::peer_notes::apply(txn, changes);
+            Ok(Reply::Nothing)
+        }
         Action::AdoptAuthority(at, seed) => {
             crate::cluster::authority::adopt(txn, at, seed).map(|()| Reply::Nothing)
         }
         Action::Protection(change) => {
             crate::cluster::protection::apply(txn, change).map(|()| Reply::Nothing)
+        }
+        Action::PurgeDeleted(expiries) => {
+            crate::namespace::undelete::expire_early(txn, &expiries).map(|()| Reply::Nothing)
         }
         Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
         Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),

@@ -7,6 +7,7 @@
 //! Each step may see a newer state, so that a long pass pins no old data in the store.
 
 mod holder;
+pub mod reclaimable;
 mod sample;
 #[cfg(test)]
 mod tests;

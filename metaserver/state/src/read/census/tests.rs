@@ -2,9 +2,13 @@
 
 use super::*;
 use crate::contents::conversion::testing::{COLD, scheme};
+use crate::machine::command::Action;
+use crate::namespace::undelete;
 use crate::testing::data::{POOL, commit};
 use crate::testing::{World, on_both, root};
-use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::ids::{DiskId, FileOffset, InodeId};
+use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{CloneRange, Op, View};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -151,4 +155,63 @@ fn a_file_that_is_rewritten_during_the_pass_stays_live() {
     assert_eq!(census.step(&*world.kv, 1).unwrap(), None);
     write(world, inode, MIB);
     assert_eq!(finish(world, census).pools[&POOL].live, 1 << 20);
+}
+
+/// The deleted entries that would free space on a disk.
+fn purgeable(world: &World, disk: u32, open: InodeId) -> (Vec<Vec<u8>>, Vec<u64>) {
+    let query = reclaimable::Query {
+        state: &*world.kv.view(),
+        map: &world.map(),
+        disks: &[DiskId(disk)].into(),
+        is_open: &|inode| inode == open,
+        now: Nanos(0),
+    };
+    let page = query.page(&reclaimable::Cursor::Deleted(keys::expiries()));
+    page.unwrap().deleted.into_iter().unzip()
+}
+
+#[test]
+fn only_deleted_files_that_free_space_on_the_full_disks_are_purged() {
+    let world = &mut World::in_memory();
+    world
+        .act(Action::RaiseFeatureLevel(FeatureLevel::V4.0))
+        .unwrap();
+    world.add_disks(3);
+    keep_deleted(world);
+    file(world, ROOT, "in snapshot", MIB);
+    let (dir, name) = (ROOT, b"s".to_vec());
+    world.op(&root(), Op::TakeSnapshot { dir, name }).unwrap();
+    let (open, _) = file(world, ROOT, "open", MIB);
+    let (linked, _) = file(world, ROOT, "linked", MIB);
+    world.link(&root(), linked, ROOT, "link").unwrap();
+    let range = CloneRange {
+        view: View::Live,
+        from: file(world, ROOT, "cloned", MIB).0,
+        from_offset: FileOffset(0),
+        len: MIB.into(),
+        to: world.put(ROOT, "clone", b"x").inode,
+        to_offset: FileOffset(0),
+    };
+    world.op(&root(), Op::Clone(range)).unwrap();
+    world.put(ROOT, "inline", b"x");
+    file(world, ROOT, "plain", 2 * MIB);
+    for name in ["in snapshot", "open", "linked", "cloned", "inline", "plain"] {
+        world.unlink(&root(), ROOT, name).unwrap();
+    }
+    let top = world.mkdir(&root(), ROOT, "top", 0o755).unwrap().inode;
+    file(world, top, "below", 3 * MIB);
+    let remove = Op::RemoveTree {
+        parent: ROOT,
+        name: b"top".to_vec(),
+        snapshots: false,
+    };
+    world.op(&root(), remove).unwrap();
+
+    assert!(purgeable(world, 9, open).0.is_empty());
+    let (entries, bytes) = purgeable(world, 1, open);
+    assert_eq!(bytes, [2 << 20, 3 << 20]);
+    for _ in 0..2 {
+        world.act(Action::PurgeDeleted(entries.clone())).unwrap();
+        assert_eq!(undelete::next_to_expire(&*world.kv, 9).unwrap().len(), 5);
+    }
 }
