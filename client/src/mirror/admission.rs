@@ -1,14 +1,15 @@
 //! Decides whether a directory may be mirrored onto another one, and makes the target read-only.
 
 use super::record::{self, TAKEN_OVER, Writer, superuser};
-use super::refuse;
 use super::round::Settings;
 use super::snapshots::{complete_snapshots, named};
+use super::{failback, refuse};
 use crate::client::Client;
 use crate::client::namespace::shown;
-use quarry_common::error::{Code, Result};
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
-use quarry_common::wire::meta::mirror::{Mirror, Site, Target};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::mirror::{Mirror, Round, Site, Target};
 use quarry_common::wire::meta::{Snapshot, SnapshotChange};
 
 /// The hold on a snapshot that the source has lost. Only an operator releases it.
@@ -24,12 +25,14 @@ pub(super) struct End {
     pub snapshots: Vec<Snapshot>,
     /// The mirrors that have their targets in this cluster.
     targets: Vec<Mirror>,
+    /// Those that have their sources in it.
+    sources: Vec<Mirror>,
 }
 
 impl End {
     async fn find(client: &Client, path: &[u8], may_create: bool) -> Result<End> {
-        let mut targets = record::list(client).await?.all;
-        targets.retain(|mirror| mirror.target.is_some());
+        let all = record::list(client).await?.all.into_iter();
+        let (targets, sources) = all.partition(|mirror| mirror.target.is_some());
         // An ordinary user's listings omit entries. With this identity, they fail instead.
         let client = client.act_as(superuser(Uid(0), Gid(0)));
         let dir = match client.directory(path).await {
@@ -54,7 +57,12 @@ impl End {
             site,
             snapshots: Vec::new(),
             targets,
+            sources,
         })
+    }
+
+    fn is_source(&self, id: u64) -> bool {
+        self.sources.iter().any(|mirror| mirror.id() == id)
     }
 
     async fn is_within(&self, inode: InodeId, dir: InodeId) -> Result<bool> {
@@ -63,6 +71,11 @@ impl End {
             found => found,
         }
     }
+}
+
+/// The part of a target's record that changes with the snapshots.
+fn progress(mirror: &Mirror) -> Option<(Option<Nanos>, Option<&Round>)> {
+    Some((mirror.synced, mirror.target.as_ref()?.round.as_ref()))
 }
 
 /// Both ends of a mirror.
@@ -130,6 +143,21 @@ impl Ends {
         newest_first.find_map(|ours| Some((named(&self.source.snapshots, &ours.name)?, ours)))
     }
 
+    /// Whether one directory was once the mirror of the other. After a restore, they may share no snapshot.
+    fn has_history(&self) -> bool {
+        let mut ends = [&self.source, &self.target].into_iter();
+        ends.any(|end| !end.snapshots.is_empty() || end.is_source(self.id))
+    }
+
+    /// Whether the target was the source last. It has no trace of that if it was restored to before the first round.
+    fn is_failback(&self) -> bool {
+        let Ends {
+            id, source, target, ..
+        } = self;
+        target.is_source(*id)
+            || target.snapshots.is_empty() && !source.snapshots.is_empty() && !source.is_source(*id)
+    }
+
     /// Fails if the source was restored since it was found.
     pub async fn check_incarnation(&self) -> Result<()> {
         match self.source.client.refresh_map().await?.epoch.incarnation() == self.incarnation {
@@ -183,19 +211,20 @@ impl Ends {
                 )),
                 None => Ok(state),
             },
-            None if self.common().is_some() && resync => Ok(new),
-            None if self.common().is_some() => refuse(format!(
+            None if self.has_history() && resync => Ok(new),
+            None if self.common().is_some() || self.has_history() && !is_empty => refuse(format!(
                 "{path} was promoted or was the source, so it may have changes of its own: {RESYNC}"
             )),
             None if is_empty => Ok(new),
             None => refuse(format!(
-                "{path} is not empty, and shares no snapshot with the source: choose a new or empty directory"
+                "{path} is not empty, and was never mirrored to or from the source: choose a new or empty directory"
             )),
         }
     }
 
     /// Fences all earlier writers, including the requests that a failed round of this `runner` has left in flight. A
-    /// runner that `has_run` does not take the mirror back from another one.
+    /// runner that `has_run` does not take the mirror back from another one. Fails with `Changed` if a round has
+    /// begun or ended since the snapshots were listed.
     pub async fn claim(
         &self,
         settings: &Settings,
@@ -207,18 +236,20 @@ impl Ends {
             site,
             snapshots,
             targets,
+            ..
         } = &self.target;
         let resync = settings.resync && !has_run;
-        let known = targets
-            .iter()
-            .find(|mirror| mirror.id() == self.id)
-            .and_then(|mirror| mirror.target.as_ref());
+        let listed = targets.iter().find(|mirror| mirror.id() == self.id);
+        let known = listed.and_then(|mirror| mirror.target.as_ref());
         if let (true, Some(state), Some(newest)) = (resync, known, snapshots.last())
             && self.divergence(state).is_some()
         {
             client
                 .change_snapshot(newest, SnapshotChange::Hold(LOST_HOLD.into()))
                 .await?;
+        }
+        if resync && known.is_none() && self.is_failback() {
+            Box::pin(failback::save_settings(client, self.id, site.dir)).await?;
         }
         let is_empty = client.stat_inode(site.dir).await?.size == 0;
         let writer = Writer::new(client, self.id, site.dir);
@@ -236,6 +267,12 @@ impl Ends {
                     .is_none_or(|state| state.runner != runner)
             {
                 return refuse(TAKEN_OVER);
+            }
+            if listed.and_then(progress) != progress(&record) {
+                return Err(Error::new(
+                    Code::Changed,
+                    "another process is running this mirror",
+                ));
             }
             let state = self.admit(record.target, is_empty, resync)?;
             record.target = Some(Target {

@@ -2,7 +2,7 @@
 
 use super::record::{self, TAKEN_OVER, Writer};
 use super::snapshots::{self, complete_snapshots, mirror_of};
-use super::{refuse, replay};
+use super::{failback, holds, refuse, replay, service};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::tree::Transfer;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Fences the mirror of `path`, undoes an incomplete round, and makes the directory writable. Returns the snapshot that
-/// it equals, unless the mirror had not begun to change it.
+/// it equals, unless the mirror had not begun to change it. `resume_schedules` starts those that ran when it was the source.
 ///
 /// # Errors
 /// `Configuration` if it is not a mirror, or has no complete snapshot.
@@ -23,6 +23,7 @@ pub fn promote<'a>(
     client: &'a Client,
     path: &'a [u8],
     transfer: &'a Arc<Transfer>,
+    resume_schedules: bool,
 ) -> BoxFuture<'a, Result<Option<Snapshot>>> {
     Box::pin(async move {
         let (dir, all) = (
@@ -65,6 +66,9 @@ pub fn promote<'a>(
             && snapshots::is_outdated(client, newest).await?
         {
             replay::roll_back(&mut writer, newest, transfer).await?;
+        }
+        if resume_schedules {
+            failback::resume_schedules(&writer).await?;
         }
         snapshots::delete_temporary(&writer.client, dir, id).await?;
         record::update(client, id, |record, _| writer.check(record).map(|_| None)).await?;
@@ -126,6 +130,14 @@ pub fn forget<'a>(
             _ => Ok(None),
         };
         record::update(client, id, remove).await?;
+        failback::notes(client, id)
+            .await?
+            .replace(&[].into())
+            .await?;
+        if let Some(dir) = dir {
+            service::unregister(client, dir).await?;
+        }
+        holds::release_all(client, &own).await?;
         snapshots::delete(client, &own).await
     })
 }

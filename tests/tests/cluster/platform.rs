@@ -55,6 +55,11 @@ fn a_mirror_equals_its_source() -> Result<()> {
 }
 
 #[test]
+fn a_failover_and_a_failback_are_a_round_trip() -> Result<()> {
+    pytest(false, &["test_failback.py"])
+}
+
+#[test]
 fn the_runbooks_recover_from_a_lost_site_and_a_stolen_key() -> Result<()> {
     pytest(false, &["test_runbooks.py"])
 }

@@ -3,6 +3,7 @@
 use super::Section;
 use crate::health::Condition;
 use crate::text::format::rfc3339;
+use quarry_client::mirror::NO_RUNNER;
 use quarry_client::{Client, escaped};
 use quarry_common::time::{Nanos, rounded};
 use quarry_common::wire::meta::mirror::{Mirror, Mirrors};
@@ -44,7 +45,7 @@ pub fn json(mirror: &Mirror, now: Nanos) -> Value {
     })
 }
 
-/// The problem of a mirror whose lag exceeds its limit.
+/// The problem of a mirror whose lag exceeds its limit, or whose service has exited with an error.
 pub fn condition(mirror: &Mirror, now: Nanos) -> Option<Condition> {
     let (path, lag) = (escaped(&mirror.here.path), mirror.lag(now));
     let cause = match (&mirror.error, mirror.synced, &mirror.target) {
@@ -55,7 +56,15 @@ pub fn condition(mirror: &Mirror, now: Nanos) -> Option<Condition> {
             "its snapshot keeps deleted data; check the standby, or end it with 'quarry mirror forget {path}'"
         ),
     };
-    (lag > mirror.max_lag).then_some(Condition::MirrorBehind { path, lag, cause })
+    let has_stopped = mirror
+        .target
+        .as_ref()
+        .is_some_and(|state| state.runner == NO_RUNNER && !state.is_promoting);
+    let cause = match has_stopped {
+        true => format!("its service has stopped: {cause}"),
+        false => cause,
+    };
+    (has_stopped || lag > mirror.max_lag).then_some(Condition::MirrorBehind { path, lag, cause })
 }
 
 pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Section> {

@@ -117,6 +117,12 @@ pub enum AdminOp {
     /// A request about the clients of the receiving shard. → `Clients`
     #[doc(hidden)]
     Clients(super::clients::ClientsOp),
+    /// One page of the notes with this prefix, from this remainder of the key on. → `PeerNotes`
+    #[doc(hidden)]
+    PeerNotes { prefix: Vec<u8>, from: Vec<u8> },
+    /// Sets or removes notes. → `Done`
+    #[doc(hidden)]
+    ChangePeerNotes(Vec<(Vec<u8>, Option<super::mirror::PeerNote>)>),
 }
 
 impl AdminOp {
@@ -125,6 +131,9 @@ impl AdminOp {
         match self {
             AdminOp::Shards(super::shards::ShardsOp::Cancel(_)) => Revision::V3,
             AdminOp::Recovery(super::recovery::RecoveryOp::Archive) => Revision::V3,
+            AdminOp::Scrub(
+                super::scrub::ScrubOp::BadChunks(_) | super::scrub::ScrubOp::Unreadable,
+            ) => Revision::V4,
             AdminOp::Convert(super::convert::ConvertOp::Skipped) => Revision::V3,
             AdminOp::Workers(
                 WorkersOp::SyncTimes(_)
@@ -183,6 +192,7 @@ impl AdminOp {
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
             AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
             AdminOp::Clients(_) => Revision::V4,
+            AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
             _ => Revision::V1,
         }
     }
@@ -272,6 +282,9 @@ pub enum AdminReply {
     /// To `Clients`.
     #[doc(hidden)]
     Clients(super::clients::ClientsReply),
+    /// To `PeerNotes`. The keys lack the prefix, and an empty page is the last one.
+    #[doc(hidden)]
+    PeerNotes(Vec<(Vec<u8>, super::mirror::PeerNote)>),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -11,6 +11,8 @@ pub mod map_state;
 #[doc(hidden)]
 pub mod mirrors;
 #[doc(hidden)]
+pub mod peer_notes;
+#[doc(hidden)]
 pub mod protection;
 pub mod recovery;
 pub mod rotation;

@@ -15,6 +15,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// The default number of snapshots.
+const KEEP: u16 = 10;
+
 /// The default limit on the lag is this much more than two intervals.
 const LAG_ALLOWANCE: Duration = Duration::from_secs(600);
 
@@ -30,6 +33,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// snapshot of SOURCE_DIR, and ends with an equal snapshot of TARGET_DIR. Only the
 /// mirror can change TARGET_DIR until it is promoted. An interrupted round continues
 /// in the next run.
+///
+/// Without --every, a running service waits for this round, and --keep and --max-lag
+/// default to the values that the mirror already has.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Run {
@@ -46,9 +52,9 @@ pub struct Run {
     /// Limit the data to RATE per second, such as 10M. A plain number is in KiB, as in rsync
     #[arg(long, value_name = "RATE", value_parser = bandwidth)]
     bwlimit: Option<u64>,
-    /// Number of snapshots to keep in this cluster
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=4000))]
-    keep: u16,
+    /// Number of snapshots to keep in this cluster [default: 10]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4000))]
+    keep: Option<u16>,
     /// Report a problem if the copy is older than this [default: two intervals and 10m, or 48h without --every]
     #[arg(long, value_name = "DURATION", value_parser = interval)]
     max_lag: Option<Duration>,
@@ -73,7 +79,7 @@ impl Run {
         let mut runner = Runner::new(Settings {
             source: RemotePath::parse(&self.source_dir)?.trimmed().to_vec(),
             target: RemotePath::parse(&self.target_dir)?.trimmed().to_vec(),
-            keep: self.keep.into(),
+            keep: self.keep.unwrap_or(KEEP).into(),
             max_lag: self.max_lag.unwrap_or(usual_lag),
             resync: self.resync,
         });
@@ -125,12 +131,15 @@ impl Run {
             done
         };
         let done = Box::pin(rounds).await;
-        if let Some(error) = done
-            .as_ref()
-            .err()
-            .and_then(anyhow::Error::downcast_ref::<Error>)
-        {
-            runner.record_failure(target, error).await;
+        if let Err(error) = &done {
+            let error = error.downcast_ref::<Error>();
+            if let Some(error) = error {
+                runner.record_failure(target, error).await;
+            }
+            if self.every.is_some() {
+                let is_final = error.is_none_or(|error| runner.is_final(error));
+                runner.record_outage(target, is_final).await;
+            }
         }
         done
     }
@@ -152,7 +161,12 @@ impl Run {
         let transfer = Transfer::new(TreeOptions::default(), progress)
             .with_listener(move |event| shown.above(|| report_event("mirror", event)))
             .with_rate_limit(self.bwlimit.unwrap_or(0));
-        let snapshot = runner.catch_up(source, target, &Arc::new(transfer)).await?;
+        let (transfer, keep) = (Arc::new(transfer), self.keep.map(usize::from));
+        let snapshot = match self.every {
+            Some(_) => runner.serve(source, target, &transfer),
+            None => runner.run_once(source, target, &transfer, keep, self.max_lag),
+        }
+        .await?;
         display.clear();
         let totals = display.json(0, 0);
         let line = match context.json {

@@ -93,6 +93,13 @@ pub struct MirrorChange {
     pub record: Option<Mirror>,
 }
 
+/// A message with notes ends after the one that reaches this many bytes.
+pub const NOTES_PAGE_LEN: usize = 128 << 10;
+
+/// A value that a mirror or `user sync` stores in a cluster, to tell later which side has changed. It needs level 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerNote(pub Vec<u8>);
+
 /// All mirrors of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mirrors {

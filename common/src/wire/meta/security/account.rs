@@ -189,6 +189,9 @@ pub enum AccountChange {
         limits: KeyLimits,
         secret: SecretKey,
     },
+    /// Repeats another cluster's revocation of a user. It keeps its time, so that it is not copied back as a newer one.
+    #[doc(hidden)]
+    ImportRevocation { name: String, until: Nanos },
 }
 
 impl AccountChange {
@@ -199,7 +202,8 @@ impl AccountChange {
             Self::SetSwitch {
                 switch: Switch::ProtectedHardlinks,
                 ..
-            } => FeatureLevel::V4,
+            }
+            | Self::ImportRevocation { .. } => FeatureLevel::V4,
             Self::SetSuperuser { .. }
             | Self::SetProxy { .. }
             | Self::Import { .. }

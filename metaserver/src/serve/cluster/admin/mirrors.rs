@@ -4,9 +4,9 @@ use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::admin::AdminReply;
-use quarry_common::wire::meta::mirror::{MirrorChange, Mirrors};
+use quarry_common::wire::meta::mirror::{MirrorChange, Mirrors, PeerNote};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::cluster::mirrors;
+use quarry_metaserver_state::cluster::{mirrors, peer_notes};
 use quarry_metaserver_state::machine::command::Action;
 
 impl ClusterService {
@@ -39,6 +39,30 @@ impl ClusterService {
             let text = "not all shards respond: see 'quarry shard status'";
             return Err(Error::new(Code::Overloaded, text));
         }
+        Ok(AdminReply::Done)
+    }
+
+    pub(super) async fn peer_notes(
+        &self,
+        peer: &Peer,
+        prefix: &[u8],
+        from: &[u8],
+    ) -> Result<AdminReply> {
+        self.consensus.read_barrier().await?;
+        self.check_admin(peer)?;
+        self.require(Feature::Failback, "a note about another cluster")?;
+        peer_notes::page(&*self.kv, prefix, from).map(AdminReply::PeerNotes)
+    }
+
+    pub(super) async fn change_peer_notes(
+        &self,
+        peer: &Peer,
+        changes: Vec<(Vec<u8>, Option<PeerNote>)>,
+    ) -> Result<AdminReply> {
+        self.check_admin(peer)?;
+        self.require(Feature::Failback, "a note about another cluster")?;
+        self.propose(Default::default(), Action::PeerNotes(changes))
+            .await?;
         Ok(AdminReply::Done)
     }
 }

@@ -92,6 +92,14 @@ fn change_account(
             access_keys::remove_all(txn, &name)?;
             revoke(txn, Role::User, &name, clock)?;
         }
+        AccountChange::ImportRevocation { name, until } => {
+            users::check_revocable(txn, by, &name, false)?;
+            let earlier = revoked_until(txn.state(), Role::User, &name).map_err(OpError::Broken)?;
+            if earlier < Some(until) {
+                let at = txn.version();
+                records::put_revoked(txn, Role::User, &name, &RevokedRecord { until, at });
+            }
+        }
         AccountChange::RemoveUser(name) => {
             users::remove(txn, by, &name)?;
             access_keys::remove_all(txn, &name)?;

@@ -117,6 +117,7 @@ impl ClusterService {
                 switch: Switch::ProtectedHardlinks,
                 ..
             } => (Feature::ProtectedHardlinks, "protecting hard links"),
+            AccountChange::ImportRevocation { .. } => (Feature::Failback, "copying a revocation"),
             AccountChange::SetSwitch { .. } => (Feature::S3Access, "this setting"),
             _ if change.level() >= Feature::Roles.level() => {
                 (Feature::Roles, "a role or an import of accounts")

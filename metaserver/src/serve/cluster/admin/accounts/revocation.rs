@@ -75,7 +75,9 @@ impl ClusterService {
     pub(super) async fn enforce_revocation(&self, change: &AccountChange) -> Result<()> {
         self.update_admission()?;
         match change {
-            AccountChange::RevokeUser { name, .. } | AccountChange::RemoveUser(name) => {
+            AccountChange::RevokeUser { name, .. }
+            | AccountChange::ImportRevocation { name, .. }
+            | AccountChange::RemoveUser(name) => {
                 self.announce(Some(name.as_str())).await;
                 return self.end_revoked_sessions(name).await;
             }

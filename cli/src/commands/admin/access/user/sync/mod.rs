@@ -1,14 +1,19 @@
 //! `quarry user sync`: imports users and groups from this machine's directory service, or from another cluster.
 
 mod cluster;
+mod grants;
 mod nss;
 mod plan;
+mod site;
+mod withdrawals;
 
 use super::{name, report};
 use crate::context::Context;
 use anyhow::{Result, ensure};
+use cluster::AccessChanges;
 use plan::Plan;
 use quarry_client::Client;
+use quarry_common::error::Kind;
 use quarry_common::note;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::AccountChange;
@@ -32,10 +37,11 @@ pub struct Import {
     /// Also check whether these users are members, for a directory that does not list them
     #[arg(long = "user", value_name = "NAME", value_delimiter = ',', value_parser = name, conflicts_with = "from")]
     users: Vec<String>,
-    /// Import the ordinary users and the access keys of the cluster with this admin's client file
+    /// Import the ordinary users and the access keys of the cluster with this admin's client file, and repeat its
+    /// revocations and withdrawals of roles
     #[arg(long, value_name = "CLIENT_FILE", conflicts_with = "groups")]
     from: Option<std::path::PathBuf>,
-    /// Also remove imported users who are no longer members, and keys that --from does not have
+    /// Also remove imported users who are no longer members, and the users and keys that --from has lost
     #[arg(long)]
     remove: bool,
     /// Only show what would change
@@ -54,36 +60,29 @@ impl Import {
         let compare = move || -> Result<_> {
             let look_up = || nss::look_up(&groups, &named, &registry);
             let found = given.map_or_else(look_up, Ok)?;
-            Ok((Plan::new(&registry, &found), found, registry.accounts.users))
+            Ok((Plan::new(&registry, &found), found))
         };
-        let (plan, found, users) = tokio::task::spawn_blocking(compare).await??;
-        let failures = [&found.failures[..], &found.gaps].concat();
-        let removed = if self.remove { &plan.absent[..] } else { &[] };
-        let [new_keys, mut old_keys] = match &origin {
+        let (mut plan, found) = tokio::task::spawn_blocking(compare).await??;
+        let access = match &origin {
             Some(origin) => {
-                origin
-                    .key_changes(client, &[&users[..], &plan.added].concat())
-                    .await?
+                Box::pin(origin.complete(&mut plan, &client.file().user, self.remove)).await?
             }
-            None => Default::default(),
+            None => AccessChanges::default(),
         };
-        old_keys.retain(|_| self.remove);
-        let keys = origin.map_or_else(String::new, |_| {
-            format!(
-                "; access keys: {} added, {} removed",
-                new_keys.len(),
-                old_keys.len()
-            )
+        let removed = if self.remove { &plan.absent[..] } else { &[] };
+        let (keys_added, keys_removed) = (access.new_keys.len(), access.old_keys.len());
+        let withdrawn: Vec<String> = access.withdrawals.iter().map(ToString::to_string).collect();
+        let mut keys = origin.as_ref().map_or_else(String::new, |_| {
+            format!("; access keys: {keys_added} added, {keys_removed} removed")
         });
+        keys.extend(withdrawn.iter().flat_map(|one| ["\nwithdrawn: ", one]));
         if !self.dry_run {
-            import(client, &plan).await?;
-            for change in old_keys.iter().chain(&new_keys) {
-                client.change_accounts(change.clone()).await?;
-            }
-            for name in removed {
-                client.remove_user(name).await?;
+            apply(client, &plan, access, removed).await?;
+            if let Some(origin) = origin {
+                Box::pin(origin.record(client)).await?;
             }
         }
+        let failures = [&found.failures[..], &found.gaps].concat();
         plan.skipped
             .iter()
             .for_each(|reason| note!("skipped {reason}"));
@@ -106,8 +105,9 @@ impl Import {
             "absent": plan.absent,
             "removed": removed,
             "groups": plan.groups,
-            "keys_added": new_keys.len(),
-            "keys_removed": old_keys.len(),
+            "keys_added": keys_added,
+            "keys_removed": keys_removed,
+            "withdrawn": withdrawn,
             "skipped": plan.skipped,
             "failures": failures,
         });
@@ -135,6 +135,29 @@ impl Import {
         );
         Ok(())
     }
+}
+
+/// Returns the first error, but a refused change does not prevent the withdrawals after it.
+async fn apply(
+    client: &Client,
+    plan: &Plan,
+    access: AccessChanges,
+    removed: &[String],
+) -> Result<()> {
+    let mut done = import(client, plan).await;
+    let mut changes = Vec::from_iter(access.withdrawals.into_iter().map(|one| one.change));
+    changes.extend(access.old_keys);
+    changes.extend(removed.iter().cloned().map(AccountChange::RemoveUser));
+    changes.extend(access.new_keys);
+    for change in changes {
+        match client.change_accounts(change).await {
+            Err(error) if matches!(error.kind(), Kind::Posix(_)) => {
+                done = done.and(Err(error.into()))
+            }
+            changed => changed?,
+        }
+    }
+    done
 }
 
 async fn import(client: &Client, plan: &Plan) -> Result<()> {
