@@ -125,8 +125,11 @@ impl Overview {
             members: diagnosis.probe.0.iter().map(Member::probed).collect(),
             ..Raft::default()
         };
+        let work = last.iter().flat_map(|last| last.work.clone());
+        let work = work.map(|one| one.unless_stalled(Some("the cluster has no leader")));
         Overview {
             at: unix_millis(time),
+            work: work.collect(),
             health: Health::without_leader(diagnosis),
             has_leader: false,
             raft,

@@ -197,6 +197,21 @@ fn the_end_of_a_rebuild_is_predicted_once_it_has_made_progress() {
 }
 
 #[test]
+fn stalled_work_is_not_shown_as_running() {
+    let mut polled = rebuilding();
+    polled.report.summary["drains"] = json!([{"disk": 1, "groups_left": 2, "seconds_left": 9}]);
+    let running = overview(&polled);
+    polled.report.summary["rebuild"]["stalled"] = json!("disk 3 is full");
+    for stalled in [overview(&polled), leaderless(Some(&running))] {
+        for at in [0, 3] {
+            let work = &stalled.work[at];
+            assert_eq!(running.work[at].state, State::Running);
+            assert_eq!((work.state, work.seconds_left), (State::Waiting, None));
+        }
+    }
+}
+
+#[test]
 fn without_a_leader_the_last_known_state_stays_with_its_time() {
     let overview = leaderless(Some(&overview(&healthy())));
     assert_eq!(

@@ -1,6 +1,7 @@
 //! The progress of repair, scrubbing, balancing and drains.
 
 use super::{Polled, Report, items, total};
+use quarry_admin::subsystems::scrub::stall;
 use quarry_common::size::format_size;
 use quarry_common::time::rounded;
 use quarry_common::wire::health::lacks_replicas;
@@ -38,6 +39,19 @@ impl Work {
             text: text.into(),
             percent: None,
             seconds_left: None,
+        }
+    }
+
+    /// Shows running work as waiting if there is a `cause` for a stall.
+    pub fn unless_stalled(self, cause: Option<&str>) -> Work {
+        match cause.filter(|_| self.state == State::Running) {
+            Some(cause) => Work {
+                state: State::Waiting,
+                text: format!("Stalled: {cause}."),
+                seconds_left: None,
+                ..self
+            },
+            None => self,
         }
     }
 }
@@ -94,12 +108,15 @@ fn groups(count: u64) -> String {
 
 pub fn list(polled: &Polled, progress: &mut Progress, now: Instant) -> Vec<Work> {
     let report = &polled.report;
+    let backfill = report.summary["rebuild"]["stalled"].as_str();
+    let scrubbing = polled.scrub.as_ref().and_then(stall);
     let mut all = vec![
-        repair(report, &mut progress.repair, now),
-        scrub(polled.scrub.as_ref()),
-        balance(report, &mut progress.balance, now),
+        repair(report, &mut progress.repair, now).unless_stalled(backfill),
+        scrub(polled.scrub.as_ref()).unless_stalled(scrubbing.as_deref()),
+        balance(report, &mut progress.balance, now).unless_stalled(backfill),
     ];
-    all.extend(items(&report.summary["drains"]).iter().map(drain));
+    let drains = items(&report.summary["drains"]).iter();
+    all.extend(drains.map(|one| drain(one).unless_stalled(backfill)));
     all
 }
 

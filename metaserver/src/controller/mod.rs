@@ -2,6 +2,7 @@
 
 pub(crate) mod balance;
 mod counts;
+pub(crate) mod damage;
 mod health;
 mod liveness;
 mod plan;

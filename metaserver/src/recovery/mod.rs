@@ -12,6 +12,7 @@ mod format;
 mod frames;
 mod markers;
 mod restore;
+mod share;
 mod source;
 mod store;
 #[cfg(test)]
@@ -25,6 +26,7 @@ pub use format::{Header, Summary};
 pub use markers::check_not_superseded;
 pub(crate) use markers::mark_superseded;
 pub use restore::{RestorePlan, Restored, restore};
+pub(crate) use share::Share;
 pub use source::Source;
 pub use store::{NewCheckpoint, newest_checkpoint};
 pub(crate) use store::{oldest_scheduled, prune};

@@ -157,6 +157,16 @@ pub enum Condition {
         bad: u64,
         lost: u64,
     },
+    /// Bad replicas and down disks together leave too few copies of `chunks`.
+    UnreadableChunks {
+        chunks: u64,
+    },
+    /// They may do so, but the leader does not know which replicas are bad.
+    MaybeUnreadable,
+    /// No disk makes progress with a rebuild, a drain or a move.
+    BackfillStalled {
+        cause: String,
+    },
     ScrubOverdue {
         disks: Vec<DiskId>,
         interval_seconds: u32,
@@ -204,6 +214,8 @@ impl Condition {
             Condition::Pgs { fault, .. } => fault.class(),
             Condition::NoDataservers => ("no_dataservers", Verdict::NoDataservers),
             Condition::LostReplicas { .. } => ("lost_replicas", Verdict::DataLost),
+            Condition::UnreadableChunks { .. } => ("unreadable_chunks", Verdict::Unreadable),
+            Condition::MaybeUnreadable => ("unreadable_chunks", Verdict::MaybeUnreadable),
             Condition::ShardDown { .. } => ("shard_down", Verdict::ShardDown),
             Condition::PoolFull { .. } => ("pool_full", Verdict::Full),
             Condition::PoolNearlyFull { .. } => ("pool_nearly_full", Verdict::Full),
@@ -234,6 +246,7 @@ impl Condition {
             Condition::FewReplicas { .. } => ("few_replicas", Verdict::Notice),
             Condition::DataserverOut { .. } => ("dataserver_out", Verdict::Notice),
             Condition::ShardMoving { .. } => ("shard_moving", Verdict::Notice),
+            Condition::BackfillStalled { .. } => ("backfill_stalled", Verdict::Notice),
             Condition::Draining { .. } => ("draining", Verdict::Notice),
             Condition::Maintenance { .. } => ("maintenance", Verdict::Notice),
             Condition::BalancingPaused => ("balancing_paused", Verdict::Notice),
@@ -392,6 +405,18 @@ impl Condition {
                 bad_replicas(*bad),
                 named(disks)
             ),
+            Condition::UnreadableChunks { chunks } => format!(
+                "{} cannot be read, with too many replicas or fragments bad or down: restart the servers that are \
+                 down; 'quarry fsck' names the files",
+                counted(*chunks, "chunk", "chunks")
+            ),
+            Condition::MaybeUnreadable => {
+                "some data depends on disks with bad replicas: restart the servers that are down; 'quarry fsck' \
+                 names the files that cannot be read".to_owned()
+            }
+            Condition::BackfillStalled { cause } => {
+                format!("rebuilds and moves of data are stalled: {cause}")
+            }
             Condition::ScrubOverdue {
                 disks,
                 interval_seconds,

@@ -24,10 +24,22 @@ pub struct Health {
 impl Health {
     pub(crate) fn new(status: &Status, conditions: Vec<Condition>) -> Health {
         let implied: Vec<Verdict> = conditions.iter().map(Condition::verdict).collect();
-        Health {
+        let mut health = Health {
             verdict: Verdict::of(status, &implied),
             conditions,
+        };
+        if health.verdict == Verdict::Rebuilding && health.stall().is_some() {
+            health.verdict = Verdict::UnderReplicated;
         }
+        health
+    }
+
+    /// Why backfill makes no progress, if it is stalled.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        self.conditions.iter().find_map(|one| match one {
+            Condition::BackfillStalled { cause } => Some(cause.as_str()),
+            _ => None,
+        })
     }
 
     /// Whether there are no problems, and the leader knows the state of every dataserver.

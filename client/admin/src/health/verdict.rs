@@ -56,7 +56,9 @@ pub enum Verdict {
     Full,
     /// Some placement groups accept no writes.
     Unwritable,
-    /// Some data is only on disks that are down.
+    /// Some data is only on disks that are down or have bad replicas.
+    MaybeUnreadable,
+    /// The good replicas of some data are all on disks that are down.
     Unreadable,
     /// A shard other than shard 0 has no leader.
     ShardDown,
@@ -110,6 +112,7 @@ impl Verdict {
             | Verdict::ShardDown
             | Verdict::NoDataservers
             | Verdict::Unwritable
+            | Verdict::MaybeUnreadable
             | Verdict::Unreadable
             | Verdict::DataLost
             | Verdict::NoLeader => Severity::Critical,
@@ -134,8 +137,11 @@ impl Verdict {
             Verdict::Full => "Writes fail, or soon will, because the disks are full.",
             Verdict::ShardDown => "Some files cannot be opened, because their shard has no leader.",
             Verdict::Unwritable => "Some writes fail or wait, because too few disks are up.",
+            Verdict::MaybeUnreadable => {
+                "Some data may be unreadable, because disks are down and others have bad replicas."
+            }
             Verdict::Unreadable => {
-                "Some data cannot be read, because all of its replicas, or too many of its fragments, are down."
+                "Some data cannot be read, because all of its replicas, or too many of its fragments, are down or bad."
             }
             Verdict::DataLost => {
                 "Some data is damaged or missing on every disk that should have it."

@@ -31,8 +31,30 @@ pub fn all(cluster: &ClusterReport) -> Vec<Condition> {
         check_out(status, &mut found);
     }
     found.extend(of_subsystems(cluster).cloned());
+    check_backfill(status, &mut found);
     found.extend(versions::notice(&cluster.versions));
     found
+}
+
+/// The bytes per second that repair copies. The rate of a disk that is down is outdated.
+pub fn copy_rate(status: &Status) -> u64 {
+    let up = disks(status).filter(|(_, disk)| disk.serves == Liveness::Up);
+    up.map(|(_, disk)| disk.copies_per_second).sum()
+}
+
+/// Corrects the workers' view of a stall. Their reports lag, and one that waits for a source need not fail.
+fn check_backfill(status: &Status, found: &mut Vec<Condition>) {
+    let is_stall = |one: &Condition| matches!(one, Condition::BackfillStalled { .. });
+    let counts = || status.pools.iter().map(|(.., counts)| counts);
+    if counts().all(|counts| counts.rebuilding == 0) {
+        found.retain(|one| !is_stall(one));
+    } else if counts().all(|counts| counts.rebuilding <= counts.copies[0])
+        && (copy_rate(status) == 0 || found.iter().any(is_stall))
+    {
+        found.retain(|one| !is_stall(one));
+        let cause = "the disks that have the data are down".to_owned();
+        found.push(Condition::BackfillStalled { cause });
+    }
 }
 
 fn of_subsystems(cluster: &ClusterReport) -> impl Iterator<Item = &Condition> {

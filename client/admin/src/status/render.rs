@@ -74,7 +74,10 @@ pub fn text(summary: &Summary) -> String {
         }
     ));
     for (label, words) in &summary.section_lines {
-        line(format!("{label}: {words}"));
+        match (*label, &summary.rebuild.stalled) {
+            ("balance", Some(_)) => line(format!("{label}: stalled")),
+            _ => line(format!("{label}: {words}")),
+        }
     }
     text
 }
@@ -208,7 +211,12 @@ fn under_replicated(pool: &PoolSummary) -> Vec<String> {
 fn rebuild(rebuild: &Rebuild, is_whole: bool) -> Vec<String> {
     let mut lines = Vec::new();
     if rebuild.groups > 0 {
-        let label = if is_whole { "relocating" } else { "rebuilding" };
+        let label = match (is_whole, &rebuild.stalled) {
+            (true, None) => "relocating",
+            (true, Some(_)) => "relocation stalled",
+            (false, None) => "rebuilding",
+            (false, Some(_)) => "rebuild stalled",
+        };
         let mut words = format!("{label}: {}", counted(rebuild.groups, "PG", "PGs"));
         if let Some(chunks) = rebuild.chunks {
             let chunks = counted(chunks, "chunk", "chunks");

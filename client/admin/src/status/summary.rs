@@ -1,7 +1,7 @@
 //! The output of `quarry status`. The text and `--json` both render this one value.
 
 use super::state::{State, server_state, state};
-use super::{ClusterReport, versions};
+use super::{ClusterReport, checks, versions};
 use crate::health::{Severity, notices, problems};
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
@@ -148,6 +148,8 @@ pub struct Rebuild {
     pub begins_in_ms: Option<u64>,
     /// Too many disks are down at once for any to be marked out automatically.
     pub held_back: bool,
+    /// Why none of `groups` makes progress.
+    pub stalled: Option<String>,
 }
 
 impl Summary {
@@ -178,7 +180,7 @@ impl Summary {
             metaservers: metaservers.map(|one| metaserver(one, versions)).collect(),
             servers: servers.map(|one| server(one, versions)).collect(),
             pools: pools.map(|pool| pool_summary(pool, &averages)).collect(),
-            rebuild: rebuild(report, &averages),
+            rebuild: rebuild(report, &averages, health.stall()),
             bytes: report.bytes,
             files: report.files,
             directories: report.directories,
@@ -310,13 +312,13 @@ fn pool_summary((id, pool, counts): &(PoolId, Pool, PgCounts), averages: &Averag
     }
 }
 
-fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
+fn rebuild(report: &Report, averages: &Averages, stall: Option<&str>) -> Rebuild {
     let of = |count: fn(&PgCounts) -> u32| -> u64 {
         let pools = report.pools.iter();
         pools.map(|(.., counts)| u64::from(count(counts))).sum()
     };
     let groups = of(|counts| counts.rebuilding);
-    let rate = disks(report).map(|(_, disk)| disk.copies_per_second).sum();
+    let rate = stall.map_or_else(|| checks::copy_rate(report), |_| 0);
     // A pool that is not in use has no chunks.
     let in_use = report.pools.iter().any(|(_, pool, _)| pool.in_use);
     // No estimate is possible while some chunks have no replica to copy from.
@@ -332,6 +334,7 @@ fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
         waiting_groups: of(|counts| counts.filling).saturating_sub(groups),
         begins_in_ms: out_in.min().filter(|_| in_use && !report.none_goes_out),
         held_back,
+        stalled: stall.map(str::to_owned),
     }
 }
 

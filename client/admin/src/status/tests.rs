@@ -314,6 +314,16 @@ fn unused_pool_has_no_chunks_at_risk() {
 }
 
 #[test]
+fn a_rebuild_without_sources_is_stalled() {
+    let mut cluster = healthy();
+    let counts = &mut cluster.report.pools[0].2;
+    (counts.rebuilding, counts.copies[0]) = (4, 4);
+    assert!(text(&cluster).contains("rebuild stalled: 4 PGs"));
+    cluster.report.pools[0].2.rebuilding = 5;
+    assert!(text(&cluster).contains("rebuilding: 5 PGs"));
+}
+
+#[test]
 fn a_rebuild_shows_what_is_left() {
     let mut cluster = healthy();
     let words = |cluster: &ClusterReport| text(cluster);
@@ -592,6 +602,7 @@ fn the_object_has_what_the_screen_has() {
         waiting_groups: 0,
         begins_in_ms: None,
         held_back: false,
+        stalled: None,
     };
     assert_eq!(rebuild, expected);
     assert_eq!(object["rebuild"]["seconds_left"], 153);

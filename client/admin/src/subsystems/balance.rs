@@ -46,6 +46,20 @@ pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Sec
     Ok(section)
 }
 
+/// Why the moves in `status` make no progress, if they are stalled.
+///
+/// # Errors
+/// The request fails.
+pub async fn stall(
+    client: &Client,
+    status: &BalanceStatus,
+) -> quarry_common::Result<Option<String>> {
+    if status.pools.iter().all(|pool| pool.moving == 0) {
+        return Ok(None);
+    }
+    Ok(super::workers::stalled(&client.workers().await?).map(|stall| stall.message()))
+}
+
 fn mode_text(mode: BalanceMode) -> &'static str {
     match mode {
         BalanceMode::On => "on",

@@ -19,6 +19,9 @@ const STALE_AFTER_MS: u64 = 15_000;
 /// A worker whose rounds have all failed for this long is a problem. Elections and restarts cause shorter failures.
 const PROBLEM_AFTER_MS: u64 = 300_000;
 
+/// Backfill is stalled when all its workers have failed for this long. A change of the map causes shorter failures.
+const STALLED_AFTER_MS: u64 = 3_000;
+
 /// A server counts as overloaded for this long after it refused a request.
 const OVERLOADED_FOR_MS: u64 = 60_000;
 
@@ -79,7 +82,10 @@ fn section(servers: &[ServerWorkers]) -> Section {
             ("overload", overload.collect()),
         ],
         lines: vec![("workers", overview(servers))],
-        conditions: failing(servers).chain(overloaded(servers)).collect(),
+        conditions: failing(servers)
+            .chain(overloaded(servers))
+            .chain(stalled(servers))
+            .collect(),
     }
 }
 
@@ -131,6 +137,24 @@ fn failing(servers: &[ServerWorkers]) -> impl Iterator<Item = Condition> {
             others: failures.len() - 1,
         }
     })
+}
+
+/// Reports a stall if every disk with groups to backfill fails or is silent.
+pub(super) fn stalled(servers: &[ServerWorkers]) -> Option<Condition> {
+    let mut cause = None;
+    for (server, worker) in all(servers) {
+        if worker.progress.is_none() || !matches!(&*worker.name, "backfill" | "fragment backfill") {
+            continue;
+        }
+        if is_stale(server) {
+            cause.get_or_insert_with(|| format!("dataserver {} does not report", server.id));
+        } else if worker.failing_ms >= Some(STALLED_AFTER_MS) {
+            cause = worker.last_error.as_ref().map(|error| error.text.clone());
+        } else {
+            return None;
+        }
+    }
+    cause.map(|cause| Condition::BackfillStalled { cause })
 }
 
 fn overloaded(servers: &[ServerWorkers]) -> Option<Condition> {

@@ -18,8 +18,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// A backup that failed is tried again after this long, or with the next snapshot.
-const AGAIN_AFTER: Duration = Duration::from_secs(600);
+/// A backup that failed is tried again after this many times its duration, or with the next snapshot. An attempt on a
+/// share that is not mounted costs little, so backups resume soon after it returns.
+const RETRY_FACTOR: u32 = 20;
+
+/// The bounds of that delay.
+const RETRY_MIN: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// The limit on concurrent backups. Each is a process that reads and compresses at full speed next to the metaserver.
 /// The others take turns.
@@ -71,6 +76,7 @@ impl Ended {
 pub(super) struct Backups {
     running: JoinSet<(Key, Ended)>,
     in_flight: HashMap<Key, InFlight>,
+    /// Each with the time of the next attempt.
     failed: HashMap<Key, (Version, Instant)>,
     /// The schedule whose backup started last. The round-robin order continues after it.
     last: Option<Key>,
@@ -104,13 +110,15 @@ impl Backups {
         while let Some(ended) = self.running.try_join_next() {
             // A panic ends the process.
             let Ok((key, ended)) = ended else { continue };
-            let Some(InFlight { at, .. }) = self.in_flight.remove(&key) else {
+            let Some(InFlight { at, begun, .. }) = self.in_flight.remove(&key) else {
                 continue;
             };
             let Ended { backed_up, flaws } = ended;
             if let Err(error) = &backed_up {
                 tracing::warn!(directory = %key.0, %error, "cannot back up a snapshot");
-                self.failed.insert(key, (at, now));
+                let delay = now.saturating_duration_since(begun) * RETRY_FACTOR;
+                self.failed
+                    .insert(key, (at, now + delay.clamp(RETRY_MIN, RETRY_MAX)));
             }
             news.push((key, backed_up.map(|()| at)));
             // The error follows the success, so that it stays visible without the backup being repeated. The next
@@ -173,8 +181,7 @@ impl Backups {
         let Some((at, snapshot)) = newest else {
             return Ok(());
         };
-        let is_too_soon =
-            |(failed, when): &(Version, Instant)| *failed == at && when.elapsed() < AGAIN_AFTER;
+        let is_too_soon = |(failed, when): &(Version, Instant)| *failed == at && now < *when;
         if self.failed.get(&key).is_some_and(is_too_soon) {
             return Ok(());
         }

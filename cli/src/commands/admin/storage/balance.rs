@@ -3,7 +3,7 @@
 use crate::context::Context;
 use anyhow::Result;
 use clap::Subcommand;
-use quarry_admin::subsystems::balance::Report;
+use quarry_admin::subsystems::balance::{Report, stall};
 use quarry_client::Client;
 use quarry_common::note;
 use quarry_common::wire::meta::balance::{BalanceOp, BalanceStatus, MovePace};
@@ -69,16 +69,27 @@ impl Balance {
             Action::Resume => BalanceOp::Resume,
             Action::Pace { percent } => BalanceOp::SetPace(percent),
         };
-        let status = match self.action {
-            Action::Status { wait: true } => context.with_transfer_client(wait).await?,
+        let (status, stalled) = match self.action {
+            Action::Status { wait: true } => (context.with_transfer_client(wait).await?, None),
             _ => {
-                let ask = async |client: &Client| Ok(client.balance(op).await?);
+                let ask = async |client: &Client| {
+                    let status = client.balance(op).await?;
+                    let stalled = stall(client, &status).await?;
+                    Ok((status, stalled))
+                };
                 context.ask(ask).await?
             }
         };
         match (context.json, op) {
-            (true, _) => context.print_json(&Report(&status).json()),
-            (false, BalanceOp::Status) => context.print(&Report(&status).text()),
+            (true, _) => {
+                let mut value = Report(&status).json();
+                value["stalled"] = stalled.into();
+                context.print_json(&value)
+            }
+            (false, BalanceOp::Status) => {
+                let stalled = stalled.map(|line| line + "\n").unwrap_or_default();
+                context.print(&(stalled + &Report(&status).text()))
+            }
             (false, BalanceOp::Pause) => {
                 context.print("balancing is paused: 'quarry balance resume' continues it\n")
             }
@@ -95,9 +106,12 @@ async fn wait(client: &Client) -> Result<BalanceStatus> {
         if status.is_settled() {
             return Ok(status);
         }
-        let line = Report(&status).activity();
-        if line != reported.0 && (reported.0.is_empty() || reported.1.elapsed() >= REPORT_EVERY) {
-            note!("{line}");
+        if reported.0.is_empty() || reported.1.elapsed() >= REPORT_EVERY {
+            let stalled = stall(client, &status).await?;
+            let line = stalled.unwrap_or_else(|| Report(&status).activity());
+            if line != reported.0 {
+                note!("{line}");
+            }
             reported = (line, Instant::now());
         }
         tokio::time::sleep(CHECK_EVERY).await;

@@ -7,5 +7,6 @@ mod tests;
 mod wait;
 
 pub use render::Report;
+pub use summary::stall;
 pub(crate) use summary::status_section;
 pub use wait::{Outcome, start_and_wait};

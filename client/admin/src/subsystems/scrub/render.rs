@@ -45,6 +45,7 @@ fn progress(disk: &DiskScrub, now: Nanos) -> String {
     );
     match (run.slices_left, time_left(&run, now)) {
         (0, _) => format!("done {}, {read}", local(run.updated_at)),
+        _ if summary::obstacle(disk).is_some() => format!("stalled at {}%", percent_done(disk)),
         (_, Some(left)) => format!("{}%, {read}, {} left", percent_done(disk), rounded(left)),
         (_, None) => format!("0%, {read}"),
     }
@@ -54,12 +55,14 @@ fn progress(disk: &DiskScrub, now: Nanos) -> String {
 pub fn disk_json(disk: &DiskScrub, now: Nanos) -> Value {
     let report = disk.report.as_ref();
     let run = disk.run().map(|run| {
+        let left =
+            time_left(&run, now).filter(|left| left.is_zero() || summary::obstacle(disk).is_none());
         json!({
             "started": rfc3339(run.started_at),
             "finished": (run.slices_left == 0).then(|| rfc3339(run.updated_at)),
             "percent": percent_done(disk),
             "seconds": run.updated_at.since(run.started_at).as_secs_f64(),
-            "seconds_left": time_left(&run, now).map(|left| left.as_secs()),
+            "seconds_left": left.map(|left| left.as_secs()),
             "chunks": run.chunks,
             "bytes": run.bytes,
             "bytes_per_second": bytes_per_second(&run),

@@ -6,7 +6,11 @@ use crate::subsystems::Section;
 use crate::text::format::{exactly, local, rfc3339};
 use quarry_client::Client;
 use quarry_common::ids::DiskId;
-use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubReport, ScrubStatus};
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::scrub::{
+    DiskScrub, SLICES, ScrubOp, ScrubReply, ScrubReport, ScrubStatus,
+};
+use quarry_common::wire::meta::{AdminOp, Liveness};
 use serde_json::{Value, json};
 
 /// What scrubbing adds to `quarry status`.
@@ -15,11 +19,48 @@ use serde_json::{Value, json};
 /// Those of the request.
 pub(crate) async fn status_section(client: &Client) -> quarry_common::Result<Section> {
     let status = client.scrub_status().await?;
+    let mut conditions = conditions(&status);
+    if reports(&status).any(|report| report.bad > report.lost) {
+        conditions.extend(unreadable(client).await);
+    }
     Ok(Section {
         json: vec![("scrub", json(&status))],
         lines: vec![("scrub", line(&status))],
-        conditions: conditions(&status),
+        conditions,
     })
+}
+
+/// Asks the leader whether the bad replicas make data unreadable.
+async fn unreadable(client: &Client) -> Option<Condition> {
+    let cause = match client.admin(AdminOp::Scrub(ScrubOp::Unreadable)).await {
+        Ok(AdminReply::Scrub(ScrubReply::Unreadable(found))) => {
+            return match found.chunks {
+                0 => found.may_be_more.then_some(Condition::MaybeUnreadable),
+                chunks => Some(Condition::UnreadableChunks { chunks }),
+            };
+        }
+        Ok(_) => "unexpected reply type".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let subject = "the chunks with bad replicas";
+    Some(Condition::StateUnknown { subject, cause })
+}
+
+/// Why a disk cannot scrub now.
+pub(super) fn obstacle(disk: &DiskScrub) -> Option<&str> {
+    match &disk.report {
+        _ if disk.serves == Liveness::Down => Some("it is down"),
+        Some(report) if disk.is_reporting => report.error.as_deref(),
+        _ => Some("it does not report"),
+    }
+}
+
+/// Why a requested scrub makes no progress on any disk, if it is stalled.
+pub fn stall(status: &ScrubStatus) -> Option<String> {
+    let mut pending = status.disks.iter().filter(|disk| disk.is_pending());
+    let first = pending.next()?;
+    let cause = obstacle(first).filter(|_| pending.all(|disk| obstacle(disk).is_some()))?;
+    Some(format!("disk {}: {cause}", first.disk))
 }
 
 fn reports(status: &ScrubStatus) -> impl Iterator<Item = &ScrubReport> {
@@ -67,7 +108,12 @@ pub fn line(status: &ScrubStatus) -> String {
     };
     let pending = status.disks.iter().filter(|disk| disk.is_pending());
     match pending.map(percent_done).min() {
-        Some(percent) => format!("{verified}; a requested scrub is {percent}% done"),
+        Some(percent) => match stall(status) {
+            Some(cause) => {
+                format!("{verified}; a requested scrub is stalled at {percent}% ({cause})")
+            }
+            None => format!("{verified}; a requested scrub is {percent}% done"),
+        },
         None => format!(
             "{verified}; repeats within {}",
             exactly(status.interval_seconds)
@@ -109,6 +155,7 @@ pub fn json(status: &ScrubStatus) -> Value {
         "interval_seconds": status.interval_seconds,
         "verified_since": status.verified_since().map(rfc3339),
         "running": status.disks.iter().any(DiskScrub::is_pending),
+        "stalled": stall(status),
         "overdue": reports(status).any(|report| report.is_overdue),
         "found": sum(|report| report.found),
         "bad": sum(|report| report.bad),

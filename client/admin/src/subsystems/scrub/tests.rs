@@ -57,6 +57,15 @@ fn everything_counts_as_verified_only_if_every_disk_says_so() {
 }
 
 #[test]
+fn a_scrub_is_stalled_once_no_disk_can_continue() {
+    let mut status = cluster(&[0, 9, 9]);
+    status.disks[1].serves = Liveness::Down;
+    assert!(!line(&status).contains("stalled"));
+    report(&mut status, 2).error = Some("shard 1 has no leader".into());
+    assert!(line(&status).contains("stalled at 96% (disk 2: it is down)"));
+}
+
+#[test]
 fn bad_replicas_and_overdue_disks_are_problems() {
     let mut status = cluster(&[0, 0, 0]);
     report(&mut status, 0).found = 5;

@@ -1,7 +1,7 @@
 //! Requests about scrubbing, from admins and dataservers.
 
 use crate::error::{Code, Error, Result};
-use crate::ids::{DiskId, PoolId, ServerId, Version};
+use crate::ids::{ChunkId, DiskId, PoolId, ServerId, Version};
 use crate::time::Nanos;
 use crate::wire::meta::{CodedChunk, CommittedChunk, Liveness};
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,10 @@ pub const DEFAULT_INTERVAL_SECONDS: u32 = 14 * 24 * 3600;
 
 /// A disk is scrubbed in this many slices, each an equal range of chunk hashes.
 pub const SLICES: u16 = 256;
+
+/// The limit on the chunks of each disk in a [`ScrubOp::BadChunks`].
+#[doc(hidden)]
+pub const BAD_CHUNKS_MAX: usize = 256;
 
 /// Checks an interval that an admin has chosen.
 ///
@@ -44,6 +48,12 @@ pub enum ScrubOp {
         /// The last order, inclusive.
         last: u64,
     },
+    /// From a dataserver, before a `Report` that counts bad replicas: their chunks. From revision 4 on. → `Noted`
+    #[doc(hidden)]
+    BadChunks(Vec<(DiskId, Vec<(PoolId, ChunkId)>)>),
+    /// Open to all users, from revision 4 on. → `Unreadable`
+    #[doc(hidden)]
+    Unreadable,
 }
 
 /// A change to what is scrubbed and when.
@@ -78,6 +88,22 @@ pub enum ScrubReply {
         /// The `first` of the next page, if there is one.
         next: Option<u64>,
     },
+    /// The leader has the report.
+    #[doc(hidden)]
+    Noted,
+    /// The effect of the bad replicas.
+    #[doc(hidden)]
+    Unreadable(Unreadable),
+}
+
+/// The data that cannot be read because some of its replicas or fragments are bad, and the others are down.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unreadable {
+    /// The chunks of which that is known.
+    pub chunks: u64,
+    /// Whether some data depends on disks that have not named all their bad replicas.
+    pub may_be_more: bool,
 }
 
 /// What the disks of a dataserver are to do.

@@ -1,24 +1,27 @@
 //! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists what is referenced, and
 //! keeps each disk's latest report in memory.
 
+use crate::controller::damage::Damage;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::list_inventory;
 use quarry_common::identity::PeerName;
-use quarry_common::ids::{DiskId, Version};
+use quarry_common::ids::{ChunkId, DiskId, PoolId, Version};
 use quarry_common::map::DiskState;
 use quarry_common::sync::lock;
 use quarry_common::version::Feature;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::data::inspect::Inspect;
 use quarry_common::wire::meta::scrub::{
-    DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
+    BAD_CHUNKS_MAX, DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
+    Unreadable,
 };
 use quarry_common::wire::meta::{CodedChunk, Liveness};
 use quarry_common::{Code, Result, codec, task};
 use quarry_metaserver_state::cluster::scrub;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_store::blocking;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -33,9 +36,16 @@ const FIRST_REPORT_WAIT: Duration = Duration::from_millis(1_500);
 /// The timeout for telling a dataserver about new orders.
 const WAKE_WAIT: Duration = Duration::from_secs(1);
 
-/// The latest report of each disk, and when it arrived.
+type Chunks = Vec<(PoolId, ChunkId)>;
+
+/// The latest reports of the disks.
 #[derive(Default)]
-pub(in crate::serve::cluster) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
+pub(in crate::serve::cluster) struct ScrubReports {
+    /// Each with the time at which it arrived.
+    reports: Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>,
+    /// The chunks of each disk's bad replicas.
+    bad_chunks: Mutex<BTreeMap<DiskId, Chunks>>,
+}
 
 impl ScrubReports {
     /// The number of bad or missing replicas of each disk that has reported lately.
@@ -50,7 +60,15 @@ impl ScrubReports {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, (ScrubReport, Instant)>> {
-        lock(&self.0)
+        lock(&self.reports)
+    }
+
+    fn damage(&self) -> Damage {
+        let (mut damage, named) = (Damage::default(), lock(&self.bad_chunks).clone());
+        for (disk, _) in self.bad_replicas().into_iter().filter(|(_, bad)| *bad > 0) {
+            damage.add(disk, named.get(&disk).map_or(&[], Vec::as_slice));
+        }
+        damage
     }
 }
 
@@ -72,6 +90,13 @@ impl ClusterService {
                 self.scrub_status().map(ScrubReply::Status)
             }
             ScrubOp::Report(reports) => self.scrub_orders(peer, reports).map(ScrubReply::Orders),
+            ScrubOp::BadChunks(disks) => self
+                .note_bad_chunks(peer, disks)
+                .map(|()| ScrubReply::Noted),
+            ScrubOp::Unreadable => {
+                peer.user()?;
+                Ok(ScrubReply::Unreadable(blocking(|| self.unreadable())))
+            }
             ScrubOp::Referenced { pool, first, last } => {
                 peer.dataserver()?;
                 let page = list_inventory(&*self.shard, pool, first..=last).await;
@@ -87,6 +112,28 @@ impl ClusterService {
         }
     }
 
+    fn note_bad_chunks(&self, peer: &Peer, disks: Vec<(DiskId, Chunks)>) -> Result<()> {
+        let (server, map) = (peer.dataserver()?, self.map());
+        let mut named = lock(&self.state.scrub_reports.bad_chunks);
+        for (disk, mut chunks) in disks {
+            if map.disk(disk).is_ok_and(|(disk, _)| disk.server == server) {
+                chunks.truncate(BAD_CHUNKS_MAX);
+                named.insert(disk, chunks);
+            }
+        }
+        Ok(())
+    }
+
+    fn unreadable(&self) -> Unreadable {
+        let (map, health) = (self.map(), self.health());
+        let disks = map.topology.disks.iter();
+        let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
+        let down = down.map(|(id, _)| *id).collect();
+        // Heartbeats need this lock.
+        drop(health);
+        self.state.scrub_reports.damage().unreadable(&map, &down)
+    }
+
     /// Notes a dataserver's reports on its own disks, and returns its orders.
     fn scrub_orders(&self, peer: &Peer, reports: Vec<ScrubReport>) -> Result<Option<ScrubOrders>> {
         let (server, map, now) = (peer.dataserver()?, self.map(), Instant::now());
@@ -95,8 +142,14 @@ impl ClusterService {
             found.is_some_and(|disk| disk.server == server)
         };
         let own = reports.into_iter().filter(|report| is_own(&report.disk));
-        let own = own.map(|report| (report.disk, (report, now)));
-        self.state.scrub_reports.lock().extend(own);
+        let known = &self.state.scrub_reports;
+        for report in own {
+            let (disk, is_intact) = (report.disk, report.bad == 0);
+            known.lock().insert(disk, (report, now));
+            if is_intact {
+                lock(&known.bad_chunks).remove(&disk);
+            }
+        }
         if !self.offers(Feature::Scrubbing)? {
             return Ok(None);
         }

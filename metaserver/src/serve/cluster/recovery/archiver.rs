@@ -143,6 +143,10 @@ impl ClusterService {
         loop {
             let (began_at, now) = (Instant::now(), self.clock.now());
             let round = async {
+                if let Err(error) = self.check_share(&thread, to.set_at).await {
+                    self.note_round(&Err(error.clone()), began_at, now);
+                    return Err(error);
+                }
                 let archived = self.archive_cut(&thread, to.set_at).await;
                 self.note_round(&archived, began_at, now);
                 // Also after a failure, because the disk may be full.
@@ -154,6 +158,12 @@ impl ClusterService {
         }
     }
 
+    async fn check_share(&self, thread: &WriterThread, set_at: Nanos) -> Result<()> {
+        let share = self.share(set_at)?;
+        let found = thread.run(move |_| share.check()).await?;
+        self.note_mount(set_at, found).await
+    }
+
     /// Archives everything up to a new cut. Returns whether the directory has a checkpoint that leads to it.
     async fn archive_cut(&self, thread: &WriterThread, set_at: Nanos) -> Result<bool> {
         let known = thread.run(Writer::prepare).await?;
@@ -162,8 +172,10 @@ impl ClusterService {
         if self.archive_schedule()?.map(|status| status.set_at) != Some(set_at) {
             return Err(Error::new(Code::Stopping, "the schedule was replaced"));
         }
-        let cut = logs.cut.clone();
-        if let Some(start) = thread.run(move |writer| writer.begin(&logs)).await? {
+        let (cut, share) = (logs.cut.clone(), self.share(set_at)?);
+        // The share may have gone during the cut, and a new segment would create the directory.
+        let begin = move |writer: &mut Writer| share.check().and_then(|_| writer.begin(&logs));
+        if let Some(start) = thread.run(begin).await? {
             for shard in cut.position.shards() {
                 let (mut from, to) = (start.get(shard), cut.position.get(shard));
                 while from < to {

@@ -99,7 +99,7 @@ impl ClusterService {
         };
         self.consensus.read_barrier().await?;
         let own = self.identity.name().server_id()?;
-        let written = match self.write_scheduled(&status.schedule, key).await {
+        let written = match self.write_scheduled(&status, key).await {
             // Leaders are moving. A recorded failure would keep the archive waiting for a minute.
             Err(error) if is_requested && matches!(error.code, Code::Changed | Code::Busy) => {
                 return Err(error);
@@ -123,10 +123,10 @@ impl ClusterService {
 
     async fn write_scheduled(
         &self,
-        schedule: &CheckpointSchedule,
+        status: &ScheduleStatus,
         key: Option<PublicKey>,
     ) -> Result<Summary> {
-        let dir = PathBuf::from(&schedule.dir);
+        let (schedule, share) = (&status.schedule, self.share(status.set_at)?);
         // Until a restore is confirmed, the admin may want an older checkpoint.
         let may_prune = !self.is_held()? && !self.clock.is_in_doubt();
         let rule = may_prune
@@ -138,19 +138,21 @@ impl ClusterService {
         let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
         let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
         let writer = task::spawn_blocking(move || -> Result<_> {
-            let summary = write(&dir, &first, key.as_ref(), queued, &cancel)?;
+            let mount = share.check()?;
+            let summary = write(&share.dir, &first, key.as_ref(), queued, &cancel)?;
             let found = oldest_scheduled(&summary)?;
             rule.map_or(Ok(()), |rule| prune(&summary, &rule))?;
             let kept = oldest_scheduled(&summary)?;
-            Ok((summary, protection::Change::Pruned { found, kept }))
+            Ok((summary, mount, protection::Change::Pruned { found, kept }))
         });
         let sent = self.send_frames(at, frames).await;
         self.end_export(number).await;
         let written = writer.await;
         // Without all frames the writer fails too, but does not know why.
         sent?;
-        let (summary, pruned) = written
+        let (summary, mount, pruned) = written
             .map_err(|error| Error::bug(format!("the checkpoint task failed: {error}")))??;
+        self.note_mount(status.set_at, mount).await?;
         self.change_protection(pruned).await.map(|()| summary)
     }
 

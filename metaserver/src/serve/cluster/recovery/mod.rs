@@ -4,6 +4,7 @@ pub(super) mod archiver;
 mod checkpoints;
 mod dataservers;
 pub(super) mod fencing;
+mod share;
 
 use super::ClusterService;
 use crate::serve::requests::caller::Peer;

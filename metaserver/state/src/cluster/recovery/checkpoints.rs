@@ -4,12 +4,15 @@ use crate::engine::txn::{Txn, load};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::Record;
 use quarry_common::Result;
+use quarry_common::ids::ServerId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::recovery::{Checkpoint, CheckpointSchedule, ScheduleStatus};
 use quarry_metaserver_store::{Family, KvRead};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const CHECKPOINTS: &[u8] = b"recovery/checkpoints";
+const MOUNTS: &[u8] = b"recovery/mounts";
 
 /// `system`: what the cluster knows of its checkpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +30,43 @@ impl Record for CheckpointsRecord {
 /// The schedule and the newest checkpoint.
 pub fn checkpoints(state: &dyn KvRead) -> Result<CheckpointsRecord> {
     Ok(load(state, Family::System, CHECKPOINTS)?.unwrap_or_default())
+}
+
+/// `system`: the mount point of a schedule's directory on each metaserver that has used it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct MountsRecord {
+    set_at: Nanos,
+    points: BTreeMap<ServerId, String>,
+}
+
+impl Record for MountsRecord {
+    const WHAT: &'static str = "the mount points of checkpoints";
+}
+
+/// The known mount points of the directory of the schedule that was set at `set_at`.
+pub fn mounts(state: &dyn KvRead, set_at: Nanos) -> Result<BTreeMap<ServerId, String>> {
+    let record: Option<MountsRecord> = load(state, Family::System, MOUNTS)?;
+    let record = record.filter(|record| record.set_at == set_at);
+    Ok(record.map(|record| record.points).unwrap_or_default())
+}
+
+pub(super) fn note_mount(
+    txn: &mut Txn<'_>,
+    set_at: Nanos,
+    server: ServerId,
+    point: String,
+) -> OpResult<()> {
+    let schedule = checkpoints(txn.state()).map_err(OpError::Broken)?.schedule;
+    if schedule.is_some_and(|status| status.set_at == set_at) {
+        let mut points = mounts(txn.state(), set_at).map_err(OpError::Broken)?;
+        points.insert(server, point);
+        txn.put(
+            Family::System,
+            MOUNTS.to_vec(),
+            &MountsRecord { set_at, points },
+        );
+    }
+    Ok(())
 }
 
 fn update(txn: &mut Txn<'_>, change: impl FnOnce(&mut CheckpointsRecord)) -> OpResult<()> {

@@ -2,6 +2,8 @@
 //! rules give the same verdict.
 
 mod faults;
+mod pairs;
+mod share;
 mod site;
 mod verdicts;
 
@@ -85,6 +87,21 @@ mod long {
             3, |site| faults::corrupt(site, 1) => Healthy;
         chunk_is_lost: "All replicas of a chunk are lost",
             3, |site| faults::corrupt(site, 3) => Critical("no disk has a good replica", "QuarryProblem");
+        bad_replica_and_two_hosts_down: "Some replicas of a chunk are bad, and the others are down",
+            3, |site| pairs::bad_and_down(site, 2) => Critical(pairs::UNREADABLE, "QuarryProblem");
+        bad_replicas_and_one_host_down: "Some replicas of a chunk are bad, and the others are down",
+            3, |site| pairs::bad_and_down(site, 1) => Critical(pairs::UNREADABLE, "QuarryProblem");
+        fragments_are_bad_and_down: "More than m fragments of a chunk are bad or down",
+            4, pairs::fragments_bad_and_down => Critical(pairs::UNREADABLE, "QuarryProblem");
+        failure_during_maintenance: "The other replicas fail while a dataserver is down for maintenance",
+            3, pairs::bad_during_maintenance => Critical(pairs::UNREADABLE, "QuarryProblem");
+        sources_of_a_rebuild_stop: "The disks from which a rebuild copies stop",
+            5, pairs::stop_sources => Critical("no replica up", "QuarryDataUnavailable");
+        shard_and_dataserver_stop: "A majority of one [shard](../operate/shards.md#while-a-shard-is-down) other than shard 0 stops",
+            3, |site| faults::stop_shard(site).and_then(|()| site.kill_dataservers(1))
+            => Critical("shard 1 are unavailable", "QuarryShardDown");
+        share_is_missing: "The file system of scheduled checkpoints is not mounted",
+            3, |site| share::lose(site).map(drop) => Warning("is not mounted", "QuarryArchiveBehind");
         certificate_expires: "A dataserver is off for more than 30 days, or a client file is unused for more than 121",
             3, faults::expire_certificate => Warning("is down", "QuarryDataserverDown");
         primary_is_lost: "The whole site is lost",

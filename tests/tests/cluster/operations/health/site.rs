@@ -11,7 +11,16 @@ use std::process::Command;
 use std::time::Duration;
 
 /// A tmpfs, so that the verdict depends on neither the speed nor the free space of this machine's disk.
-struct Tmpfs(PathBuf);
+pub struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    pub fn mount(point: PathBuf) -> Result<Tmpfs> {
+        fs::create_dir_all(&point)?;
+        let flags = ["-t", "tmpfs", "-o", "size=4g,mode=700", "none"];
+        ok(Command::new("mount").args(flags).arg(&point))?;
+        Ok(Tmpfs(point))
+    }
+}
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
@@ -52,11 +61,7 @@ impl Site {
                 let path = site.cluster.folder(&server).join(format!("{role}.toml"));
                 let config = fs::read_to_string(&path)?;
                 fs::write(&path, format!("metrics_listen = {port}\n{config}"))?;
-                let disk = site.disk(&server);
-                fs::create_dir_all(&disk)?;
-                let flags = ["-t", "tmpfs", "-o", "size=4g,mode=700", "none"];
-                ok(Command::new("mount").args(flags).arg(&disk))?;
-                site.disks.push(Tmpfs(disk));
+                site.disks.push(Tmpfs::mount(site.disk(&server))?);
                 site.ports.push(port);
                 servers.push(server);
             }
