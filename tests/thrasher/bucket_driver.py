@@ -6,9 +6,10 @@ import time
 from posixpath import dirname, relpath
 
 from bucket_model import AREAS, BUCKET, OWNER, PUBLIC, VAULT, Entry, is_served, outline, with_deadlines
-from driver import CallFailed, Driver, log
+from driver import CallFailed, Driver
 from interfaces import S3, Anonymous, CommandLine, Mount, Python
 from model import ADMIN, Change, Contents, Tree
+from script import log
 
 
 class BucketDriver(Driver):
@@ -124,13 +125,17 @@ class BucketDriver(Driver):
         differences = outline(self.tree).differences(outline(found))
         assert not differences, f"the bucket differs from the model:{differences}"
 
-    def check_mix_of(self, trees):
-        """Checks that nothing is lost that all these trees keep, and nothing is public that none of them publishes."""
+    def check_mix_of(self, trees, call=None):
+        """Checks that nothing is lost that all these trees keep, and nothing is public that none of them publishes.
+
+        `call` has spanned a restore, and may have published other files than its paths had when it began.
+        """
         found = self.observe()
+        reach = call.reach([*trees, found]) if call else ()
         for path in trees[0].keys() - found.keys():
             assert any(path not in tree or tree[path].due <= time.time() for tree in trees), f"{path} is lost"
         for path, entry in found.items():
-            is_private = all(is_served(tree, path) is False for tree in trees)
+            is_private = path not in reach and all(is_served(tree, path) is False for tree in trees)
             # A copier's temporary name is in no tree.
             is_temporary = "/.quarry-" in path and path.startswith(PUBLIC)
             if entry.is_file and is_private and not is_temporary:

@@ -7,8 +7,10 @@ import sys
 import time
 
 from bucket_operations import BucketOperations
-from driver import CallFailed, log
+from driver import CallFailed
 from model import ADMIN
+from script import log
+from spanning import SpanningCall
 from worker import Worker, serve
 
 # The seconds within which a file that is due must expire after the last fault, on a busy machine.
@@ -19,7 +21,7 @@ class BucketWorker(Worker):
     # Files must grow older than the rule's age.
     pace = 0.1
 
-    def step(self):
+    def operate(self):
         ops = self.operations
         has_succeeded = self.attempt(self.run_and_check)
         if ops.pending:
@@ -44,16 +46,19 @@ class BucketWorker(Worker):
         for path in sorted(changed | {ops.one_of(ops.tree.keys() - {ops.root})}):
             ops.check_anonymous(path)
 
-    def recover(self, trees):
-        self.retry(lambda: self.operations.check_mix_of(trees))
+    def recover(self, trees, call=None):
+        self.retry(lambda: self.operations.check_mix_of(trees, call))
         self.retry(self.operations.start_over)
 
-    # Requests
-
-    def restored(self, _lost_at):
+    def follow_restore(self):
         ops = self.operations
-        self.recover([ops.tree, *(tree for change in ops.history for tree in (change.before, change.after))])
-        self.running = True
+        trees = [ops.tree, *(tree for change in ops.recent_changes() for tree in (change.before, change.after))]
+        if not ops.pending:
+            return self.recover(trees)
+        call = SpanningCall(ops.root, ops.pending, ops.arguments)
+        self.recover([*trees, ops.pending.after], None if all(map(call.is_predictable_on, trees)) else call)
+
+    # Requests
 
     def verify(self):
         self.pause()

@@ -2,25 +2,19 @@
 
 import collections
 import re
-import sys
 import time
-from datetime import UTC, datetime
 from pathlib import Path
 from posixpath import basename
 
 import interfaces
 from model import UIDS, Change, Contents, Tree
 from observe import observe
-
-# The changes of this many seconds may be lost with all metaservers.
-ARCHIVE_LAG = 5
+from race.restores import ARCHIVE_LAG, Restored, last_loss
+from script import log
+from spanning import SpanningCall
 
 DENIED = "may not|only the owner|permission denied|not permitted|AccessDenied|AccessControlException|server policy prevents"
 OVER_QUOTA = "quota"
-
-
-def log(text):
-    print(f"{datetime.now(UTC):%T.%f}"[:-3], text, file=sys.stderr, flush=True)
 
 
 class CallFailed(Exception):
@@ -57,6 +51,10 @@ class Driver:
         self.history = collections.deque()
         # A change whose outcome is unknown.
         self.pending = None
+        # The arguments of the latest call that changes the tree.
+        self.arguments = ()
+        self.lost_at = None
+        self.expects_restore = False
         # A pattern for the errors that the current fault may cause.
         self.tolerated = None
         self.open_files = collections.deque(maxlen=3)
@@ -96,10 +94,18 @@ class Driver:
             raise
         except Exception as error:
             raise CallFailed(f"{type(error).__name__}: {error}") from None
+        finally:
+            self.notice_restore()
+
+    def notice_restore(self):
+        if self.expects_restore and last_loss() != self.lost_at:
+            self.lost_at, self.expects_restore = last_loss(), False
+            raise Restored
 
     def change(self, after, interface, call, *arguments, atomic=True):
         """Makes a call that turns the tree into `after`."""
         self.pending = Change(self.tree, after, atomic and call not in interface.partial)
+        self.arguments = arguments
         self.call(interface, call, *arguments)
         self.settle(after)
 
@@ -114,7 +120,7 @@ class Driver:
         if self.pending:
             self.pending.ended = time.time()
             self.history.append(self.pending)
-            while self.history[0].ended < self.pending.ended - ARCHIVE_LAG:
+            while not self.expects_restore and self.history[0].ended < self.pending.ended - ARCHIVE_LAG:
                 self.history.popleft()
         self.tree, self.pending = tree, None
 
@@ -159,6 +165,8 @@ class Driver:
             return observe(self.root)
         except OSError as error:
             raise CallFailed(str(error)) from error
+        finally:
+            self.notice_restore()
 
     def compare(self):
         """Compares the whole tree with the model, and learns the outcome of a change that has failed."""
@@ -167,15 +175,20 @@ class Driver:
         assert change.explains(found), f"the tree differs from the model:{change.after.differences(found)}"
         self.settle(found if self.pending else self.tree)
 
-    def follow_restore(self, lost_at):
-        """Checks that a restore has lost only the latest changes. Returns the age of the oldest lost one."""
+    def recent_changes(self):
+        """The changes that the restore may have taken back, newest first."""
+        return [change for change in reversed(self.history) if change.ended > self.lost_at - ARCHIVE_LAG]
+
+    def follow_restore(self):
+        """Checks that a restore has lost only the latest changes.
+
+        Returns the age of the oldest lost one, and the paths that a call may have changed in the older tree.
+        """
         found = self.observe()
-        age = 0
-        if found != self.tree:
-            recent = (change for change in reversed(self.history) if change.ended > lost_at - ARCHIVE_LAG)
-            first_lost = next((change for change in recent if change.explains(found)), None)
-            assert first_lost, f"the tree is not one of the last {ARCHIVE_LAG} s:{self.tree.differences(found)}"
-            age = lost_at - first_lost.ended
+        nothing = Change(self.tree, self.tree, True, self.lost_at)
+        call = SpanningCall(self.root, self.pending or nothing, self.arguments if self.pending else ())
+        first_lost = next((one for one in [nothing, *self.recent_changes()] if call.explains(one, found)), None)
+        assert first_lost, f"the tree is not one of the last {ARCHIVE_LAG} s:{self.tree.differences(found)}"
         self.history.clear()
-        self.settle(found)
-        return age
+        self.tree, self.pending = found, None
+        return max(0, self.lost_at - first_lost.ended), set() if first_lost is nothing else call.targets

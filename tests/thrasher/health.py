@@ -7,9 +7,9 @@ import sys
 import threading
 import time
 
-from driver import log
 from interfaces import Python
 from model import ADMIN
+from script import command_line, log
 
 # The seconds that the cluster has to notice an outage, and that a client has to notice its end.
 DETECTION = 10
@@ -34,7 +34,7 @@ class Watch:
             time.sleep(0.5)
 
     def judge(self):
-        command = [os.environ["QUARRY_BINARY"], "--cluster", f"{ADMIN}.toml", "status", "--json"]
+        command = command_line(ADMIN, "status", "--json")
         while True:
             time.sleep(0.5)
             last_read = self.last_read

@@ -23,6 +23,7 @@ import quarry
 from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from model import ADMIN, UIDS
+from script import command_line
 
 
 class Overwrite(enum.Enum):
@@ -55,7 +56,7 @@ class CommandLine(Interface):
     weight = 0.4
 
     def run(self, *words, stdin=b""):
-        command = [os.environ["QUARRY_BINARY"], "--cluster", f"{self.user}.toml", *map(str, words)]
+        command = command_line(self.user, *words)
         done = subprocess.run(command, input=stdin, capture_output=True, check=False)
         assert done.returncode in (0, 1, 3, 5), done
         if done.returncode:

@@ -8,13 +8,18 @@ import os
 import random
 import re
 import select
+import shutil
 import sys
 import time
+from posixpath import basename
 
-from driver import DENIED, CallFailed, log
-from interfaces import S3
+from driver import DENIED, CallFailed
+from interfaces import S3, WritebackMount
 from model import ADMIN, is_live
 from operations import Operations
+from race.restores import Restored
+from script import log
+from spanning import is_within
 
 # So many operations in a row must succeed after a fault.
 PROGRESS = 5
@@ -40,6 +45,7 @@ class Worker:
         self.operations = operations
         self.running = True
         self.errors = 0
+        self.restore_report = None
 
     def attempt(self, action):
         """Returns whether the action has succeeded."""
@@ -56,10 +62,24 @@ class Worker:
         return True
 
     def retry(self, action):
-        while not self.attempt(action):
+        results = []
+        while not self.attempt(lambda: results.append(action())):
             pass
+        return results[0]
 
     def step(self):
+        """Returns whether an operation has succeeded."""
+        ops = self.operations
+        try:
+            return self.operate()
+        except Restored:
+            log("the metadata was lost")
+        # The last call may have run on the restored tree, and then failed to sync through its older descriptor.
+        self.retry(lambda: ops.call(ops.interfaces[ADMIN][WritebackMount], "list", "/canaries"))
+        self.follow_restore()
+        return False
+
+    def operate(self):
         if self.attempt(self.operations.run_one):
             return True
         if self.operations.pending:
@@ -70,6 +90,27 @@ class Worker:
         self.abort_uploads()
         self.operations.compare()
 
+    def follow_restore(self):
+        ops = self.operations
+        self.retry(self.abort_uploads)
+        age, targets = self.retry(ops.follow_restore)
+        self.restore_report = f"the restore lost the changes of {age:.1f} s"
+        ops.open_files.clear()
+        # The check of a backup may have been interrupted.
+        shutil.rmtree(f"restored-{ops.owner}", ignore_errors=True)
+        if targets:
+            self.retry(lambda: self.discard(targets))
+
+    def discard(self, paths):
+        """A call on an older tree can leave states that operations avoid, such as links in two directories."""
+        ops = self.operations
+        if ops.pending:
+            ops.compare()
+        for top in ops.tree.children(ops.root) + ops.snapshots():
+            if any(is_within(path, [top]) for path in paths):
+                call = ("remove_tree", top) if is_live(top) else ("delete_snapshot", ops.root, basename(top))
+                ops.change(ops.tree.minus(top), ops.pick(ADMIN, "run"), *call)
+
     def abort_uploads(self):
         ops = self.operations
         ops.call(ops.interfaces[ops.owner][S3], "abort_uploads", ops.root)
@@ -79,7 +120,9 @@ class Worker:
     def tolerate(self, kind):
         """Calls may fail until the next `progress`."""
         self.operations.tolerated = TOLERATED[kind]
-        self.operations.open_files.clear()
+        self.operations.expects_restore = kind == "Restore"
+        if kind != "Restore":
+            self.operations.open_files.clear()
 
     def progress(self):
         """Waits until operations succeed. From then on, every call must."""
@@ -90,13 +133,16 @@ class Worker:
     def pause(self):
         self.running = False
 
-    def restored(self, lost_at):
-        """Continues after the metadata was lost at that time, and restored."""
-        ages = []
-        self.retry(self.abort_uploads)
-        self.retry(lambda: ages.append(self.operations.follow_restore(float(lost_at))))
+    def resume(self):
+        """Continues with a tree that must not have changed since the pause."""
+        self.operations.compare()
         self.running = True
-        return f"the restore lost the changes of {ages[0]:.1f} s"
+
+    def restored(self):
+        """Waits until the worker has checked the restored tree."""
+        while self.operations.expects_restore:
+            self.step()
+        return self.restore_report
 
     def verify(self):
         """Stops, and reads the live tree through every interface, and each entry of a snapshot through one."""

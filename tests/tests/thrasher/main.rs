@@ -20,26 +20,31 @@ use anyhow::{Context, Result};
 use frontends::Frontends;
 use quarry_tests::drill::{self, Drill};
 use quarry_tests::run::quarry;
-use rand::seq::SliceRandom;
 use rounds::Round;
 use shape::Shape;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use workers::Workers;
+
+/// The duration of the faults by default, as in the gate.
+const GATE_DURATION: Duration = Duration::from_secs(120);
 
 /// A running test. The fields are dropped in this order, so that no worker waits for a mount when it is killed.
 struct Thrasher<'a> {
     frontends: Frontends,
     standby: mirror::Standby,
     workers: Workers,
+    /// Moves and links files across the border of the mirrored directory.
+    border: Workers,
     drill: &'a mut Drill,
     shape: Shape,
 }
 
 #[test]
 fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
-    let seconds = std::env::var("QUARRY_THRASH_SECONDS").map_or(Ok(120), |text| text.parse());
+    let seconds = std::env::var("QUARRY_THRASH_SECONDS")
+        .map_or(Ok(GATE_DURATION.as_secs()), |text| text.parse());
     let duration = Duration::from_secs(seconds.context("QUARRY_THRASH_SECONDS is not a number")?);
     let shape = Shape::choose(drill::seed()?);
     run(shape, |drill| thrash(drill, shape, duration))
@@ -62,33 +67,26 @@ fn run(shape: Shape, test: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> 
 
 fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
     let baseline = verdict::Stored::measure(drill)?;
+    let frontends = Frontends::start(drill)?;
+    let standby = mirror::Standby::start(drill)?;
+    let workers = Workers::start(drill, shape)?;
     let mut thrasher = Thrasher {
-        frontends: Frontends::start(drill)?,
-        standby: mirror::Standby::start(drill)?,
-        workers: Workers::start(drill, shape)?,
+        frontends,
+        standby,
+        border: workers.start_another(drill, shape, "border")?,
+        workers,
         drill,
         shape,
     };
     thrasher.workers.ask("progress")?;
-    let end = Instant::now() + duration;
-    let mut deck = Vec::new();
-    while Instant::now() < end {
-        match deck.pop() {
-            Some(round) => {
-                thrasher.standby.keep_running(thrasher.drill)?;
-                thrasher.play(round)?;
-                if deck.is_empty() && Instant::now() < end {
-                    thrasher.fail_the_mirror()?;
-                    thrasher.standby.verify(thrasher.drill)?;
-                }
-            }
-            None => {
-                deck = Round::deck()?;
-                deck.shuffle(&mut thrasher.drill.random);
-            }
-        }
+    let rounds = Round::deck(duration != GATE_DURATION)?;
+    if duration.is_zero() {
+        rounds
+            .into_iter()
+            .try_for_each(|round| thrasher.play(round))?;
+    } else {
+        thrasher.play_for(duration, &rounds)?;
     }
-    thrasher.fail_the_mirror()?;
     // No fault follows, so the workers would only slow down the comparison.
     thrasher.workers.ask("pause")?;
     thrasher.standby.verify(thrasher.drill)?;

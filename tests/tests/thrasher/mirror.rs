@@ -95,10 +95,14 @@ impl Standby {
         }
     }
 
-    /// Completes a round, and compares every new snapshot with its source.
-    pub fn verify(&mut self, drill: &Drill) -> Result<()> {
+    fn complete_a_round(&mut self, drill: &Drill) -> Result<()> {
         self.kill(drill)?;
-        run(drill, ADMIN, RUN)?;
+        run(drill, ADMIN, RUN)
+    }
+
+    /// Completes a round, and compares every new snapshot with its source. `mirror verify` must agree.
+    pub fn verify(&mut self, drill: &Drill) -> Result<()> {
+        self.complete_a_round(drill)?;
         self.kill(drill)?;
         let mount = |user, name| {
             Mount::new(
@@ -128,6 +132,8 @@ impl Standby {
             );
             drill.say(&format!("{name} equals its source"));
         }
+        run(drill, ADMIN, "mirror verify /tree --from root.toml --deep")?;
+        drill.say("mirror verify agrees");
         for name in snapshots(drill, "root")?.difference(&self.verified) {
             run(
                 drill,
@@ -150,6 +156,33 @@ impl Standby {
 }
 
 impl Thrasher<'_> {
+    /// Gives a directory the rounds to leave, return and change. The next `verify` compares their snapshots.
+    pub fn cross_the_border(&mut self) -> Result<()> {
+        self.standby.complete_a_round(self.drill)?;
+        for _ in 0..2 {
+            self.border.ask("cross")?;
+            self.standby.complete_a_round(self.drill)?;
+        }
+        Ok(())
+    }
+
+    /// `tests/thrasher/failover.py` has the steps of the runbook, which begins by stopping the clients.
+    pub fn fail_over_and_back(&mut self) -> Result<()> {
+        let drill = &*self.drill;
+        let operator = self.workers.start_another(drill, self.shape, "failover")?;
+        operator.ask("prepare")?;
+        self.workers.ask("pause")?;
+        self.standby.verify(drill)?;
+        for step in ["fail_over", "fail_back", "check"] {
+            drill.say(step);
+            operator.ask(step)?;
+        }
+        // The standby was the source of these, and the primary's copies are gone.
+        let reversed = &snapshots(drill, ADMIN)? - &snapshots(drill, "root")?;
+        self.standby.verified.extend(reversed);
+        self.workers.ask("resume").map(drop)
+    }
+
     /// Kills both leaders, the link and the mirror during its rounds.
     pub fn fail_the_mirror(&mut self) -> Result<()> {
         self.drill.say("round: the mirror");

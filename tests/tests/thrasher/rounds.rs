@@ -6,9 +6,9 @@ use crate::{Thrasher, admin};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::Fault;
 use rand::Rng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy, Debug)]
 pub enum Round {
@@ -30,6 +30,10 @@ pub enum Round {
     MountCrash,
     /// All metaservers are destroyed, and restored from the archive.
     Restore,
+    /// The mirror completes several rounds, between which files cross its border.
+    Border,
+    /// The tree fails over to the standby, changes there, and fails back.
+    Failover,
 }
 
 impl Round {
@@ -47,27 +51,53 @@ impl Round {
         Round::Restore,
     ];
 
-    /// The rounds that `QUARRY_THRASH_ROUNDS` names, or all.
-    pub fn deck() -> Result<Vec<Round>> {
+    /// The gate has no time for these.
+    const SLOW: [Round; 2] = [Round::Border, Round::Failover];
+
+    /// The rounds that `QUARRY_THRASH_ROUNDS` names, or else the default ones.
+    pub fn deck(with_slow: bool) -> Result<Vec<Round>> {
+        let all = [&Round::DECK[..], &Round::SLOW].concat();
         let Ok(names) = std::env::var("QUARRY_THRASH_ROUNDS") else {
-            return Ok(Round::DECK.to_vec());
+            return Ok(if with_slow { all } else { Round::DECK.to_vec() });
         };
         let named = |name: &str| {
-            let round = Round::DECK
-                .into_iter()
+            let round = all
+                .iter()
+                .copied()
                 .find(|round| format!("{round:?}") == name);
-            round.with_context(|| format!("'{name}' is not one of {:?}", Round::DECK))
+            round.with_context(|| format!("'{name}' is not one of {all:?}"))
         };
         names.split(',').map(named).collect()
     }
 
     /// Whether operations may fail. Wrong results are never allowed.
     fn allows_errors(self) -> bool {
-        !matches!(self, Round::Servers | Round::HungDrive | Round::LostDrive)
+        !matches!(
+            self,
+            Round::Servers | Round::HungDrive | Round::LostDrive | Round::Border | Round::Failover
+        )
     }
 }
 
 impl Thrasher<'_> {
+    /// Plays shuffled decks of these rounds beside the mirror, which fails after each deck and at the end.
+    pub fn play_for(&mut self, duration: Duration, rounds: &[Round]) -> Result<()> {
+        let end = Instant::now() + duration;
+        loop {
+            let mut deck = rounds.to_vec();
+            deck.shuffle(&mut self.drill.random);
+            for round in deck.into_iter().rev().take_while(|_| Instant::now() < end) {
+                self.standby.keep_running(self.drill)?;
+                self.play(round)?;
+            }
+            self.fail_the_mirror()?;
+            if Instant::now() >= end {
+                return Ok(());
+            }
+            self.standby.verify(self.drill)?;
+        }
+    }
+
     pub fn play(&mut self, round: Round) -> Result<()> {
         self.drill.say(&format!("round: {round:?}"));
         if let Round::LostDrive = round {
@@ -109,6 +139,8 @@ impl Thrasher<'_> {
                 }
             }
             Round::Restore => self.restore()?,
+            Round::Border => self.cross_the_border()?,
+            Round::Failover => self.fail_over_and_back()?,
         }
         if let Some(undo) = undo {
             self.try_command(&undo)?;
@@ -116,7 +148,8 @@ impl Thrasher<'_> {
         if round.allows_errors() {
             self.wait_until_writable()?;
         }
-        self.workers.ask("progress").map(drop)
+        self.workers.ask("progress")?;
+        self.border.ask("cross").map(drop)
     }
 
     pub fn sleep(&mut self, seconds: Range<f64>) {

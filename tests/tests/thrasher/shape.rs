@@ -83,7 +83,7 @@ impl Shape {
             run(&format!("user add {user} --uid {uid} --out {user}.toml"))?;
         }
         run("user add gateway --gateway --out gateway.toml")?;
-        run("mkdir /tree /race /canaries")?;
+        run("mkdir /tree /race /held /outside /canaries")?;
         for shard in 0..self.shards {
             run(&format!("mkdir --shard {shard} /canaries/{shard}"))?;
             let put = format!("put - /canaries/{shard}/file");

@@ -58,8 +58,8 @@ impl Thrasher<'_> {
         ));
 
         self.workers.ask("clear")?;
-        admin::run(drill, "undelete purge /tree")?;
-        admin::run(drill, "undelete purge /race")?;
+        admin::run(drill, "rm -r /tree /outside /held")?;
+        admin::run(drill, "undelete purge /tree /race /outside /held")?;
         let slack = SLACK_PER_DISK * faults::drives(drill)?.len() as u64;
         admin::eventually(|| {
             let now = Stored::measure(drill)?;

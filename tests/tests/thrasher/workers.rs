@@ -30,7 +30,10 @@ struct Worker {
 }
 
 /// One worker for each user's part of the tree, and one each for the racers, the shared bucket and the cluster's health.
-pub struct Workers(Vec<Worker>);
+pub struct Workers {
+    all: Vec<Worker>,
+    python: PathBuf,
+}
 
 impl Workers {
     pub fn start(drill: &Drill, shape: Shape) -> Result<Workers> {
@@ -44,18 +47,39 @@ impl Workers {
         let line = format!("bucket_worker.py {seed} {} {DAY_SECONDS}", shape.shards);
         workers.push(Worker::start(drill, &python, "bucket", &line)?);
         workers.push(Worker::start(drill, &python, "health", "health.py")?);
-        Ok(Workers(workers))
+        Ok(Workers {
+            all: workers,
+            python,
+        })
     }
 
     /// Starts only the racers, at full speed.
     pub fn racers(drill: &Drill) -> Result<Workers> {
         let python = python::stage(&drill.local().join(PACKAGES))?;
-        Ok(Workers(vec![Worker::racers(drill, &python, 1.0)?]))
+        let all = vec![Worker::racers(drill, &python, 1.0)?];
+        Ok(Workers { all, python })
+    }
+
+    /// Starts `NAME.py`, which has requests of its own and works only when it is asked.
+    pub fn start_another(
+        &self,
+        drill: &Drill,
+        shape: Shape,
+        name: &'static str,
+    ) -> Result<Workers> {
+        let python = self.python.clone();
+        let (seed, erasure) = (drill::seed()?, shape.erasure.unwrap_or_default());
+        let line = format!("{name}.py {seed} {} {erasure}", shape.shards);
+        let workers = vec![Worker::start(drill, &python, name, &line)?];
+        Ok(Workers {
+            all: workers,
+            python,
+        })
     }
 
     /// Sends a request to all workers, and returns the replies that are not empty. Fails if one has found a defect.
     pub fn ask(&self, request: &str) -> Result<Vec<String>> {
-        for worker in &self.0 {
+        for worker in &self.all {
             let mut input = worker.process.stdin.as_ref().context("no pipe")?;
             let line = format!("{request}\n");
             input
@@ -63,7 +87,7 @@ impl Workers {
                 .with_context(|| worker.failure(request))?;
         }
         let mut replies = Vec::new();
-        for worker in &self.0 {
+        for worker in &self.all {
             let reply = worker.replies.recv_timeout(PATIENCE);
             let reply = reply.with_context(|| worker.failure(request))?;
             if !reply.is_empty() {

@@ -17,11 +17,9 @@ from random import Random
 
 from files import KINDS
 from racer import OFFERS, CallFailed, Racer
+from restores import ARCHIVE_LAG, Restored, last_loss
 
 DIRECTORY = "/race"
-
-# The changes of this many seconds may be lost with all metaservers.
-ARCHIVE_LAG = 5
 
 # A call that takes so many seconds after the end of a fault hangs.
 TIMEOUT = 180
@@ -61,6 +59,7 @@ class Race:
         self.victims = ()
         self.fault_began = 0
         self.maybe_slow = []
+        self.lost_at = last_loss()
         self.running = True
         self.calls = collections.Counter()
         self.errors = 0
@@ -132,6 +131,11 @@ class Race:
                 self.lock.notify_all()
 
     def attempt(self, racer, action):
+        racer.lost_at = self.lost_at
+        with contextlib.suppress(Restored):
+            self.run_and_judge(racer, action)
+
+    def run_and_judge(self, racer, action):
         try:
             action(racer)
         except (AssertionError, CallFailed) as error:
@@ -159,6 +163,19 @@ class Race:
         file.changes_left = 0
         if file in self.files:
             self.files.remove(file)
+
+    def follow_restore(self):
+        """Continues without the files that a new restore may take back. Their descriptors and locks stay."""
+        if self.fault != "Restore" or last_loss() == self.lost_at:
+            return
+        self.lost_at = last_loss()
+        safe = self.lost_at - time.time() + time.monotonic() - ARCHIVE_LAG
+        for racer in self.racers:
+            racer.stale_files, racer.open_files = list(racer.open_files), {}
+        stale = {file for racer in self.racers for file in racer.stale_files}
+        for file in list(self.files):
+            if file in stale or any(call.ended > safe for call in file.history):
+                self.forget(file)
 
     def step(self, racer):
         self.close_old_files(racer)
@@ -219,12 +236,12 @@ class Race:
         self.running = False
         self.on_all(lambda racer: None)
 
-    def restored(self, lost_at):
-        """Continues without the files that the restore may have taken back."""
-        safe = float(lost_at) - time.time() + time.monotonic() - ARCHIVE_LAG
-        for file in list(self.files):
-            if any(call.ended > safe for call in file.history):
-                self.forget(file)
+    def restored(self):
+        """Every mount has reached the restored cluster."""
+        self.follow_restore()
+        self.on_all(Racer.close_stale_files)
+
+    def resume(self):
         self.running = True
         self.lock.notify_all()
 

@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from contents import PAGE, length, show
+from restores import Restored
 
 # The calls of ../interfaces.py that are atomic and keep the file's inode.
 OFFERS = {"CommandLine": ("read", "append", "truncate"), "Python": ("read", "append"), "S3": ("read",), "Hdfs": ("read",)}
@@ -48,6 +49,10 @@ class Racer:
         self.random = random
         # For each open file, the horizon of the last open or fstat.
         self.open_files = {}
+        # The files that have been open since before a restore.
+        self.stale_files = []
+        # The last loss of the metadata before the current step.
+        self.lost_at = race.lost_at
         # The file of the latest call.
         self.file = None
         command = [sys.executable, Path(__file__).with_name("process.py"), mount, *interfaces]
@@ -73,6 +78,12 @@ class Racer:
             self.process.stdin.flush()
             error, result = pickle.load(self.process.stdout)
         call.ended, call.result = time.monotonic(), error or ("ok" if result is None else show(result))
+        self.race.follow_restore()
+        if self.lost_at != self.race.lost_at:
+            if name == "open" and not error:
+                # Either cluster may have opened it. The next step closes it.
+                self.open_files[file] = None
+            raise Restored
         if error:
             raise CallFailed(f"{call.text}: {error}")
         return result
@@ -95,6 +106,14 @@ class Racer:
     def abandon(self, file):
         with contextlib.suppress(CallFailed):
             self.close(file)
+
+    def close_stale_files(self):
+        while self.stale_files:
+            file = self.stale_files.pop()
+            for name in ("fsync", "close"):
+                with contextlib.suppress(CallFailed):
+                    self.call(file, name)
+                    raise AssertionError(f"{name} has succeeded on a descriptor from before the restore")
 
     def check(self, file):
         _, mark = self.race.horizon(self, file)
