@@ -168,6 +168,12 @@ impl SessionId {
         SessionId(u64::from(shard.0) << 56 | u64::from(incarnation & 0xff) << 48 | sequence)
     }
 
+    /// The incarnation of the cluster in which the session was opened.
+    #[doc(hidden)]
+    pub fn incarnation(self) -> u16 {
+        (self.0 >> 48) as u16 & 0xff
+    }
+
     /// The shard that opened the session.
     pub fn shard(self) -> ShardId {
         ShardId((self.0 >> 56) as u32)

@@ -56,6 +56,7 @@ impl Upload {
             ..PublishOptions::default()
         };
         let (queue, pieces) = mpsc::channel(QUEUED_PIECES_MAX);
+        let client = client.until_restore();
         let task = tokio::spawn(async move {
             let parent = place.parent.inode;
             let publish = client.publish_at(parent, &place.name, Queue(pieces), &options);

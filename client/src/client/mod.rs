@@ -55,6 +55,19 @@ impl Client {
         self.with_context(self.context.acting_as(caller))
     }
 
+    /// Returns a client whose file operations fail with `Io` after the next restore of the metadata, as open files do.
+    /// Use it for work of several steps, of which a restore could take back the first ones.
+    #[must_use]
+    pub fn until_restore(&self) -> Client {
+        self.with_context(self.context.clone().until_restore())
+    }
+
+    /// A number that each restore of the metadata raises, as far as this client has seen.
+    #[doc(hidden)]
+    pub fn incarnation(&self) -> u16 {
+        self.context.shared.meta.incarnation()
+    }
+
     /// Opens an invalidation stream to the leader of each shard that this client uses, and enables the metadata caches.
     /// `handler` is called whenever cached metadata becomes invalid.
     ///

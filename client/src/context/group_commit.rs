@@ -55,10 +55,13 @@ impl CommitGroups {
     }
 }
 
+/// The members of a group act as the same user, and are limited to the same incarnation.
+type GroupKey = (Option<Arc<Caller>>, Option<u16>);
+
 #[derive(Default)]
 struct ShardGroups {
-    /// The groups that still accept members, by the user that they act as.
-    open: Mutex<HashMap<Option<Arc<Caller>>, Arc<Group>>>,
+    /// The groups that still accept members.
+    open: Mutex<HashMap<GroupKey, Arc<Group>>>,
     /// Held by a group in flight, so that the next one fills meanwhile.
     turn: tokio::sync::Mutex<()>,
 }
@@ -164,12 +167,13 @@ impl RequestContext {
     fn join_group(&self, member: Member) {
         let shard = shard_of(&member.op);
         let mut open = lock(&self.shared.commit_groups.of(shard).open);
-        let group = Arc::clone(open.entry(self.act_as.clone()).or_default());
+        let key = (self.act_as.clone(), self.incarnation);
+        let group = Arc::clone(open.entry(key.clone()).or_default());
         let mut members = lock(&group.members);
         members.push(member);
         let count = members.len();
         if count == GROUP_MAX {
-            open.remove(&self.act_as);
+            open.remove(&key);
             group.full.notify_one();
         }
         drop((members, open));

@@ -148,6 +148,11 @@ impl RequestContext {
             if session == before {
                 return Ok(Some(session));
             }
+            if session.incarnation() != before.incarnation() {
+                // The restore has failed the files that held these locks. Files that were opened since are not affected.
+                locked.clear();
+                return Ok(None);
+            }
             // The replies to writes in flight tell which data version is this client's own.
             timeout(ANSWERED_WITHIN, locked.none_changes()).await.ok();
             match self.reacquire_locks(locked, session, deadline).await {
@@ -181,6 +186,7 @@ impl RequestContext {
             let caller = Credentials {
                 act_as: locker.act_as.as_deref(),
                 opened: &tokens,
+                incarnation: None,
             };
             let ops = some.iter().map(|lock| Op::Lock {
                 inode,

@@ -70,6 +70,8 @@ pub(crate) struct RequestContext {
     pub snapshot_view: Option<Arc<SnapshotView>>,
     /// The tokens of the open file that this context belongs to.
     pub tokens: OpenFileTokens,
+    /// If set, all requests fail once the cluster has a later incarnation.
+    pub incarnation: Option<u16>,
 }
 
 impl RequestContext {
@@ -80,7 +82,21 @@ impl RequestContext {
             act_as: None,
             snapshot_view: None,
             tokens: OpenFileTokens::default(),
+            incarnation: None,
         }
+    }
+
+    /// Makes all requests fail after the next restore of the metadata. A restore takes back changes, and whoever builds
+    /// on them would produce a state that never existed.
+    pub fn until_restore(mut self) -> RequestContext {
+        self.incarnation
+            .get_or_insert(self.shared.meta.incarnation());
+        self
+    }
+
+    /// Fails with `Io` if a restore has ended this context.
+    pub fn check_not_restored(&self) -> Result<()> {
+        self.shared.meta.check_not_restored(self.incarnation)
     }
 
     /// Returns a context with the same user and view, and no tokens.
@@ -119,6 +135,7 @@ impl RequestContext {
     pub fn with_tokens_of(&self, other: &RequestContext) -> RequestContext {
         RequestContext {
             tokens: self.tokens.with(&other.tokens),
+            incarnation: self.incarnation.into_iter().chain(other.incarnation).min(),
             ..self.clone()
         }
     }
@@ -148,6 +165,7 @@ impl RequestContext {
         Credentials {
             act_as: self.act_as.as_deref(),
             opened,
+            incarnation: self.incarnation,
         }
     }
 

@@ -15,5 +15,7 @@ pub use handle::{File, OpenOptions};
 pub(crate) use prefetch::Prefetcher;
 pub use reader::{Reader, SequentialReader};
 pub use shared::SharedFile;
-pub(crate) use shared::{SharedFiles, spawn_session_recovery, spawn_token_renewal};
+pub(crate) use shared::{
+    SharedFiles, spawn_restore_watcher, spawn_session_recovery, spawn_token_renewal,
+};
 pub use source::{Piece, Source};

@@ -45,7 +45,8 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// A random-access reader of one file.
 ///
-/// The inode is registered as open with the metaserver, so it stays readable even if the file is deleted.
+/// The inode is registered as open with the metaserver, so it stays readable even if the file is deleted. After a
+/// restore of the metadata, every call fails with `Io`.
 pub struct Reader {
     pub(super) context: RequestContext,
     prefetcher: Arc<Prefetcher>,
@@ -74,7 +75,7 @@ impl Reader {
         };
         let held = held.transpose().map_err(|error| error.context(&name))?;
         Ok(Reader {
-            context,
+            context: context.until_restore(),
             prefetcher,
             inode,
             name,
@@ -146,12 +147,18 @@ impl Reader {
         self.cache().is_all_of(version)
     }
 
+    pub(super) fn check_not_restored(&self) -> Result<()> {
+        let checked = self.context.check_not_restored();
+        checked.map_err(|error| error.context(&self.name))
+    }
+
     fn cache(&self) -> std::sync::MutexGuard<'_, ExtentCache> {
         self.window.lock().expect("no holder of this lock panics")
     }
 
     /// Returns a window that contains `offset`. The caller is about to read `len` bytes there.
     pub(super) async fn window(&self, offset: u64, len: u64) -> Result<Arc<Window>> {
+        self.check_not_restored()?;
         let cached = self.cache().find(offset);
         match cached.filter(|window| window.covers(&self.context, self.inode, offset)) {
             Some(window) => Ok(window),
@@ -320,6 +327,7 @@ impl Reader {
     /// # Errors
     /// `Io`, naming the file, if no replica is readable. Corrupt data is never returned.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
+        self.check_not_restored()?;
         if let Some((version, bytes)) = self
             .prefetcher
             .read(&self.context, self.inode, offset, len)

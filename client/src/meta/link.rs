@@ -165,6 +165,21 @@ impl MetaLink {
         self.newest_epoch.subscribe()
     }
 
+    /// The newest incarnation that any reply has reported. Each restore of the metadata raises it.
+    pub fn incarnation(&self) -> u16 {
+        self.newest_epoch.borrow().incarnation()
+    }
+
+    /// Fails with `Io` if the metadata was restored after the incarnation `since`.
+    pub fn check_not_restored(&self, since: Option<u16>) -> Result<()> {
+        if since.is_none_or(|since| since == self.incarnation()) {
+            return Ok(());
+        }
+        let text = "the cluster's metadata was restored meanwhile, which may have undone earlier changes: \
+                    open the file or run the command again";
+        Err(Error::new(Code::Io, text))
+    }
+
     /// The newest state version that any reply of this shard was based on.
     pub fn seen(&self) -> Version {
         Version(self.seen.load(Ordering::Relaxed))
@@ -217,6 +232,9 @@ impl MetaLink {
                 _ => None,
             };
             let mut pending = self.cache.begin_request();
+            // A restore ends all sessions, and the reply that opens the next one reports it. So this check keeps
+            // mutations out of a later incarnation, and the one after each attempt does so for reads.
+            self.check_not_restored(credentials.incarnation)?;
             loop {
                 let request = MetaRequest {
                     shard: self.shard,
@@ -228,12 +246,13 @@ impl MetaLink {
                 let peer = self.leader();
                 let sent_at = Instant::now();
                 let timeout = policy.attempt_timeout(sent_at);
-                let (replied, error) =
-                    match self.attempt(&peer, &request, timeout, &mut pending).await {
-                        Ok(Ok(reply)) => return Ok(reply),
-                        Ok(Err(error)) => (true, error),
-                        Err(error) => (false, error),
-                    };
+                let result = self.attempt(&peer, &request, timeout, &mut pending).await;
+                self.check_not_restored(credentials.incarnation)?;
+                let (replied, error) = match result {
+                    Ok(Ok(reply)) => return Ok(reply),
+                    Ok(Err(error)) => (true, error),
+                    Err(error) => (false, error),
+                };
                 let attempt = Attempt {
                     server: peer.server,
                     error: &error,
@@ -389,7 +408,7 @@ impl MetaLink {
     /// Rejects the reply of a metaserver that a restore has replaced. Only a leader's epoch is current.
     fn check_incarnation(&self, peer: &Peer, answer: MetaAnswer) -> Result<MetaAnswer> {
         let is_redirect = matches!(&answer.result, Err(error) if error.code == Code::NotLeader);
-        let is_current = answer.epoch.incarnation() >= self.newest_epoch.borrow().incarnation();
+        let is_current = answer.epoch.incarnation() >= self.incarnation();
         if is_current || is_redirect || answer.epoch == Epoch::ZERO {
             return Ok(answer);
         }

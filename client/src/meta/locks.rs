@@ -414,6 +414,13 @@ impl InUse {
         state.lost = Some(why);
     }
 
+    /// Records that the locks have ended together with their open files.
+    pub fn clear(&self) {
+        let mut state = self.state();
+        state.owners.clear();
+        state.lockers.clear();
+    }
+
     /// Clears the loss, once the open file has been failed.
     pub fn forget(&self) {
         self.state().lost = None;

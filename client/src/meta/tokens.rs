@@ -45,13 +45,15 @@ pub struct Credentials<'a> {
     pub act_as: Option<&'a Caller>,
     /// Tokens for the open files that the request concerns.
     pub opened: &'a [OpenFileToken],
+    /// The only incarnation of the cluster that may serve the request.
+    pub incarnation: Option<u16>,
 }
 
 impl<'a> From<Option<&'a Caller>> for Credentials<'a> {
     fn from(act_as: Option<&'a Caller>) -> Credentials<'a> {
         Credentials {
             act_as,
-            opened: &[],
+            ..Credentials::default()
         }
     }
 }

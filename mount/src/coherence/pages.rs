@@ -18,11 +18,12 @@ use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
 use crate::coherence::sizes::RETRY_INTERVAL;
 use crate::state::MountState;
+use fuser::Generation;
 use quarry_common::error::Code;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::task;
-use quarry_common::wire::meta::Attr;
+use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,6 +48,16 @@ impl MountState {
             version: attr.data_version,
             losses: self.client.losses(),
         }
+    }
+
+    /// The generation number of an inode. That of a regular file changes with each restore of the
+    /// metadata. The kernel then fails its old inode and NFS handles, so that an old descriptor or
+    /// mapping shares no pages with a new one.
+    pub fn generation(&self, attr: &Attr) -> Generation {
+        Generation(match attr.kind {
+            FileKind::File => self.client.incarnation().into(),
+            _ => 0,
+        })
     }
 
     /// Invalidates a file's pages unless they match `attr`, which is about to be sent to the
@@ -234,8 +245,10 @@ pub async fn poll_open_files(state: Arc<MountState>) {
                 // The kernel cuts some reads (splice, libaio, io_uring) at its cached size without
                 // revalidating it.
                 Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
-                // The file is no longer readable.
-                Ok(Err(_)) if open.file.check().is_err() => {}
+                // The file is no longer readable, and its cached pages must not be either.
+                Ok(Err(_)) if open.file.check().is_err() => {
+                    state.invalidate_stale_pages(inode).await;
+                }
                 Ok(Err(error)) if error.code == Code::Stale => {}
                 // Poll again: the stream does not report changes from before it started.
                 Ok(Err(_)) | Err(_) => is_seen = false,

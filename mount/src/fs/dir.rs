@@ -187,10 +187,10 @@ impl DirReply for ReplyDirectoryPlus {
         };
         // The reply has a single TTL for the dentry and the attributes.
         let ttl = state.ttl_for(cached, Some(named), attr);
-        let (ttl, unused) = (ttl.names.min(ttl.attributes), Generation(0));
+        let (ttl, generation) = (ttl.names.min(ttl.attributes), state.generation(attr));
         let stream = cached.stream_id(Instant::now()).filter(|_| ttl == LEASED);
         let by = stream.map(|stream| state.inodes.dentry_key(stream, entry.dir, entry.name));
-        let full = self.add(entry.number, entry.position, name, &ttl, &shown, unused);
+        let full = self.add(entry.number, entry.position, name, &ttl, &shown, generation);
         if !full && !matches!(entry.name, b"." | b"..") {
             state.inodes.add_lookup(attr);
             state.inodes.set_cached_dentry(attr.inode, by);

@@ -322,7 +322,7 @@ fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
     let cached = state.client.metadata_cache_of(named.parent);
     let ttl = ttl_for_created(state, &cached, Some(named), &attr);
     let shown = state.file_attr(&attr);
-    reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
+    reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, state.generation(&attr));
 }
 
 /// Replies to a lookup, with a negative dentry if the name's absence can be cached.
@@ -332,7 +332,7 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
         state.inodes.add_lookup(&attr);
         let ttl = state.ttl_for(&cached, Some(named), &attr);
         let shown = state.file_attr(&attr);
-        return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
+        return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, state.generation(&attr));
     }
     match state.caches_negative(&cached, named) {
         true => {
@@ -346,7 +346,11 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
 /// Replies to the lookup of a size probe.
 fn probed(state: &MountState, reply: ReplyEntry, attr: Attr) {
     state.inodes.add_lookup(&attr);
-    reply.entry(&Duration::ZERO, &state.file_attr(&attr), Generation(0));
+    reply.entry(
+        &Duration::ZERO,
+        &state.file_attr(&attr),
+        state.generation(&attr),
+    );
 }
 
 fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
@@ -419,7 +423,7 @@ fn created(
         &ttl.attributes,
         &ttl.names,
         &shown,
-        Generation(0),
+        state.generation(&attr),
         handle,
         flags,
     );

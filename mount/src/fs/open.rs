@@ -110,6 +110,7 @@ impl Reopenable for OpenFile {
             key: key_of(&self.file),
             is_lost: self.file.check().is_err(),
             tokens: self.file.tokens(),
+            incarnation: self.file.incarnation(),
         })
     }
 }

@@ -76,6 +76,8 @@ pub struct SavedFile {
     pub key: FileKey,
     pub is_lost: bool,
     pub tokens: Vec<OpenFileToken>,
+    /// The incarnation of the cluster in which it was opened.
+    pub incarnation: u16,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -160,6 +160,8 @@ impl MountState {
             let has_lost = |risk| inherited.losses.contains(&(saved.key, risk));
             let loss = if saved.is_lost {
                 Some("the file had already failed")
+            } else if saved.incarnation != self.client.incarnation() {
+                Some("the cluster's metadata was restored")
             } else if has_lost(Risk::Writes) && saved.flags & libc::O_ACCMODE != libc::O_RDONLY {
                 self.mark_unreported(saved.inode);
                 Some("unsynced writes were lost")

@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Like [`Context::with_client`], for transfers that may take hours and should survive an
-    /// outage of minutes.
+    /// outage of minutes. They fail after a restore of the metadata, which may take back a part.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -87,6 +87,7 @@ impl Context {
             meta_deadline: TRANSFER_TIMEOUT,
             ..Options::default()
         };
+        let body = async move |client: &Client| body(&client.until_restore()).await;
         in_session(self.find(), options, erase(body))
     }
 

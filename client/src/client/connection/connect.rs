@@ -10,7 +10,9 @@ use crate::context::{RequestContext, Shared};
 use crate::data::budget::MemoryBudget;
 use crate::data::disk_cache::DiskCache;
 use crate::data::{DataLink, DataOptions};
-use crate::file::{SharedFiles, spawn_session_recovery, spawn_token_renewal};
+use crate::file::{
+    SharedFiles, spawn_restore_watcher, spawn_session_recovery, spawn_token_renewal,
+};
 use crate::meta::MetaLink;
 use crate::meta::atime::{AccessTimes, FLUSH_EVERY};
 use crate::meta::locks::Locks;
@@ -124,6 +126,7 @@ impl Client {
                 lock_loss_handler: files.clone(),
             });
             spawn_session_recovery(&shared, &files, lost_sessions);
+            spawn_restore_watcher(&shared, &files);
             spawn_token_renewal(&files);
             spawn_atime_flusher(Arc::downgrade(&shared));
             Ok(Client {

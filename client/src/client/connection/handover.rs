@@ -166,6 +166,11 @@ impl SharedFile {
         self.context().tokens.all()
     }
 
+    /// The [`Client::incarnation`] in which the file was opened.
+    pub fn incarnation(&self) -> u16 {
+        self.context().incarnation.unwrap_or_default()
+    }
+
     /// Whether the client holds locks on the file, or has just lost them.
     pub fn has_locks(&self) -> bool {
         let locked = self.context().shared.locks.find(self.inode());

@@ -43,6 +43,7 @@ impl SharedFile {
     /// # Errors
     /// `AccessDenied` if the user that the client acts as may not write, or the failure of an earlier write.
     pub async fn append_deferred(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
+        self.reader.check_not_restored()?;
         self.check_access(OpenFileToken::WRITE).await?;
         self.sync_siblings().await;
         let has_space = self.budget.has_space();

@@ -19,7 +19,7 @@ mod users;
 mod write_back;
 
 pub(crate) use table::SharedFiles;
-pub(crate) use upkeep::{spawn_session_recovery, spawn_token_renewal};
+pub(crate) use upkeep::{spawn_restore_watcher, spawn_session_recovery, spawn_token_renewal};
 
 use self::appended::Appended;
 use self::deferred_attrs::DeferredAttrs;
@@ -189,9 +189,10 @@ impl SharedFile {
     /// Checks that this open file is still usable.
     ///
     /// # Errors
-    /// `Io` if the file was purged or its locks were lost when a session expired. If the file still exists, opening it
-    /// again works.
+    /// `Io` if the file was purged or its locks were lost when a session expired, or if the metadata was restored. If
+    /// the file still exists, opening it again works.
     pub fn check(&self) -> Result<()> {
+        self.reader.check_not_restored()?;
         let over = self.state().over.clone();
         over.map_or(Ok(()), |error| Err(self.named(error)))
     }
@@ -314,6 +315,7 @@ impl SharedFile {
         let shard = self.context.shared.shards.of(self.inode);
         loop {
             let session = shard.sessions.session(self.context.meta_deadline()).await?;
+            self.reader.check_not_restored()?;
             let origin = self.state().origin;
             if origin.is_some_and(|origin| origin.session != session) {
                 // Otherwise this write would be checked for conflicts as if it belonged to the lost session.
@@ -456,6 +458,7 @@ impl SharedFile {
     /// # Errors
     /// The failure that lost written data.
     pub async fn sync(self: &Arc<Self>) -> Result<()> {
+        self.reader.check_not_restored()?;
         {
             let state = self.state();
             if state.is_settled() && state.failed.is_none() {

@@ -29,6 +29,7 @@ struct Entry {
     is_shared: bool,
     act_as: Option<Arc<Caller>>,
     view: View,
+    incarnation: Option<u16>,
 }
 
 impl Entry {
@@ -38,6 +39,7 @@ impl Entry {
             is_shared,
             act_as: file.context.act_as.clone(),
             view: file.context.view(),
+            incarnation: file.context.incarnation,
         }
     }
 
@@ -48,7 +50,8 @@ impl Entry {
     /// Returns the file if opens with `context` share it.
     fn shared_with(&self, context: &RequestContext) -> Option<Arc<SharedFile>> {
         let fits = self.is_shared && self.act_as == context.act_as && self.view == context.view();
-        fits.then(|| self.file.upgrade())?
+        let is_current = self.incarnation == Some(context.shared.meta.incarnation());
+        (fits && is_current).then(|| self.file.upgrade())?
     }
 }
 

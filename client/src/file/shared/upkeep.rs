@@ -1,5 +1,5 @@
-//! Background tasks that keep open files usable: recovery after a lost session, and renewal of open-file tokens. Both end
-//! with the connection.
+//! Background tasks that look after open files: when a session is lost, when the metadata is restored, and when their
+//! tokens expire. All end with the connection.
 
 use super::table::SharedFiles;
 use crate::context::locks::PAUSE;
@@ -77,6 +77,25 @@ async fn recover(context: &RequestContext, table: &SharedFiles, shard: ShardId) 
             tracing::debug!(inode = %locked.inode(), %error, "cannot reacquire the file's locks");
         }
     }
+}
+
+/// Starts the task that discards the buffers of the files that a restore of the metadata has failed.
+pub(crate) fn spawn_restore_watcher(shared: &Shared, table: &Arc<SharedFiles>) {
+    let (mut epochs, table) = (shared.meta.newest_epoch(), Arc::downgrade(table));
+    let mut known = shared.meta.incarnation();
+    task::spawn(async move {
+        while epochs.changed().await.is_ok() {
+            let newest = epochs.borrow_and_update().incarnation();
+            if std::mem::replace(&mut known, newest) == newest {
+                continue;
+            }
+            for file in table.upgrade().map_or_else(Vec::new, |table| table.live()) {
+                if let Err(why) = file.context().check_not_restored() {
+                    task::spawn(async move { file.give_up(why).await });
+                }
+            }
+        }
+    });
 }
 
 /// Starts the task that renews the tokens of files that stay open for a long time.

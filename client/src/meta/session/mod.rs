@@ -132,7 +132,9 @@ impl State {
 
     fn handle_lost(&self, session: SessionId) {
         if self.core().handle_lost(session) {
-            tracing::warn!("the session was lost; uncommitted data will be written again");
+            tracing::warn!(
+                "the session was lost; uncommitted data will be written again if that is safe"
+            );
             self.ranges().handle_lost();
             self.answered.notify_waiters();
             // The receiver never waits, and is gone only if the connection is.
@@ -267,9 +269,14 @@ impl Sessions {
         })
     }
 
-    /// Returns the current session, if any.
+    /// Returns the current session, if any. None outlives a restore of the metadata.
     pub fn current(&self) -> Option<SessionId> {
-        self.state.core().session()
+        let session = self.state.core().session()?;
+        if session.incarnation() < self.state.meta.incarnation() {
+            self.state.handle_lost(session);
+            return None;
+        }
+        Some(session)
     }
 
     /// Records that a metaserver reported a session as ended.
@@ -299,7 +306,7 @@ impl Sessions {
     /// # Errors
     /// Same as any metadata request.
     pub async fn session(&self, deadline: Instant) -> Result<SessionId> {
-        if let Some(session) = self.state.core().session() {
+        if let Some(session) = self.current() {
             return Ok(session);
         }
         self.open_session(deadline).await
@@ -314,7 +321,7 @@ impl Sessions {
                 .acquire()
                 .await
                 .expect("the semaphore is never closed");
-            if let Some(session) = self.state.core().session() {
+            if let Some(session) = self.current() {
                 return Ok(session);
             }
             let reply = self.state.meta.call(None, MetaBody::OpenSession, deadline);

@@ -6,5 +6,6 @@ pub(super) mod flipped_bits;
 pub(super) mod fsck;
 pub(super) mod membership;
 pub(super) mod metaserver_recovery;
-pub(super) mod power_cut;
+pub(super) mod open_handles;
+mod power_cut;
 pub(super) mod scrub;

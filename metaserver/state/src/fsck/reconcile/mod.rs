@@ -17,6 +17,7 @@ use crate::engine::level;
 use crate::engine::txn::load;
 use crate::format::records::Record;
 use crate::namespace::quota;
+use crate::ops::gateway::leases;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::time::Nanos;
@@ -32,23 +33,26 @@ impl Record for Reconciliation {
     const WHAT: &'static str = "the report of a restore's repairs";
 }
 
-/// Reconciles the states of all shards, which are indexed by shard, and stores the report in the first. Nothing else may
-/// use them meanwhile, and each must apply its `Restore` command next. The changes are durable on return. Blocks.
+/// Reconciles the states of all shards, which are indexed by shard, ends their write leases, and stores the report in
+/// the first. Nothing else may use them meanwhile, and each must apply its `Restore` command next. The changes are
+/// durable on return. Blocks.
 ///
 /// # Errors
 /// `Configuration` if shard 0 is too old to know a pool in which another shard has data; those of the states, which must
 /// then be discarded.
 pub fn reconcile(shards: &[&dyn Kv], restored_at: Nanos) -> Result<()> {
-    if shards.len() < 2 {
-        return Ok(());
-    }
     let mut states = States::open(shards, restored_at)?;
+    if shards.len() < 2 {
+        end_leases(&mut states)?;
+        return shards.iter().try_for_each(|state| state.flush());
+    }
     let mut report = Reconciliation {
         restored_at,
         ends: states.ends.iter().map(|end| end.time()).collect(),
         ..Reconciliation::default()
     };
     transactions::finish(&mut states)?;
+    end_leases(&mut states)?;
     snapshots::delete_partial(&mut states, &mut report)?;
     names::repair(&mut states, &mut report)?;
     pools::check(&states, &mut report)?;
@@ -72,6 +76,23 @@ pub fn reconcile(shards: &[&dyn Kv], restored_at: Nanos) -> Result<()> {
         })?;
     }
     shards.iter().try_for_each(|state| state.flush())
+}
+
+/// Ends all write leases. They belong to no session, and their holders may have lost acknowledged data.
+fn end_leases(states: &mut States<'_>) -> Result<()> {
+    for shard in states.started() {
+        let mut after = InodeId(0);
+        while let page = leases::page(states.of(shard), after)?
+            && let Some((last, _)) = page.last()
+        {
+            after = *last;
+            states.edit(shard, |txn| {
+                page.iter()
+                    .try_for_each(|(inode, _)| leases::forget(txn, *inode))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// The report of the last restore, from the state of shard 0. `None` unless that restore reconciled several shards.

@@ -29,6 +29,8 @@ macro_rules! scripted {
 
 scripted! { "sizes.py": a_remote_truncation_leaves_no_zeros }
 
+scripted! { "restore.py": a_restore_fails_all_that_was_open }
+
 scripted! { "restarts.py":
     a_takeover_keeps_everything
     a_crash_fails_only_what_it_lost
