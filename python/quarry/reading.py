@@ -92,7 +92,15 @@ class ReadFile(AbstractBufferedFile):
         if pid != os.getpid():
             reader = self.fs._connection().open(encode(self.path), self.details["ino"])
             self._opened = (os.getpid(), reader)
+        reader.check()
         return reader
+
+    def read(self, length: int | None = -1) -> bytes:
+        """Returns up to `length` bytes, or the rest of the file."""
+        # Cached data must not outlive a restore of the metadata.
+        self._reader()
+        data: bytes = super().read(length)
+        return data
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         length = min(end, self.size) - start

@@ -37,6 +37,7 @@ class Appender:
     def __init__(self, connection: _native.Connection, path: bytes) -> None:
         self._connection, self._path, self._umask = connection, path, umask()
         self.write(memoryview(b""))
+        self._connection = connection.until_restore()
 
     def write(self, data: memoryview) -> None:
         self._connection.append(self._path, data, self._umask)

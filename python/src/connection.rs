@@ -91,6 +91,12 @@ impl Connection {
         Ok(Connection { client })
     }
 
+    /// The same connection for an open file: its calls fail after the next restore of the metadata.
+    fn until_restore(&self, py: Python<'_>) -> PyResult<Connection> {
+        let client = ProcessLocal::new(py, self.client.get()?.until_restore())?;
+        Ok(Connection { client })
+    }
+
     /// The bytes that were and were not found in the disk cache.
     fn cache_stats(&self) -> PyResult<(u64, u64)> {
         let stats = self.client.get()?.disk_cache_stats();

@@ -145,6 +145,14 @@ impl FileReader {
         info(py, &self.attr)
     }
 
+    /// Fails if the metadata was restored after the file was opened.
+    fn check(&self, py: Python<'_>) -> PyResult<()> {
+        match self.file.get()?.reader.check_not_restored() {
+            Ok(()) => Ok(()),
+            failed => run(py, async move { failed }),
+        }
+    }
+
     /// Fills `buffer` from `offset`, and returns the number of bytes, which is less only at the end of the file.
     fn read_into(&self, py: Python<'_>, offset: u64, buffer: PyBuffer<u8>) -> PyResult<usize> {
         if buffer.readonly() {

@@ -147,7 +147,9 @@ impl Reader {
         self.cache().is_all_of(version)
     }
 
-    pub(super) fn check_not_restored(&self) -> Result<()> {
+    /// Fails with `Io` if the metadata was restored after the file was opened.
+    #[doc(hidden)]
+    pub fn check_not_restored(&self) -> Result<()> {
         let checked = self.context.check_not_restored();
         checked.map_err(|error| error.context(&self.name))
     }

@@ -299,6 +299,10 @@ impl MountState {
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {
         if let Err(error) = open.file.sync().await {
             self.take_unreported(open.file.inode());
+            if open.file.check().is_err() && !open.in_snapshot {
+                // The kernel would answer the next read from its cache.
+                Box::pin(self.invalidate_stale_pages(open.file.inode())).await;
+            }
             return Err(error.into());
         }
         // A read-only handle must not consume a writer's error.

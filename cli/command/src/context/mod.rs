@@ -124,7 +124,7 @@ impl Context {
         });
         let connecting = connect(self.find()?, Options::default());
         let client = unless(connecting, Box::pin(&mut overdue)).await?;
-        let result = unless(Box::pin(body(&client)), overdue).await;
+        let result = unless(Box::pin(body(&client.until_restore())), overdue).await;
         close(client).await;
         match result {
             Ok(()) if signals::is_pending() => Err(Interrupted.into()),
