@@ -6,7 +6,9 @@ use crate::node::Node;
 use quarry_common::ids::{DiskId, Version};
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::scrub::{ScrubOp, ScrubOrders, ScrubReply, ScrubReport};
+use quarry_common::wire::meta::scrub::{
+    BAD_CHUNKS_MAX, ScrubOp, ScrubOrders, ScrubReply, ScrubReport,
+};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -76,6 +78,24 @@ impl ScrubLink {
     }
 }
 
+/// Tells the leader which replicas are bad, so that it can find the chunks that have no good one up.
+async fn name_bad_chunks(node: &Node, metaservers: &Metaservers, reports: &[ScrubReport]) {
+    let mut disks = Vec::new();
+    for report in reports.iter().filter(|report| report.bad > 0) {
+        let bad = node.backlog.bad(report.disk).into_iter();
+        let chunks = bad.map(|name| (name.cluster_pool(), name.chunk));
+        disks.push((report.disk, chunks.take(BAD_CHUNKS_MAX).collect()));
+    }
+    if disks.is_empty() {
+        return;
+    }
+    // An older leader cannot take this request, and the search for another must not delay the report.
+    let sent = Box::pin(ask(metaservers, ScrubOp::BadChunks(disks)));
+    if let Ok(Err(error)) = tokio::time::timeout(EVERY, sent).await {
+        tracing::debug!("cannot report the bad replicas: {error}");
+    }
+}
+
 /// Exchanges reports for orders until it is dropped. Cancel-safe.
 pub async fn run(node: Arc<Node>, metaservers: Metaservers) {
     loop {
@@ -85,6 +105,7 @@ pub async fn run(node: Arc<Node>, metaservers: Metaservers) {
             let (pending, lost) = node.backlog.counts(report.disk);
             (report.bad, report.lost) = (pending + lost, lost);
         }
+        name_bad_chunks(&node, &metaservers, &reports).await;
         match ask(&metaservers, ScrubOp::Report(reports)).await {
             Ok(ScrubReply::Orders(orders)) => {
                 let orders = orders.map(|orders| Orders(orders, Instant::now()));

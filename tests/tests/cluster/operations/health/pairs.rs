@@ -8,7 +8,7 @@ use quarry_tests::run::{ok, wait_until};
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-pub const UNREADABLE: &str = "cannot be read";
+pub const UNREADABLE: &str = "cannot be read, with too many";
 
 /// Flips a bit in every replica on these dataservers, and starts a scrub.
 fn damage(site: &Site, servers: RangeInclusive<u32>) -> Result<()> {
