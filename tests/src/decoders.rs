@@ -43,8 +43,10 @@ use quarry_metaserver::state::{commit, copies, prepared};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig, gather, intershard, transaction};
 use quarry_metaserver_state::cluster::map_state::pool_changes::PoolsRecord;
 use quarry_metaserver_state::cluster::protection::ProtectionRecord;
+use quarry_metaserver_state::cluster::recovery::MountsRecord;
 use quarry_metaserver_state::contents::rewrites::RewritesRecord;
 use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
+use quarry_metaserver_state::read::census::reclaimable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -109,6 +111,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         message::<intershard::Request>("intershard::Request"),
         message::<transaction::Response>("transaction::Response"),
         message::<gather::Reply>("gather::Reply"),
+        message::<reclaimable::Page>("reclaimable::Page"),
         // From the log.
         message::<Entry>("Entry"),
         message::<Command>("Command"),
@@ -163,6 +166,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
         record::<recovery::CheckpointsRecord>("CheckpointsRecord"),
+        record::<MountsRecord>("MountsRecord"),
         record::<recovery::RestoreRecord>("RestoreRecord"),
         record::<retirement::PlansRecord>("PlansRecord"),
         record::<retirement::RemovedDiskRecord>("RemovedDiskRecord"),

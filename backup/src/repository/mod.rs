@@ -293,7 +293,7 @@ async fn read_configuration(store: &dyn Store) -> Result<(Configuration, Option<
     Err(match first {
         Some(error) if error.code != Code::NotFound => error,
         _ => {
-            let text = "no repository found: create one with 'quarry backup init'";
+            let text = "no repository found: create one with 'quarry backup init', unless its file system is not mounted";
             Error::new(Code::NotFound, text)
         }
     })

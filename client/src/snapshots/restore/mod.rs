@@ -93,7 +93,7 @@ pub enum Replaced {
     /// They remain under this path, because one of them has snapshots.
     Kept(Vec<u8>),
     /// They were deleted under this path, because the caller may not remove a whole tree in one operation, or one of
-    /// them spans shards. Undelete this path to recover them.
+    /// them spans shards below feature level 4. Undelete this path to recover them.
     Removed(Vec<u8>),
 }
 

@@ -34,7 +34,7 @@ pub fn checkpoints(state: &dyn KvRead) -> Result<CheckpointsRecord> {
 
 /// `system`: the mount point of a schedule's directory on each metaserver that has used it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct MountsRecord {
+pub struct MountsRecord {
     set_at: Nanos,
     points: BTreeMap<ServerId, String>,
 }

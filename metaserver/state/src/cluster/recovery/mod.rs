@@ -12,7 +12,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-pub use checkpoints::{CheckpointsRecord, checkpoints, mounts};
+pub use checkpoints::{CheckpointsRecord, MountsRecord, checkpoints, mounts};
 pub use incarnation::{Restore, abandoned_chunks, unused_metaserver};
 pub(crate) use incarnation::{end_sessions, skip_sequences};
 pub(crate) use search::readmit;
