@@ -337,7 +337,11 @@ mod tests {
             server.reported_ms_ago = OVERLOADED_FOR_MS;
         }
         let found = section(&servers);
-        assert!(found.problems().is_empty() && found.notices().is_empty());
+        assert!(found.problems().is_empty());
+        assert!(matches!(
+            found.conditions[..],
+            [Condition::BackfillStalled { .. }]
+        ));
         assert_eq!(found.json[0].1[0]["state"], "unknown");
     }
 }

@@ -205,3 +205,22 @@ async fn the_trash_goes_only_if_that_lets_a_write_succeed_and_never_during_a_hol
     disk.0.shared.check_space(500_000).unwrap();
     assert_eq!(disk.trash_len(), 0);
 }
+
+#[tokio::test]
+async fn the_trash_is_emptied_before_clients_of_another_disk_run_out_of_space() {
+    let host = Host::new();
+    host.run("mkdir small && mount -t tmpfs -o size=400m none small");
+    let path = host.path("small");
+    Disk::format(&path, IDENTITY).unwrap();
+    let disk = Disk::open(&path, CLUSTER, DiskOptions::default()).unwrap();
+    write(&disk, 1, &bytes(1, 1 << 20)).await.unwrap();
+    settled(&disk).await;
+    assert!(disk.delete(POOL, ChunkId(1), || true).unwrap());
+    disk.tidy().unwrap();
+    assert!(disk.trash_len() > 0);
+    // Clients leave 20 MiB free, and the margin is as large.
+    let len = Space::of(&path).unwrap().free - (30 << 20);
+    host.run(&format!("fallocate -l {len} small/other"));
+    disk.tidy().unwrap();
+    assert_eq!(disk.trash_len(), 0);
+}
