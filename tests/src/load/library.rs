@@ -46,20 +46,12 @@ impl Worker {
             let from = self.random.random_range(0..content.len());
             let len = self.random.random_range(1..=content.len() - from);
             let path = path(number);
-            let read_once = || async {
+            let read = || async {
                 let mut file = self
                     .client
                     .open(path.as_bytes(), OpenOptions::reading())
                     .await?;
                 file.read_at(from as u64, len).await
-            };
-            let read = || async {
-                let incarnation = self.client.incarnation();
-                match read_once().await {
-                    // A restore fails the files that are open.
-                    Err(_) if self.client.incarnation() != incarnation => read_once().await,
-                    found => found,
-                }
             };
             let found = self
                 .meter

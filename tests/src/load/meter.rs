@@ -124,7 +124,9 @@ impl Meter {
     fn handle_error<T>(&self, kind: Kind, what: &str, begun: Instant, error: &Error) -> Outcome<T> {
         let took = begun.elapsed().as_secs_f64();
         let mut tallies = self.tallies();
-        if error.code == Code::UnknownOutcome {
+        // A restore fails the files that are open, whether or not their last request was applied.
+        let is_restored = error.code == Code::Io && error.text.contains("metadata was restored");
+        if error.code == Code::UnknownOutcome || is_restored {
             tallies.kinds.entry(kind).or_default().figures.unknown += 1;
             return Outcome::Unknown;
         }
