@@ -247,7 +247,11 @@ impl MetaLink {
                 let sent_at = Instant::now();
                 let timeout = policy.attempt_timeout(sent_at);
                 let result = self.attempt(&peer, &request, timeout, &mut pending).await;
-                self.check_not_restored(credentials.incarnation)?;
+                // Only the leader can tell whether the restored state contains a mutation that was in flight.
+                let is_mutation = matches!(request.body, MetaBody::Mutate { .. });
+                if !is_mutation {
+                    self.check_not_restored(credentials.incarnation)?;
+                }
                 let (replied, error) = match result {
                     Ok(Ok(reply)) => return Ok(reply),
                     Ok(Err(error)) => (true, error),
@@ -259,7 +263,7 @@ impl MetaLink {
                     replied,
                     sent_at,
                     duration: sent_at.elapsed(),
-                    is_mutation: matches!(request.body, MetaBody::Mutate { .. }),
+                    is_mutation,
                 };
                 match self.handle_failure(&mut policy, &peer, &attempt) {
                     Step::RetryNow => {}
