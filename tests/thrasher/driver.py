@@ -7,7 +7,7 @@ from pathlib import Path
 from posixpath import basename
 
 import interfaces
-from model import UIDS, Change, Contents, Tree
+from model import ADMIN, UIDS, Change, Contents, Tree
 from observe import observe
 from race.restores import ARCHIVE_LAG, Restored, last_loss
 from script import log
@@ -105,6 +105,7 @@ class Driver:
     def change(self, after, interface, call, *arguments, atomic=True):
         """Makes a call that turns the tree into `after`."""
         self.pending = Change(self.tree, after, atomic and call not in interface.partial)
+        self.pending.is_staged = arguments[:2] == ("snapshot", "restore")
         self.arguments = arguments
         self.call(interface, call, *arguments)
         self.settle(after)
@@ -168,10 +169,19 @@ class Driver:
         finally:
             self.notice_restore()
 
+    def observe_after(self, interrupted):
+        """Reads the tree, after deleting the staging directory that one of these changes may have left."""
+        found = self.observe()
+        staging = [path for path in found if basename(path).startswith(".quarry-restore-")]
+        if not staging or not any(change.is_staged for change in interrupted):
+            return found
+        self.run(ADMIN, "rm", "-r", *staging)
+        return self.observe()
+
     def compare(self):
         """Compares the whole tree with the model, and learns the outcome of a change that has failed."""
-        found = self.observe()
         change = self.pending or Change(self.tree, self.tree, True)
+        found = self.observe_after([change])
         assert change.explains(found), f"the tree differs from the model:{change.after.differences(found)}"
         self.settle(found if self.pending else self.tree)
 
@@ -184,8 +194,8 @@ class Driver:
 
         Returns the age of the oldest lost one, and the paths that a call may have changed in the older tree.
         """
-        found = self.observe()
         nothing = Change(self.tree, self.tree, True, self.lost_at)
+        found = self.observe_after([self.pending or nothing, *self.recent_changes()])
         call = SpanningCall(self.root, self.pending or nothing, self.arguments if self.pending else ())
         first_lost = next((one for one in [nothing, *self.recent_changes()] if call.explains(one, found)), None)
         assert first_lost, f"the tree is not one of the last {ARCHIVE_LAG} s:{self.tree.differences(found)}"

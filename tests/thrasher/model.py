@@ -117,6 +117,8 @@ class Change:
     atomic: bool
     # When it was acknowledged or had failed.
     ended: float = 0
+    # Whether it builds the new entries in a visible staging directory.
+    is_staged: bool = False
 
     def explains(self, found):
         """Whether this change, if interrupted, can leave that tree."""
