@@ -191,9 +191,13 @@ impl RequestContext {
         Box::pin(async move {
             self.check_writable()?;
             let shard = only.map_or_else(|| shard_of(&op), SessionId::shard);
-            let sessions = &self.shared.shards.enter(shard).await.sessions;
             let opened = self.tokens.all();
-            let caller = self.credentials(&opened);
+            let mut caller = self.credentials(&opened);
+            // After a restore, an inode that was looked up before it may have another path.
+            if op.main_inode().is_some_and(|inode| inode != InodeId::ROOT) {
+                caller.incarnation = self.incarnation.or(Some(self.shared.meta.incarnation()));
+            }
+            let sessions = &self.shared.shards.enter(shard).await.sessions;
             let written = written_by(&op);
             if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
                 return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quarry_client::{Client, ClientFile, Reader};
 use quarry_common::Code;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::CallKey;
+use quarry_common::wire::meta::{CallKey, Op};
 use quarry_tests::processes::{Net, Processes};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,6 +23,11 @@ async fn nothing_from_before_a_restore_changes_a_file() -> Result<()> {
     let (file, _) = client.open_shared(attr.inode).await?;
     let reader = Reader::new(client.clone(), attr.inode, "file".to_owned())?;
     let (job, data) = (client.until_restore(), Bytes::from_static(b"data"));
+    let other = Client::connect(ClientFile::load(&cluster.client_file())?).await?;
+    let change = Op::SetUndelete {
+        dir: client.mkdir(b"/dir", 0o755).await?.inode,
+        seconds: Some(0),
+    };
 
     let (saved, out) = (dir.join("saved"), cluster.folder("metaserver-restored"));
     let (saved, out) = saved.to_str().zip(out.to_str()).context("not UTF-8")?;
@@ -33,6 +38,8 @@ async fn nothing_from_before_a_restore_changes_a_file() -> Result<()> {
     cluster.start("metaserver-restored")?;
     cluster.ok(["metaserver", "restore-status", "--wait"])?;
 
+    assert_eq!(other.mutate(change).await.unwrap_err().code, Code::Io);
+    other.set_undelete(b"/dir", Some(0)).await?;
     assert_eq!(reader.size().await.unwrap_err().code, Code::Io);
     assert_eq!(file.sync().await.unwrap_err().code, Code::Io);
     assert_eq!(
