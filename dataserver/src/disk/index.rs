@@ -11,6 +11,7 @@
 //! | `s` folder (1) pool (2) chunk (8) | [`Entry::Small`] |
 //! | `g` pool (2) order (8) chunk (8) | the chunk's length, CRC and kind: [`Brief`] |
 //! | `p` segment (4) | [`SegmentState`], 8 bytes per field, big-endian; written with the segment's entries |
+//! | `t`, `u`, `c` | see [`tracking`] |
 //!
 //! Files are ordered by folder so that recovery can compare them with one directory listing at a
 //! time. `g` uses the order of the metaserver's `chunks` table, the bit-reversed hash of the chunk
@@ -25,8 +26,12 @@ mod scans;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod tracking;
 
-use self::keys::{COUNTS, FILE, IDENTITY, POSITION, SMALL, brief_key, key, kind_of, position_key};
+use self::keys::{
+    COUNTS, FILE, IDENTITY, POSITION, SMALL, TRACKING, UNCONFIRMED, brief_key, key, kind_of,
+    position_key,
+};
 use self::removed::Removed;
 use super::directory::health::{Health, io_error};
 use super::directory::identity::DiskIdentity;
@@ -38,8 +43,9 @@ use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use rocksdb::{DB, IteratorMode, Options, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 /// The format of keys and values. An index with another format is rebuilt.
@@ -99,6 +105,8 @@ pub struct Index {
     counts: Mutex<Counts>,
     /// A copy of the stored segment states. Locked after `counts`.
     segments: Mutex<BTreeMap<SegmentId, SegmentState>>,
+    /// Whether new replicas are recorded as unconfirmed. Changed under `counts`.
+    is_tracking: AtomicBool,
     /// Locked last.
     removed: Mutex<Removed>,
     /// A test hook that runs just before the database is flushed.
@@ -209,6 +217,7 @@ impl Index {
         };
         let segments = read_segments(&db)?;
         Ok(Index {
+            is_tracking: AtomicBool::new(db.get(TRACKING).map_err(refused)?.is_some()),
             db,
             write_options,
             mark: mark_path(folder),
@@ -348,7 +357,8 @@ impl Index {
         let state_of = |id: &SegmentId| segments.get(id).copied().unwrap_or_default();
         let mut changed = *counts;
         let mut batch = WriteBatch::default();
-        let mut files = Vec::new();
+        let (mut files, mut gone) = (Vec::new(), BTreeSet::new());
+        let is_tracking = self.is_tracking.load(Ordering::Acquire);
         for name in removed {
             let Some(entry) = self.get(*name)? else {
                 continue;
@@ -367,6 +377,7 @@ impl Index {
             changed.len = changed.len.saturating_sub(u64::from(entry.len()));
             batch.delete(key(kind_of(&entry), *name));
             batch.delete(brief_key(*name));
+            gone.extend(is_tracking.then_some(*name));
         }
         for (name, entry) in entries {
             match entry {
@@ -380,6 +391,13 @@ impl Index {
             changed.len += u64::from(entry.len());
             batch.put(key(kind_of(entry), *name), entry.encode());
             batch.put(brief_key(*name), codec::encode(&Brief::of(entry)));
+            // A replica that is moved or repaired stays confirmed.
+            if is_tracking && !gone.remove(name) {
+                batch.put(key(UNCONFIRMED, *name), b"");
+            }
+        }
+        for name in gone {
+            batch.delete(key(UNCONFIRMED, name));
         }
         if let Some((segment, read_until)) = position {
             let state = touched.entry(segment).or_insert_with(|| state_of(&segment));

@@ -1,4 +1,4 @@
-//! Schedules a disk's garbage collection passes and tracks their progress. Pure: no clock, network
+//! Schedules a disk's full scans and tracks their progress. Pure: no clock, network
 //! or disk.
 
 use quarry_common::ids::{ChunkId, PgId, PoolId};
@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The longest delay before an aborted pass restarts.
-const AGAIN_AFTER: Duration = Duration::from_secs(60);
+pub const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The longest delay between the passes of a full disk.
-const WHEN_FULL_AFTER: Duration = Duration::from_secs(10);
+pub const WHEN_FULL_AFTER: Duration = Duration::from_secs(10);
 
 /// A placement group with the `pg_count` of its pool at the start of the pass. After a split the number alone would
 /// stand for only half of its chunks.

@@ -4,8 +4,10 @@ pub mod caller;
 pub mod disks;
 pub mod io_limiter;
 pub mod membership;
+pub(crate) mod notices;
 pub mod overload;
 
+use crate::budget::Budgets;
 use crate::config::DataserverOptions;
 use crate::disk::Disk;
 use crate::gc::pending_delete::PendingDeletes;
@@ -22,6 +24,7 @@ use crate::scrub::orders::ScrubLink;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;
+use quarry_common::machine::Machine;
 use quarry_common::net::Dial;
 use quarry_common::net::Peer;
 use quarry_common::sync::lock;
@@ -45,12 +48,19 @@ const READ_STREAMS_MAX: usize = 2 * BULK_STREAMS_MAX as usize;
 /// Limit on concurrent chunk reads by other dataservers.
 const REPAIR_STREAMS_MAX: usize = 64;
 
-/// Limit on concurrent conversions to erasure coding. Each holds up to 128 MiB.
-const CONVERSIONS_MAX: usize = 2;
+/// Limit on concurrent conversions to erasure coding. Each holds up to 128 MiB, and all get a sixteenth of the memory.
+fn conversions_max(machine: Machine) -> usize {
+    (machine.memory / 16 / (128 << 20)).clamp(2, 32) as usize
+}
 
 /// The timeout for the next member's small write: longer than a slow sync, shorter than the
 /// client's timeout.
 const SMALL_WRITE_WAIT: Duration = Duration::from_secs(10);
+
+/// The factor for the limits on clients' chunk streams. A dozen disks cannot serve more.
+fn stream_scale(machine: Machine) -> usize {
+    machine.scale().min(4)
+}
 
 /// The state that all parts of a running dataserver share.
 pub struct Node {
@@ -90,12 +100,20 @@ pub struct Node {
     pub backlog: Backlog,
     /// The scrubbers' orders and reports.
     pub(crate) scrub: ScrubLink,
+    /// The reply to the latest poll.
+    pub(crate) notices: notices::NoticeBoard,
+    /// The disks' searches for deletions that they have missed.
+    pub(crate) comparisons: crate::gc::comparison::Comparisons,
     /// Limits concurrent blocking IO on each disk.
     pub turns: DiskIoLimiter,
     /// Admits the requests of clients.
     pub queues: overload::ClientQueues,
     /// Paces backfill that restores no redundancy.
     pub moves: crate::repair::moves::MoveThrottle,
+    /// Each disk's time for moves and conversion.
+    pub(crate) budgets: Budgets,
+    /// The groups that each disk backfills.
+    pub(crate) filling: crate::repair::filling::FillingGroups,
     /// This dataserver's background work.
     pub workers: quarry_common::worker::Workers,
     /// Counts requests and data.
@@ -113,6 +131,7 @@ impl Node {
         files: Option<Files>,
     ) -> Node {
         let turns = DiskIoLimiter::of(disks.list().iter().map(|disk| disk.identity().disk));
+        let budgets = Budgets::of(disks.list().iter().map(|disk| disk.identity().disk));
         let queues = overload::ClientQueues::new(&disks, turns.refusals());
         Node {
             cluster,
@@ -120,14 +139,16 @@ impl Node {
             disks,
             dial,
             files,
-            write_streams: Semaphore::new(WRITE_STREAMS_MAX),
-            read_streams: Semaphore::new(READ_STREAMS_MAX),
-            repair_streams: Semaphore::new(REPAIR_STREAMS_MAX),
+            write_streams: Semaphore::new(WRITE_STREAMS_MAX * stream_scale(Machine::current())),
+            read_streams: Semaphore::new(READ_STREAMS_MAX * stream_scale(Machine::current())),
+            repair_streams: Semaphore::new(REPAIR_STREAMS_MAX * stream_scale(Machine::current())),
             confirms: Semaphore::new(CONFIRMS_MAX),
-            conversions: Semaphore::new(CONVERSIONS_MAX),
+            conversions: Semaphore::new(conversions_max(Machine::current())),
             pace: RepairThrottle::default(),
             queues,
             moves: Default::default(),
+            budgets,
+            filling: Default::default(),
             tcp: Default::default(),
             workers: Default::default(),
             metrics: Default::default(),
@@ -137,6 +158,8 @@ impl Node {
             suspect_disks: Default::default(),
             backlog: Backlog::default(),
             scrub: ScrubLink::default(),
+            notices: Default::default(),
+            comparisons: Default::default(),
             turns,
             options: Mutex::default(),
         }
@@ -144,7 +167,8 @@ impl Node {
 
     /// Whether idle chunk writes should make way for others.
     pub(crate) fn is_short_of_streams(&self) -> bool {
-        WRITE_STREAMS_MAX - self.write_streams.available_permits() > IDLE_STREAMS_MAX
+        let limit = WRITE_STREAMS_MAX * stream_scale(Machine::current());
+        limit - self.write_streams.available_permits() > IDLE_STREAMS_MAX
     }
 
     /// The current options.
@@ -162,6 +186,7 @@ impl Node {
     pub(crate) fn add_disk(&self, disk: Disk, probe: DiskProbe) -> Result<()> {
         let (id, count) = (disk.identity().disk, self.disks.list().len() + 1);
         self.turns.add(id);
+        self.budgets.add(id);
         self.queues.add(id, count, self.turns.refusals());
         self.disks.insert(disk, probe)
     }
@@ -211,4 +236,14 @@ impl Node {
 pub fn unix_seconds() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now| now.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_machine_serves_more_streams() {
+        assert_eq!([Machine::SMALL, Machine::LARGE].map(stream_scale), [1, 4]);
+    }
 }

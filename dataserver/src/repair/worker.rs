@@ -74,7 +74,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     loop {
         if has_changed {
             let map = Arc::clone(&changes.borrow_and_update());
-            core.handle_map(&map);
+            core.handle_groups(&map, &node.filling.of(&map, disk.identity().disk));
             has_changed = false;
         }
         // New work may follow from each event.
@@ -99,7 +99,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                 }
                 Err(error) => tracing::error!("a repair task failed: {error}"),
             },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(LOOK_EVERY), if core.backfilling() > 0 || !lost.is_empty() => {}
         }
         // Pass lost chunks to the repair loop, which keeps searching for them while they are referenced.
         lost.extend(core.take_lost());
@@ -233,7 +233,10 @@ async fn ask(
     (pool, pg): Group,
     from: Option<ChunkId>,
 ) -> Result<Committed> {
+    let listing = crate::gc::comparison::Page::begin(node, (pool, pg), from);
     let (page, next) = referenced(node, metaservers, (pool, pg), from).await?;
+    let listed = page.iter().map(|committed| committed.chunk).collect();
+    listing.compare(node, disk, listed, next).await?;
     let mut chunks = Vec::with_capacity(page.len());
     for some in page.chunks(LOOKED_AT) {
         let some = some.to_vec();
@@ -275,7 +278,7 @@ pub async fn referenced(
     }
 }
 
-pub(super) async fn report(
+pub(crate) async fn report(
     node: &Node,
     metaservers: Metaservers,
     complete: Vec<Complete>,

@@ -20,8 +20,11 @@ use std::time::Duration;
 /// A scrub waits while this many replicas of its disk are pending repair, so that the backlog stays bounded.
 pub const PENDING_MAX: u64 = 4_096;
 
-/// The pause per listed chunk, which spares the leader: 100,000 chunks a second for each disk.
-const PAUSE_PER_CHUNK: Duration = Duration::from_micros(10);
+/// The pause per listed chunk and disk in the cluster. All scrubs together thus list at most a million chunks a second.
+const PAUSE_PER_CHUNK: Duration = Duration::from_micros(1);
+
+/// A smaller cluster is paced like one with this many disks.
+const DISKS_MIN: usize = 10;
 
 /// A replica or fragment that a disk must have, with the pool number under which it is stored.
 type Expected = (PoolId, CommittedChunk);
@@ -54,7 +57,8 @@ impl Inventory<'_> {
                     let pool = *pool;
                     let page = ask(self.metaservers, ScrubOp::Referenced { pool, first, last });
                     let (chunks, rest) = expected_on(&map, id, pool, page.await?)?;
-                    let pause = PAUSE_PER_CHUNK * chunks.len() as u32;
+                    let disks = map.topology.disks.len().max(DISKS_MIN);
+                    let pause = PAUSE_PER_CHUNK * disks as u32 * chunks.len() as u32;
                     *found += self.compare_page(chunks).await?;
                     if pause >= Duration::from_millis(1) {
                         tokio::time::sleep(pause).await;

@@ -9,14 +9,14 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::scrub::{
     BAD_CHUNKS_MAX, ScrubOp, ScrubOrders, ScrubReply, ScrubReport,
 };
+use quarry_common::{Error, Result};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// The regular interval between reports, and the minimum interval after a change.
-const EVERY: Duration = Duration::from_secs(1);
-const EVERY_MIN: Duration = Duration::from_millis(20);
+/// How long naming the bad replicas may delay a report.
+const BAD_CHUNKS_WAIT: Duration = Duration::from_secs(1);
 
 /// The leader's orders, and when they arrived.
 #[derive(Clone, Debug)]
@@ -60,7 +60,7 @@ impl ScrubLink {
     }
 
     /// Sets a disk's scrub report.
-    pub(super) fn publish(&self, report: ScrubReport) {
+    pub fn publish(&self, report: ScrubReport) {
         let outline = |report: &ScrubReport| {
             let run = report.run.map(|run| (run.request, run.slices_left == 0));
             (run, report.verified_since.is_some())
@@ -70,6 +70,17 @@ impl ScrubLink {
         if old.as_ref().map(outline) != Some(new) {
             self.wake();
         }
+    }
+
+    /// Passes the leader's orders to the scrubbers.
+    pub fn set_orders(&self, orders: Option<ScrubOrders>) {
+        self.orders
+            .send_replace(orders.map(|orders| Orders(orders, Instant::now())));
+    }
+
+    /// Waits until a report should be sent early.
+    pub async fn woken(&self) {
+        self.wake.notified().await;
     }
 
     /// Reports and fetches the orders now.
@@ -91,34 +102,33 @@ async fn name_bad_chunks(node: &Node, metaservers: &Metaservers, reports: &[Scru
     }
     // An older leader cannot take this request, and the search for another must not delay the report.
     let sent = Box::pin(ask(metaservers, ScrubOp::BadChunks(disks)));
-    if let Ok(Err(error)) = tokio::time::timeout(EVERY, sent).await {
+    if let Ok(Err(error)) = tokio::time::timeout(BAD_CHUNKS_WAIT, sent).await {
         tracing::debug!("cannot report the bad replicas: {error}");
     }
 }
 
-/// Exchanges reports for orders until it is dropped. Cancel-safe.
-pub async fn run(node: Arc<Node>, metaservers: Metaservers) {
-    loop {
-        // The progress is read before the backlog, so a pass that is reported as finished has all its findings counted.
-        let mut reports: Vec<ScrubReport> = node.scrub.reports().values().cloned().collect();
-        for report in &mut reports {
-            let (pending, lost) = node.backlog.counts(report.disk);
-            (report.bad, report.lost) = (pending + lost, lost);
-        }
-        name_bad_chunks(&node, &metaservers, &reports).await;
-        match ask(&metaservers, ScrubOp::Report(reports)).await {
-            Ok(ScrubReply::Orders(orders)) => {
-                let orders = orders.map(|orders| Orders(orders, Instant::now()));
-                node.scrub.orders.send_replace(orders);
-            }
-            Ok(_) => tracing::warn!("unexpected reply to a scrub report"),
-            // The heartbeats report unreachable metaservers, and a leader of the first release has no orders.
-            Err(error) => tracing::debug!("cannot fetch the scrub orders: {error}"),
-        }
-        tokio::time::sleep(EVERY_MIN).await;
-        tokio::select! {
-            () = tokio::time::sleep(EVERY - EVERY_MIN) => {}
-            () = node.scrub.wake.notified() => {}
-        }
+/// Returns the scrubbers' reports, after naming the bad replicas that they count.
+pub async fn prepare_reports(node: &Node, metaservers: &Metaservers) -> Vec<ScrubReport> {
+    // The progress is read before the backlog, so a pass that is reported as finished has all its findings counted.
+    let mut reports: Vec<ScrubReport> = node.scrub.reports().values().cloned().collect();
+    for report in &mut reports {
+        let (pending, lost) = node.backlog.counts(report.disk);
+        (report.bad, report.lost) = (pending + lost, lost);
+    }
+    name_bad_chunks(node, metaservers, &reports).await;
+    reports
+}
+
+/// Exchanges reports for orders, below feature level 4.
+///
+/// # Errors
+/// Those of the leader.
+pub async fn fetch(
+    metaservers: &Metaservers,
+    reports: Vec<ScrubReport>,
+) -> Result<Option<ScrubOrders>> {
+    match ask(metaservers, ScrubOp::Report(reports)).await? {
+        ScrubReply::Orders(orders) => Ok(orders),
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }

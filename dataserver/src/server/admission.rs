@@ -2,6 +2,7 @@
 
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::node::notices::NoticeReceiver;
 use quarry_common::identity::Revocations;
 use quarry_common::net::{Admission, Endpoint};
 use quarry_common::version::FeatureLevel;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The interval between polls, and so the delay of a revocation. The list is only sent when it has changed.
+/// The interval between checks, and so the delay of a revocation. The list is only sent when it has changed.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// The timeout before trying another metaserver.
@@ -24,7 +25,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(2);
 pub(super) struct Rules {
     endpoint: Endpoint,
     changes: Option<u64>,
-    level: Option<FeatureLevel>,
+    pub(super) level: Option<FeatureLevel>,
     revocations: Revocations,
 }
 
@@ -74,13 +75,31 @@ impl Rules {
         Ok(is_changed)
     }
 
-    /// Polls until the metaservers refuse this dataserver, and returns their reason.
+    /// Waits for the next notices, and returns whether they show that the rules are current.
+    async fn is_confirmed(&self, node: &Node, notices: &mut NoticeReceiver) -> bool {
+        if !node.notices.is_enabled() {
+            tokio::time::sleep(EVERY).await;
+            return false;
+        }
+        tokio::time::timeout(2 * EVERY, notices.changed())
+            .await
+            .is_ok()
+            && notices.borrow().as_ref().is_some_and(|notices| {
+                (self.changes, self.level) == (Some(notices.account_changes), Some(notices.level))
+            })
+    }
+
+    /// Follows the rules until the metaservers refuse this dataserver, and returns their reason.
     async fn follow(&mut self, node: &Node, metaservers: &Metaservers) -> Error {
         let worker = node.workers.register("revocations", Pace::Every(EVERY));
         let mut encryption = super::read_encryption::Follower::default();
+        let mut notices = node.notices.subscribe();
         loop {
-            worker.tick().await;
-            let applied = self.apply(metaservers.call(self.request(), ANSWER_WAIT).await);
+            node.notices.set_level(self.level);
+            let applied = match self.is_confirmed(node, &mut notices).await {
+                true => Ok(false),
+                false => self.apply(metaservers.call(self.request(), ANSWER_WAIT).await),
+            };
             worker.record(applied.as_ref().map(drop));
             let changes = self.changes.filter(|_| applied.is_ok());
             match applied {

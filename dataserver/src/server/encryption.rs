@@ -10,6 +10,7 @@ use quarry_common::wire::meta::workers::{REPORT_EVERY, WorkersOp};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// Whether the cluster requires encrypted data directories. Waits for the metaservers indefinitely.
 pub(super) async fn is_required(metaservers: &Metaservers) -> Result<bool> {
@@ -24,6 +25,7 @@ pub(super) async fn is_required(metaservers: &Metaservers) -> Result<bool> {
 
 /// Reports the slots' latest findings until it is dropped, so a hung disk does not delay it.
 pub(super) async fn report(slots: Arc<Slots>) {
+    let mut repeater = slots.node.notices.repeater();
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
         let found = lock(&slots.encryption).clone().into_iter();
@@ -32,11 +34,15 @@ pub(super) async fn report(slots: Arc<Slots>) {
                 .map(|(path, kind)| (path.display().to_string(), kind))
                 .collect(),
         );
+        if !repeater.is_due(op.clone(), Instant::now()) {
+            continue;
+        }
         if let Err(error) = slots
             .metaservers
             .call(MetaBody::Admin(AdminOp::Workers(op)), REPORT_EVERY)
             .await
         {
+            repeater.handle_failed();
             tracing::debug!("cannot report the directories: {error}");
         }
     }

@@ -5,8 +5,11 @@ mod certificate;
 pub mod dispatch;
 mod encryption;
 pub mod heartbeat;
+#[doc(hidden)]
+pub mod hollow;
 mod monitor;
 mod new_disks;
+mod poll;
 mod read_encryption;
 mod removal;
 mod reports;
@@ -21,7 +24,6 @@ use crate::node::Node;
 use crate::node::membership::Membership;
 use crate::read::files::{self, Files};
 use crate::recovery;
-use crate::scrub;
 use crate::server::slots::Slots;
 use crate::server::startup::{Directories, Opening};
 use quarry_common::identity::{Identity, PeerName, Role};
@@ -155,6 +157,7 @@ impl Dataserver {
         };
         let node = Arc::new(Node::new(name.cluster, membership, disks, dial, files));
         node.set_options(options);
+        node.notices.set_level(rules.level);
         // The periodic report repeats this, and shows its errors.
         drop(reports::send_classes(&node, &metaservers).await);
 
@@ -178,8 +181,8 @@ impl Dataserver {
         );
         let classes = reports::repeat_classes(Arc::clone(&node), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(classes));
-        let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());
-        tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(orders)));
+        let polls = poll::run(Arc::clone(&node), metaservers.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(polls)));
         let reporting = reports::run(Arc::clone(&node), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(reporting));
         let workers = node.workers.clone();

@@ -1,12 +1,14 @@
 //! Reports this dataserver's background work and traffic to the leader, whose reply says what the other dataservers are doing.
 
+use crate::budget;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::trace::Class;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::pools::PoolsOp;
 use quarry_common::wire::meta::workers::{
-    REPORT_EVERY, ServerReport, Traffic, WorkersOp, WorkersReply, millis,
+    ClusterActivity, REPORT_EVERY, ServerReport, SharedUsage, Traffic, UpdateEncoder, WorkersOp,
+    WorkersReply, millis,
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
 use quarry_common::worker::Pace;
@@ -57,7 +59,7 @@ impl Counters {
 
 /// Reports until it is dropped. A leader of the first release refuses the reports, which does no harm.
 pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
-    let mut previous = Counters::of(&node);
+    let (mut previous, mut encoder) = (Counters::of(&node), UpdateEncoder::default());
     loop {
         let current = Counters::of(&node);
         let report = ServerReport {
@@ -67,23 +69,72 @@ pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
             traffic: current.since(&previous),
         };
         previous = current;
-        let body = MetaBody::Admin(AdminOp::Workers(WorkersOp::Report(report)));
-        match metaservers.call(body, REPORT_EVERY).await {
-            Ok(MetaReply::Admin(AdminReply::Workers(WorkersReply::Noted(activity)))) => {
-                node.moves.set_activity(activity);
+        let mut usage = budget::usage(&node);
+        let sent = match send_update(&node, &metaservers, &mut encoder, &report, &mut usage).await {
+            Err(error) if error.code == Code::NotSupported => {
+                send_whole(&node, &metaservers, report).await
             }
-            Ok(_) => tracing::debug!("unexpected reply to a report of the workers"),
-            Err(error) => tracing::debug!("cannot report the workers: {error}"),
+            sent => sent,
+        };
+        if let Err(error) = sent {
+            tracing::debug!("cannot report the workers: {error}");
         }
-        let times = WorkersOp::SyncTimes(node.disks.sync_times());
-        if let Err(error) = metaservers
-            .call(MetaBody::Admin(AdminOp::Workers(times)), REPORT_EVERY)
-            .await
-        {
-            tracing::debug!("cannot report the sync times: {error}");
-        }
+        budget::set_usage(&node, &usage);
         tokio::time::sleep(REPORT_EVERY).await;
     }
+}
+
+/// Sends the changes since the previous report, and replaces `usage` with the totals of all dataservers.
+async fn send_update(
+    node: &Node,
+    metaservers: &Metaservers,
+    encoder: &mut UpdateEncoder,
+    report: &ServerReport,
+    usage: &mut Vec<SharedUsage>,
+) -> Result<()> {
+    // A new leader needs a second, complete update.
+    for _ in 0..2 {
+        let update = encoder.encode(report.clone(), node.disks.sync_times(), usage.clone());
+        let WorkersReply::Updated(reply) =
+            call(metaservers, WorkersOp::Update(Box::new(update))).await?
+        else {
+            return Err(unexpected_reply());
+        };
+        encoder.acknowledge(&reply);
+        node.moves.set_activity(ClusterActivity {
+            busy: Vec::new(),
+            down: reply.down.unwrap_or_else(|| node.moves.down()),
+            pace: reply.pace,
+        });
+        if reply.is_stored {
+            *usage = reply.usage;
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Reports to a leader of release 0.3.0 or older.
+async fn send_whole(node: &Node, metaservers: &Metaservers, report: ServerReport) -> Result<()> {
+    let WorkersReply::Noted(activity) = call(metaservers, WorkersOp::Report(report)).await? else {
+        return Err(unexpected_reply());
+    };
+    node.moves.set_activity(activity);
+    call(metaservers, WorkersOp::SyncTimes(node.disks.sync_times()))
+        .await
+        .map(drop)
+}
+
+async fn call(metaservers: &Metaservers, op: WorkersOp) -> Result<WorkersReply> {
+    let body = MetaBody::Admin(AdminOp::Workers(op));
+    match Box::pin(metaservers.call(body, REPORT_EVERY)).await? {
+        MetaReply::Admin(AdminReply::Workers(reply)) => Ok(reply),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+fn unexpected_reply() -> quarry_common::Error {
+    quarry_common::Error::malformed("unexpected reply type")
 }
 
 /// Reports the device classes until it is dropped.
@@ -91,7 +142,19 @@ pub(super) async fn repeat_classes(node: Arc<Node>, metaservers: Metaservers) {
     let worker = node
         .workers
         .register("device classes", Pace::Every(CLASSES_EVERY));
-    worker.run(|| send_classes(&node, &metaservers)).await;
+    let mut repeater = node.notices.repeater();
+    loop {
+        worker.tick().await;
+        let disks = Vec::from_iter(node.disks.list().iter().map(|disk| disk.open_number()));
+        if !repeater.is_due((disks, node.options().classes.clone()), Instant::now()) {
+            worker.record(Ok(()));
+            continue;
+        }
+        let sent = worker.step(send_classes(&node, &metaservers)).await;
+        if sent.is_none() {
+            repeater.handle_failed();
+        }
+    }
 }
 
 /// Reports the device class of each open disk.

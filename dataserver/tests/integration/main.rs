@@ -11,3 +11,4 @@ mod pipeline;
 mod repair;
 mod same_host;
 mod tcp;
+mod unconfirmed;

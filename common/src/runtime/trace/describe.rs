@@ -42,14 +42,19 @@ fn of_meta(body: &MetaBody) -> Request {
         MetaBody::OpenSession => control("open_session"),
         MetaBody::RenewSession(_) => control("renew_session"),
         MetaBody::CloseSession(_) => control("close_session"),
-        MetaBody::Map { .. } => control("map"),
+        MetaBody::Map { .. } | MetaBody::MapDiff(_) => control("map"),
         MetaBody::Admin(_) => control("admin"),
         MetaBody::Register(_) | MetaBody::Introduce { .. } => control("register"),
         MetaBody::Heartbeat(_) => control("heartbeat"),
-        MetaBody::Due { .. } | MetaBody::Gone { .. } | MetaBody::Has { .. } => control("gc"),
+        MetaBody::Poll(_) => control("poll"),
+        MetaBody::Due { .. }
+        | MetaBody::Gone { .. }
+        | MetaBody::Unconfirmed { .. }
+        | MetaBody::Has { .. } => control("gc"),
         MetaBody::ReportComplete(_)
         | MetaBody::GroupChunks { .. }
         | MetaBody::GroupCodedChunks { .. } => control("backfill"),
+        MetaBody::Release(_) => control("release"),
         MetaBody::Accessed(_) => control("atime"),
         _ => control("other"),
     }
@@ -85,6 +90,7 @@ pub fn describe_data(request: &DataRequest) {
         },
         DataRequest::Inspect(_) => Request::new("inspect", Class::Stream),
         DataRequest::List(_) => Request::new("list", Class::Control),
+        DataRequest::Budget(claim) => on_disk("budget", Class::Wait, &claim.disk),
         DataRequest::Ping => Request::new("ping", Class::Control),
         _ => Request::new("other", Class::Control),
     });

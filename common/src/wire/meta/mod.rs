@@ -28,9 +28,9 @@ pub use security::{account, certificate, dashboard, join, keys, read_encryption}
 pub use sessions::clients;
 pub use sessions::{delegation, gateway, lock, push};
 pub use sharding::{border, shards, txn};
-#[doc(hidden)]
-pub use storage::usage;
 pub use storage::{balance, convert, fsck, pools, retirement, scrub};
+#[doc(hidden)]
+pub use storage::{notices, usage};
 
 pub use crate::deprecated::admin::*;
 pub use admin::{
@@ -54,7 +54,8 @@ pub use op::{
     PLACEMENT_XATTR, Publish, Range, RangeGrant, RenameMode, Source, XattrMode,
 };
 pub use push::{
-    Changes, Push, PushReply, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op, shown_by_read,
+    Changes, Push, PushReply, Release, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op,
+    shown_by_read,
 };
 pub use read::{DirEntry, Extent, ExtentPage, ExtentSource, Page, Read, ReadReply, Resolved, View};
 pub use snapshot::{Settled, Snapshot, SnapshotChange, SnapshotUsage, Touched};
@@ -67,6 +68,7 @@ pub use transaction::{
 use super::{Revision, bounds};
 use crate::ids::{Epoch, InodeId, RequestNumber, ServerId, SessionId, ShardId, Version};
 use crate::limits::ACCESSED_MAX;
+use crate::map::diff::{MapDiff, MapQuery};
 use serde::{Deserialize, Serialize};
 
 /// A request on a `MetaRequests` stream. The answer is a [`MetaAnswer`].
@@ -118,7 +120,7 @@ pub enum MetaBody {
     Admin(AdminOp),
     /// From a dataserver that starts. Reply: `Registered`.
     Register(Registration),
-    /// From a dataserver. Reply: `Heartbeat`.
+    /// From a dataserver. Reply: `Heartbeat`, or `HeartbeatDiff` from revision 4 on.
     Heartbeat(Heartbeat),
     /// From a dataserver: lists the chunks that its disk should delete now. Reply: `Due`.
     Due {
@@ -187,15 +189,45 @@ pub enum MetaBody {
         /// The first chunk of the page: the `next` of the previous one.
         from: Option<crate::ids::ChunkId>,
     },
+    /// Like `Map`, for a part of the map and with only the changes to the topology. Reply: `MapDiff`.
+    #[doc(hidden)]
+    MapDiff(MapQuery),
+    /// From a client with an invalidation stream: returns registrations.
+    #[doc(hidden)]
+    Release(Release),
+    /// From a dataserver, at feature level 4: the state of its scrubbers. Reply: `Notices`.
+    #[doc(hidden)]
+    Poll(Vec<scrub::ScrubReport>),
+    /// From a dataserver, at feature level 4: its disk has these chunks, which may be unknown. Reply: `Verdicts`.
+    #[doc(hidden)]
+    Unconfirmed {
+        /// The disk.
+        disk: crate::ids::DiskId,
+        /// At most 1,000.
+        chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
+    },
 }
 
 impl MetaBody {
+    /// The request for a page of the map. Unless the leader `has_diffs`, it ignores the scope.
+    #[doc(hidden)]
+    pub fn map(query: &MapQuery, has_diffs: bool) -> MetaBody {
+        let MapQuery { since, from, .. } = *query;
+        match has_diffs {
+            true => MetaBody::MapDiff(query.clone()),
+            false => MetaBody::Map { since, from },
+        }
+    }
+
     /// The oldest protocol revision whose metaservers can decode this request.
     pub fn revision(&self) -> Revision {
         match self {
             MetaBody::Admin(op) => op.revision(),
+            MetaBody::Release(_) => Revision::V4,
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
             MetaBody::GroupCodedChunks { .. } => Revision::V2,
+            MetaBody::Poll(_) | MetaBody::Unconfirmed { .. } => Revision::V4,
+            MetaBody::MapDiff(_) => Revision::V4,
             MetaBody::Read(Read::Gateway {
                 read: GatewayRead::Entries { .. },
                 ..
@@ -328,6 +360,31 @@ pub enum MetaReply {
         chunks: Vec<CodedChunk>,
         /// Where the next page begins, if there is one.
         next: Option<crate::ids::ChunkId>,
+    },
+    /// To `MapDiff`.
+    #[doc(hidden)]
+    MapDiff(Box<MapDiff>),
+    /// To `Heartbeat`, from revision 4 on.
+    #[doc(hidden)]
+    HeartbeatDiff {
+        /// The first page of the changes to the map.
+        map: Box<MapDiff>,
+        /// The dataserver's keys.
+        keys: admin::Keys,
+    },
+    /// To `Release::Offer`: the number with which to confirm it.
+    #[doc(hidden)]
+    Offered(u64),
+    /// To `Poll`.
+    #[doc(hidden)]
+    Notices(notices::Notices),
+    /// To `Unconfirmed`. The disk reports the chunks that are in neither list again later.
+    #[doc(hidden)]
+    Verdicts {
+        /// The chunks that will not be forgotten before the disk has deleted them, as long as it is a member.
+        confirmed: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
+        /// The chunks to delete now.
+        unwanted: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
 }
 

@@ -3,7 +3,7 @@
 use crate::disk::format::entry::Entry;
 use crate::disk::format::name::ChunkName;
 use crate::disk::format::segment_format::SegmentId;
-use quarry_common::ids::{ChunkId, PoolId};
+use quarry_common::ids::{ChunkId, PgId, PoolId};
 
 pub const IDENTITY: &[u8] = b"i";
 pub const COUNTS: &[u8] = b"n";
@@ -11,6 +11,9 @@ pub const FILE: u8 = b'f';
 pub const SMALL: u8 = b's';
 pub const GROUP: u8 = b'g';
 pub const POSITION: u8 = b'p';
+pub const TRACKING: &[u8] = b"t";
+pub const UNCONFIRMED: u8 = b'u';
+const COMPARED: u8 = b'c';
 
 pub fn key(kind: u8, name: ChunkName) -> [u8; 12] {
     let mut key = [0; 12];
@@ -51,6 +54,14 @@ pub fn parse_group_key(key: &[u8]) -> Option<ChunkName> {
 pub fn position_key(segment: SegmentId) -> [u8; 5] {
     let mut key = [POSITION; 5];
     key[1..].copy_from_slice(&segment.0.to_be_bytes());
+    key
+}
+
+pub fn compared_key(pool: PoolId, (pg, pg_count): (PgId, u32)) -> [u8; 11] {
+    let mut key = [COMPARED; 11];
+    key[1..3].copy_from_slice(&pool.0.to_be_bytes());
+    key[3..7].copy_from_slice(&pg_count.to_be_bytes());
+    key[7..].copy_from_slice(&pg.0.to_be_bytes());
     key
 }
 

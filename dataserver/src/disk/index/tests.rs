@@ -6,19 +6,19 @@ use crate::disk::format::name::orders_of;
 use quarry_common::ids::{ChunkId, ClusterId, DiskId, PoolId};
 use quarry_common::map::pg_of;
 
-const IDENTITY_1: DiskIdentity = DiskIdentity {
+pub(super) const IDENTITY_1: DiskIdentity = DiskIdentity {
     cluster: ClusterId([1; 16]),
     disk: DiskId(1),
 };
 
-fn name(chunk: u64) -> ChunkName {
+pub(super) fn name(chunk: u64) -> ChunkName {
     ChunkName {
         pool: PoolId(1),
         chunk: ChunkId(chunk),
     }
 }
 
-fn file(len: u32) -> Entry {
+pub(super) fn file(len: u32) -> Entry {
     Entry::File {
         len,
         crc: Crc(1),

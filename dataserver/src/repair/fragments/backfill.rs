@@ -18,11 +18,14 @@ use quarry_common::map::pg_of;
 use quarry_common::wire::meta::Complete;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// An attempt at a group ends after this many failures in a row. A single chunk does not hold up the others.
 const FAILURES_MAX: usize = 8;
+
+/// How often postponed groups and the disks that are down are checked.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Backfills the positions of a disk until it is dropped. Cancel-safe: a partial fragment is discarded.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
@@ -31,7 +34,17 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let mut tasks: JoinSet<Result<()>> = JoinSet::new();
     let mut running: BTreeMap<Job, AbortHandle> = BTreeMap::new();
     let mut shown: Option<BackfillWorker> = None;
+    // One report is in flight at a time, and the groups that finish meanwhile share the next.
+    let (mut completed, mut reporting) = (Vec::new(), JoinSet::new());
     loop {
+        let map = Arc::clone(&changes.borrow_and_update());
+        schedule.handle_groups(&map, &node.filling.of(&map, id), id, &node.moves.down());
+        drop(map);
+        if reporting.is_empty() && !completed.is_empty() {
+            let (node, metaservers) = (Arc::clone(&node), metaservers.clone());
+            let completed = std::mem::take(&mut completed);
+            reporting.spawn(async move { Box::pin(report(&node, metaservers, completed)).await });
+        }
         let selected = schedule.select(|job| running.contains_key(job), Instant::now());
         for (_, task) in running.extract_if(.., |job, _| !selected.contains(job)) {
             task.abort();
@@ -51,18 +64,27 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             shown.update(&node, schedule.groups_left());
         }
         tokio::select! {
-            // Every heartbeat signals a change, which also starts the jobs that have become due.
             changed = changes.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                let map = Arc::clone(&changes.borrow_and_update());
-                schedule.handle_map(&map, id, &node.moves.down());
+            }
+            () = tokio::time::sleep(CHECK_EVERY), if schedule.groups_left() > 0 => {}
+            Some(reported) = reporting.join_next() => {
+                if let (Ok(Err(error)), Some(shown)) = (reported, &shown) {
+                    shown.worker.record(Err(&error));
+                }
             }
             Some(ended) = tasks.join_next_with_id() => {
                 let task = ended.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
                 for (job, _) in running.extract_if(.., |_, handle| handle.id() == task) {
-                    schedule.handle_end(job, Instant::now());
+                    if matches!(ended, Ok((_, Ok(())))) {
+                        let (pool, pg) = job.group;
+                        completed.push(Complete { disk: id, pool, pg, epoch: job.epoch });
+                        schedule.handle_filled(job, Instant::now());
+                    } else {
+                        schedule.handle_failure(job, Instant::now());
+                    }
                 }
                 match (ended, &shown) {
                     (Ok((_, outcome)), Some(shown)) => shown.worker.record(outcome.as_ref().copied()),
@@ -74,13 +96,16 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     }
 }
 
-/// Stores the job's fragment of every referenced chunk in its group, and then reports the member as complete.
+/// Stores the job's fragment of every referenced chunk in its group.
 async fn fill(node: &Arc<Node>, disk: &Disk, metaservers: Metaservers, job: Job) -> Result<()> {
     let (id, (pool, pg)) = (disk.identity().disk, job.group);
     let (mut from, mut outcome, mut failures) = (None, Ok(()), 0);
     let mut stored = 0_u64;
     loop {
+        let listing = crate::gc::comparison::Page::begin(node, job.group, from);
         let (records, next) = list_records(node, &metaservers, job.group, from).await?;
+        let listed = records.iter().map(|record| record.chunk).collect();
+        listing.compare(node, disk, listed, next).await?;
         for record in records {
             // A shard that has not seen a split yet also lists the chunks of the sibling group.
             if pg_of(record.chunk, job.pg_count) != pg {
@@ -117,13 +142,7 @@ async fn fill(node: &Arc<Node>, disk: &Disk, metaservers: Metaservers, job: Job)
         );
         quarry_common::test_hooks::hold("rebuild-complete").await;
     }
-    let complete = Complete {
-        disk: id,
-        pool,
-        pg,
-        epoch: job.epoch,
-    };
-    Box::pin(report(node, metaservers, vec![complete])).await
+    Ok(())
 }
 
 /// Restores one fragment, at the pace of a move or of a repair.
@@ -131,14 +150,14 @@ async fn fill_one(node: &Arc<Node>, disk: &Disk, wanted: &ExpectedFragment) -> O
     let map = node.membership.map();
     let row = map.locate(wanted.pool, wanted.record.chunk).ok();
     let source = row.and_then(|(_, row)| predecessor(row, wanted.index.position()));
-    let turn = moves::wait_for_turn(node, disk.identity().disk, source, wanted.stored().len).await;
+    drop(map);
     let len = wanted.stored().len;
+    let (priority, _) =
+        moves::wait_for_turn(node, disk.identity().disk, source.as_slice(), len).await;
     let reserve = move |disk: &Disk| disk.reserve_for_background(len);
     let _reservation = match node.turns.take(disk, reserve).await {
         Ok(reservation) => reservation,
         Err(error) => return Outcome::Later(error),
     };
-    restore(node, disk, wanted, Vec::new(), turn.priority())
-        .await
-        .0
+    restore(node, disk, wanted, Vec::new(), priority).await.0
 }

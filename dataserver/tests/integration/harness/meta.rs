@@ -11,7 +11,9 @@ use quarry_common::map::{
     Redundancy, Row, Server, hash_of, pg_of,
 };
 use quarry_common::net::{self, Connection, Endpoint, StreamType};
-use quarry_common::wire::meta::admin::Keys;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::account::{AccountOp, AccountReply};
+use quarry_common::wire::meta::admin::{AdminOp, AdminReply, Keys};
 use quarry_common::wire::meta::{
     CodedChunk, CommittedChunk, Complete, DiskReport, HeartbeatReply, MetaAnswer, MetaBody,
     MetaReply, MetaRequest, Registered, Registration,
@@ -51,6 +53,10 @@ pub struct State {
     /// The chunks that disks have reported. The reply orders the deletion of those in `unwanted`.
     pub told: Mutex<BTreeSet<(DiskId, ChunkId)>>,
     pub unwanted: Mutex<BTreeSet<ChunkId>>,
+    /// The cluster is at feature level 4.
+    pub is_finalized: AtomicBool,
+    /// The chunks that each disk has reported as unconfirmed, with repetitions.
+    pub lookups: Mutex<Vec<(DiskId, ChunkId)>>,
     /// The servers that have sent a shutdown notice.
     pub goodbyes: Mutex<Vec<ServerId>>,
     /// The target of every group. If it is empty, the members are the target.
@@ -304,6 +310,27 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
                     .collect(),
                 next: None,
             })
+        }
+        MetaBody::Unconfirmed { disk, chunks } => {
+            let asked = chunks.iter().map(|(_, chunk)| (disk, *chunk));
+            state.lookups.lock().unwrap().extend(asked);
+            let (mut confirmed, mut unwanted) = (chunks.clone(), chunks);
+            confirmed.retain(|(_, chunk)| state.referenced.lock().unwrap().contains_key(chunk));
+            unwanted.retain(|(_, chunk)| state.unwanted.lock().unwrap().contains(chunk));
+            Ok(MetaReply::Verdicts {
+                confirmed,
+                unwanted,
+            })
+        }
+        MetaBody::Admin(AdminOp::Account(AccountOp::Admission { .. }))
+            if state.is_finalized.load(Ordering::SeqCst) =>
+        {
+            let reply = AccountReply::Admission {
+                changes: 0,
+                level: FeatureLevel::V4,
+                revocations: None,
+            };
+            Ok(MetaReply::Admin(AdminReply::Account(reply)))
         }
         MetaBody::Goodbye => {
             state.goodbyes.lock().unwrap().push(server);

@@ -7,7 +7,9 @@ pub(super) mod admin;
 mod bootstrap;
 mod capacity;
 mod dataservers;
+mod group_commit;
 pub(super) mod metrics;
+mod notices;
 mod recovery;
 mod relay;
 mod shard_reports;
@@ -17,9 +19,11 @@ pub(super) mod workers;
 
 use super::{DashboardSlot, ShardService};
 use crate::controller::MapSummary;
+use quarry_common::wire::capacity::ClusterSpace;
 use quarry_common::{Error, Result};
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// A handle on the service of shard 0, with the state of its duties for the cluster. It dereferences to that service,
 /// because those duties use the shard's log and state.
@@ -32,8 +36,10 @@ pub(super) struct ClusterService {
 /// The in-memory state that only shard 0 has.
 #[derive(Default)]
 pub(super) struct ClusterState {
+    commits: dataservers::Commits,
     introducing: dataservers::BeingIntroduced,
     survey: Arc<survey::Survey>,
+    announcements: Mutex<notices::Announcements>,
     scrub_reports: admin::scrub::ScrubReports,
     balancing: workers::balancing::Shared,
     gateways: Mutex<admin::gateways::Gateways>,
@@ -41,6 +47,8 @@ pub(super) struct ClusterState {
     worker_reports: Mutex<workers::reports::Reports>,
     /// The summary of the map in the last status.
     map_summary: tokio::sync::Mutex<MapSummary>,
+    /// The latest figures for `df`, and the time until which they are reused.
+    space: tokio::sync::Mutex<Option<(Instant, ClusterSpace)>>,
     /// Held by the one request that polls whether the view has settled.
     settling: tokio::sync::Mutex<()>,
     last_totals: shard_reports::LastTotals,

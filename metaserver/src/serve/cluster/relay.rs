@@ -5,6 +5,7 @@
 use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
+use crate::serve::workers::gc::Findings;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request, ShardCursor};
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
@@ -98,8 +99,7 @@ impl ClusterService {
         Ok(MetaReply::Noted)
     }
 
-    /// `Has`: a disk has these chunks, and those that are garbage get marked for deletion. A disk with no role in a
-    /// chunk's group deletes it at once, because no client reads from it. The others wait until it is due.
+    /// `Has`, below feature level 4: a disk has these chunks, and those that are garbage get marked for deletion.
     pub(in crate::serve) async fn handle_has(
         &self,
         peer: &Peer,
@@ -107,37 +107,82 @@ impl ClusterService {
         chunks: Chunks,
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, chunks.len())?;
-        let mut doomed = Chunks::new();
+        let pending = self
+            .examine_in_shards::<Chunks>(&chunks, Request::Has)
+            .await?;
+        let (mut unwanted, _) = self.split_by_role(disk, pending.concat());
+        unwanted.extend(self.abandoned_among(&chunks).await?);
+        Ok(MetaReply::Due {
+            chunks: unwanted,
+            next: None,
+        })
+    }
+
+    /// `Unconfirmed`: like `Has`, and also names the chunks that the disk need not report again.
+    pub(in crate::serve) async fn handle_unconfirmed(
+        &self,
+        peer: &Peer,
+        disk: DiskId,
+        chunks: Chunks,
+    ) -> Result<MetaReply> {
+        self.check_disk(peer, disk, chunks.len())?;
+        let (mut confirmed, mut unwanted) = (Chunks::new(), self.abandoned_among(&chunks).await?);
+        let request = |chunks| Request::Unconfirmed(disk, chunks);
+        for findings in self.examine_in_shards::<Findings>(&chunks, request).await? {
+            let (now, later) = self.split_by_role(disk, findings.pending);
+            confirmed.extend(findings.kept.into_iter().chain(later));
+            unwanted.extend(findings.reappeared.into_iter().chain(now));
+        }
+        Ok(MetaReply::Verdicts {
+            confirmed,
+            unwanted,
+        })
+    }
+
+    /// Has the shards look up a disk's chunks, unless deletion is suspended. Returns the replies that arrive.
+    async fn examine_in_shards<R: DeserializeOwned>(
+        &self,
+        chunks: &[(PoolId, ChunkId)],
+        request: impl Fn(Chunks) -> Request,
+    ) -> Result<Vec<R>> {
+        let mut replies = Vec::new();
         if !self.is_held()? {
-            for reply in self.ask_owners::<Chunks>(&chunks, Request::Has).await? {
+            for reply in self.ask_owners(chunks, request).await? {
                 match reply {
-                    Ok(chunks) => doomed.extend(chunks),
-                    // The disk's next scan reports them again. An error would end this one for all shards.
+                    Ok(reply) => replies.push(reply),
+                    // The disk's next pass reports them again. An error would end this one for all shards.
                     Err(error) if error.code == Code::Busy => {
-                        tracing::debug!(%error, "skipping a shard's chunks in a disk's scan");
+                        tracing::debug!(%error, "skipping a shard's chunks in a disk's report");
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
+        Ok(replies)
+    }
+
+    /// Splits pending deletes into those that a disk deletes at once, and those that wait until they are due. No client
+    /// reads from a disk that has no role in the chunk's group.
+    fn split_by_role(&self, disk: DiskId, pending: Chunks) -> (Chunks, Chunks) {
         // By this shard's map, since a copy may be older.
         let map = self.map();
-        doomed.retain(|(pool, chunk)| {
+        pending.into_iter().partition(|(pool, chunk)| {
             map.locate(*pool, *chunk)
                 .is_ok_and(|(_, row)| !gc::has_part(row, disk))
-        });
-        let count = shard_table::count(&*self.kv)?;
+        })
+    }
+
+    /// Those of `chunks` whose pool or shard no longer exists.
+    async fn abandoned_among(&self, chunks: &[(PoolId, ChunkId)]) -> Result<Chunks> {
+        let (map, count) = (self.map(), shard_table::count(&*self.kv)?);
         if chunks
             .iter()
-            .any(|(pool, chunk)| chunk.shard().0 >= count || map.pool(*pool).is_err())
+            .all(|(pool, chunk)| chunk.shard().0 < count && map.pool(*pool).is_ok())
         {
-            // The view must include a shard or pool that was added just now.
-            self.consensus.read_barrier().await?;
-            doomed.extend(blocking(|| abandoned_chunks(&*self.kv.view(), &chunks))?);
+            return Ok(Chunks::new());
         }
-        Ok(MetaReply::Due {
-            chunks: doomed,
-            next: None,
-        })
+        // The view must include a shard or pool that was added just now.
+        self.consensus.read_barrier().await?;
+        blocking(|| abandoned_chunks(&*self.kv.view(), chunks))
     }
 }

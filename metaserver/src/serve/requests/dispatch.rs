@@ -111,8 +111,10 @@ impl ShardService {
             peer.count_request();
         }
         // The first request of a client and of a dataserver.
-        if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_))
-            && let Some(cluster) = self.cluster()
+        if matches!(
+            request.body,
+            MetaBody::Map { .. } | MetaBody::MapDiff(_) | MetaBody::Register(_)
+        ) && let Some(cluster) = self.cluster()
         {
             cluster.note_certificate(peer)?;
         }
@@ -192,13 +194,18 @@ impl ShardService {
             )),
             MetaBody::AwaitRecall(poll) => self.await_recall(peer, poll).await,
             MetaBody::Shard(call) => self.handle_call(peer, &call).await.map(MetaReply::Shard),
+            MetaBody::Release(step) => self.release_registrations(peer, &step),
             MetaBody::OpenSession => self.open_session(peer).await,
             MetaBody::RenewSession(renewal) => self.renew_session(peer, renewal).await,
             MetaBody::WaitForLock(wait) => self.wait_for_lock(peer, wait).await,
             MetaBody::CloseSession(session) => self.close_session(peer, session).await,
             MetaBody::Map { since, from } => {
                 self.consensus.read_barrier().await?;
-                Ok(MetaReply::Map(self.map().update_since(since, from)))
+                self.map_update(since, from).map(MetaReply::Map)
+            }
+            MetaBody::MapDiff(query) => {
+                self.consensus.read_barrier().await?;
+                self.map_diff(&query).map(MetaReply::MapDiff)
             }
             MetaBody::Admin(op) => {
                 let event = self.audit_admin(peer, &op).await;
@@ -216,6 +223,10 @@ impl ShardService {
             MetaBody::Due { disk, from } => cluster()?.due(peer, disk, from).await,
             MetaBody::Gone { disk, chunks } => cluster()?.note_gone(peer, disk, chunks).await,
             MetaBody::Has { disk, chunks } => cluster()?.handle_has(peer, disk, chunks).await,
+            MetaBody::Unconfirmed { disk, chunks } => {
+                cluster()?.handle_unconfirmed(peer, disk, chunks).await
+            }
+            MetaBody::Poll(reports) => cluster()?.answer_poll(peer, reports).await,
             MetaBody::Goodbye => cluster()?.goodbye(peer),
             MetaBody::Suspect(server) => cluster()?.suspect(peer, server),
             MetaBody::ReportComplete(reports) => cluster()?.report_complete(peer, reports).await,

@@ -97,6 +97,8 @@ pub(in crate::serve) enum Call {
     Reclaimable(BTreeSet<DiskId>, reclaimable::Cursor),
     /// From shard 0, at feature level 4: purges deleted entries of such a page. Reply: `()`.
     PurgeDeleted(Vec<Vec<u8>>),
+    /// From shard 0, at feature level 4. Reply: `DueDisks`.
+    DueDisks,
 }
 
 /// The watermark that a pool has passed.
@@ -238,6 +240,7 @@ impl ShardService {
             Call::Pressure { pressure, wanted } => encoded(self.handle_pressure(pressure, wanted)?),
             Call::Reclaimable(disks, from) => encoded(self.reclaimable(&disks, &from)?),
             Call::PurgeDeleted(keys) => encoded(self.purge_deleted(keys).await?),
+            Call::DueDisks => encoded(self.own_due_disks().await?),
             Call::Expiries => encoded(self.expiries()?),
             Call::Purge { through, room } => encoded(self.purge_early(through, room).await?),
             Call::ConversionSkipped => encoded(self.own_skipped()),

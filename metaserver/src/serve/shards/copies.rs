@@ -73,6 +73,9 @@ impl ShardService {
             Request::Due { disk, from } => reply(self.own_due(disk, from).await),
             Request::Gone { disk, chunks } => reply(self.gone(Some(disk), chunks).await),
             Request::Has(chunks) => reply(self.doom_unreferenced(chunks).await),
+            Request::Unconfirmed(disk, chunks) => {
+                reply(self.examine_chunks(Some(disk), chunks).await)
+            }
             Request::GroupSizes => reply(self.own_group_sizes()),
             Request::FirstExpiry => {
                 let first = undelete::first(&*self.kv)?;

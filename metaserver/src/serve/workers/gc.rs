@@ -6,17 +6,22 @@
 use super::reclaim::ReclaimState;
 use crate::serve::{ShardService, lookup};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
+use quarry_common::machine::Machine;
+use quarry_common::map::ClusterMap;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::{Error, Result};
 use quarry_metaserver_state::contents::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
 use quarry_metaserver_state::engine::txn::load;
+use quarry_metaserver_state::format::data_records::DoomedRecord;
 use quarry_metaserver_state::format::keys::{self, SystemKey};
 use quarry_metaserver_state::format::records::ChunkRecord;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_state::sessions::session::OpenRanges;
-use quarry_metaserver_store::{Family, blocking};
+use quarry_metaserver_store::{Family, KvRead, blocking};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -29,11 +34,35 @@ const UNDER_PRESSURE_EVERY: Duration = Duration::from_secs(1);
 /// Every pass reads all retained chunks again. While there is space, the next one waits this long for each of them.
 const REST_PER_RETAINED: Duration = Duration::from_micros(200);
 
-/// The limit on the entries of the queue, about 250 MB. Beyond it, the disks' requests scan the state instead.
-const QUEUE_LEN_MAX: usize = 8_000_000;
+/// The memory of one entry of the queue, in bytes.
+const QUEUE_ENTRY_LEN: u64 = 32;
 
-/// The queue is loaded only with this many pending deletes or fewer, so that it is not dropped again at once.
-const QUEUE_LOAD_MAX: u64 = 6_000_000;
+/// A disk's due chunks gather this long for each disk in the cluster before they are announced. The number of requests and
+/// commands per second then does not grow with the cluster: they carry more chunks instead.
+const GATHER_PER_DISK: Duration = Duration::from_millis(5);
+
+/// The number of pending deletes at which the pass waits for the disks. The queue then takes 1/32 of the memory.
+fn pending_max(machine: Machine) -> u64 {
+    machine.memory / 32 / QUEUE_ENTRY_LEN
+}
+
+/// The disks that should ask for due chunks: once, and several times a second.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(in crate::serve) struct DueDisks {
+    pub due: BTreeSet<DiskId>,
+    pub urgent: BTreeSet<DiskId>,
+}
+
+/// A shard's answer about a disk's chunks. It omits those that may still be committed, or that it never granted.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in crate::serve) struct Findings {
+    /// Referenced, or retained for a restore.
+    pub kept: Vec<(PoolId, ChunkId)>,
+    /// Pending delete.
+    pub pending: Vec<(PoolId, ChunkId)>,
+    /// Pending delete, and the disk has already reported them as deleted. It has a late copy, or has crashed.
+    pub reappeared: Vec<(PoolId, ChunkId)>,
+}
 
 /// The leader's in-memory state of garbage collection.
 #[derive(Debug, Default)]
@@ -106,7 +135,7 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
     }
     service.discard_incomplete_queue().await?;
     let (mut from, mut retained) = (None, 0);
-    loop {
+    while service.doomed_chunks()? < pending_max(Machine::current()) {
         let page = blocking(|| candidates(service, from))?;
         retained += service.doom(page.chunks).await?.len();
         from = page.next;
@@ -115,7 +144,10 @@ async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<usize> {
         }
     }
     // A chunk is normally forgotten when the last member reports it. If that member has left the group, no report comes.
-    let epoch = service.map().epoch;
+    let (epoch, mut from) = (service.map().epoch, None);
+    if service.doomed_chunks()? == 0 {
+        *swept_at = epoch;
+    }
     while epoch > *swept_at {
         let since = *swept_at;
         let page =
@@ -178,7 +210,6 @@ impl ShardService {
         if let Some((_, queue)) = &mut *loaded {
             blocking(|| queue.handle_marked(&*self.kv.view(), &chunks))?;
         }
-        loaded.take_if(|(_, queue)| queue.len() > QUEUE_LEN_MAX);
         in_doubt.disarm();
         Ok(retained)
     }
@@ -218,66 +249,102 @@ impl ShardService {
         if self.is_held()? {
             return Ok(ChunkPage::default());
         }
-        let mut page = self.past_grace_period(disk, from).await?;
+        let until = self.clock.version_before(self.grace_period());
+        let mut page = self
+            .with_queue(|queue, view, map| queue.due(view, map, disk, until, from))
+            .await?;
         blocking(|| self.add_expedited(disk, &mut page.chunks))?;
         Ok(page)
     }
 
-    async fn past_grace_period(
+    /// The disks that should ask this shard for due chunks.
+    pub(in crate::serve) async fn own_due_disks(&self) -> Result<DueDisks> {
+        if self.is_held()? {
+            return Ok(DueDisks::default());
+        }
+        let grace = self.grace_period();
+        let gather = GATHER_PER_DISK * self.map().topology.disks.len() as u32;
+        let until = self
+            .clock
+            .version_before(grace.saturating_add(gather.min(grace)));
+        let due = self
+            .with_queue(|queue, _, map| Ok(queue.due_disks(map, until)))
+            .await?;
+        let urgent = self.expedited_disks();
+        Ok(DueDisks { due, urgent })
+    }
+
+    /// Reads the queue after a read barrier, and loads it first if necessary.
+    async fn with_queue<T: Default>(
         &self,
-        disk: DiskId,
-        from: Option<(PoolId, ChunkId)>,
-    ) -> Result<ChunkPage> {
+        read: impl FnOnce(&mut DeleteQueue, &dyn KvRead, &ClusterMap) -> Result<T>,
+    ) -> Result<T> {
         // Read the term first, so that the barrier covers all chunks that the leaders of earlier terms marked.
         let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
-        let until = self.clock.version_before(self.grace_period());
+        let Some(term) = term else {
+            return Ok(T::default());
+        };
         let mut loaded = self.pending_deletes.queue.lock().await;
         let (view, map) = (self.kv.view(), self.map());
-        loaded.take_if(|(loaded_in, queue)| Some(*loaded_in) != term || !queue.matches(&map));
-        if let Some(term) = term
-            && loaded.is_none()
-            && self.doomed_chunks()? <= QUEUE_LOAD_MAX
-        {
-            *loaded = Some((term, blocking(|| DeleteQueue::load(&*view, &map))?));
-        }
-        if let Some((_, queue)) = &mut *loaded {
-            return blocking(|| queue.due(&*view, &map, disk, until, from));
-        }
-        drop(loaded);
-        blocking(|| gc::due(&*view, &map, disk, until, from))
+        loaded.take_if(|(loaded_in, queue)| *loaded_in != term || !queue.matches(&map));
+        blocking(|| {
+            let queue = match loaded.take() {
+                Some((_, queue)) => queue,
+                None => DeleteQueue::load(&*view, &map)?,
+            };
+            read(&mut loaded.insert((term, queue)).1, &*view, &map)
+        })
     }
 
-    /// Marks those of a disk's chunks for deletion that nothing refers to and no session can commit. Returns all of them
-    /// that are pending delete.
+    /// Marks those of `chunks` for deletion that nothing refers to and no session can commit. Returns all of them that are
+    /// pending delete.
     pub(in crate::serve) async fn doom_unreferenced(
         &self,
         chunks: Vec<(PoolId, ChunkId)>,
     ) -> Result<Vec<(PoolId, ChunkId)>> {
-        self.consensus.read_barrier().await?;
-        if self.is_held()? {
-            return Ok(Vec::new());
-        }
-        let nobodys = blocking(|| self.with_status(&chunks, ChunkStatus::Nobodys))?;
-        self.doom(nobodys).await?;
-        blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))
+        Ok(self.examine_chunks(None, chunks).await?.pending)
     }
 
-    /// Selects the chunks that have the status `wanted`.
-    fn with_status(
+    /// Looks up the chunks that `disk` has, and marks the garbage among them for deletion.
+    pub(in crate::serve) async fn examine_chunks(
         &self,
-        chunks: &[(PoolId, ChunkId)],
-        wanted: ChunkStatus,
-    ) -> Result<Vec<(PoolId, ChunkId)>> {
-        let view = self.kv.view();
-        let (map, open) = (self.map(), OpenRanges::of(&*view));
-        let mut found = Vec::new();
-        for (pool, chunk) in chunks {
-            if gc::chunk_status(&map.topology, &open, *pool, *chunk)? == wanted {
-                found.push((*pool, *chunk));
-            }
+        disk: Option<DiskId>,
+        chunks: Vec<(PoolId, ChunkId)>,
+    ) -> Result<Findings> {
+        self.consensus.read_barrier().await?;
+        let (mut findings, mut unmarked, mut marked) =
+            (Findings::default(), Vec::new(), Vec::new());
+        if self.is_held()? {
+            return Ok(findings);
         }
-        Ok(found)
+        blocking(|| -> Result<()> {
+            let view = self.kv.view();
+            let (map, open) = (self.map(), OpenRanges::of(&*view));
+            for chunk in chunks {
+                match gc::chunk_status(&map.topology, &open, chunk.0, chunk.1)? {
+                    ChunkStatus::Referenced => findings.kept.push(chunk),
+                    ChunkStatus::Nobodys => unmarked.push(chunk),
+                    ChunkStatus::Doomed => marked.push(chunk),
+                    ChunkStatus::Open | ChunkStatus::NotGivenOut => {}
+                }
+            }
+            Ok(())
+        })?;
+        findings.kept.extend(self.doom(unmarked.clone()).await?);
+        blocking(|| {
+            // Only the state machine's record permits a deletion.
+            for chunk in marked.into_iter().chain(unmarked) {
+                let key = keys::doomed(chunk.0, chunk.1);
+                if let Some(record) = load::<DoomedRecord>(&*self.kv, Family::Doomed, &key)? {
+                    match disk.is_some_and(|disk| record.gone_from.contains(&disk)) {
+                        true => findings.reappeared.push(chunk),
+                        false => findings.pending.push(chunk),
+                    }
+                }
+            }
+            Ok(findings)
+        })
     }
 
     /// The number of pending deletes.

@@ -23,7 +23,8 @@ const ENDED_AT_ONCE: usize = 64;
 /// How long ending sessions may delay purging.
 const END_WITHIN: Duration = Duration::from_secs(5);
 
-/// Orphans and records that one command removes: a few milliseconds of applying.
+/// Orphans and records that one command removes: a few milliseconds of applying. Commands follow each other without a
+/// pause, so these limit the delay of clients and not the rate.
 const ORPHANS_PER_COMMAND: usize = 256;
 pub(super) const RECORDS_PER_COMMAND: u32 = 1_000;
 
@@ -143,15 +144,18 @@ async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
 fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
     let (now, lease) = (Instant::now(), service.settings.session_lease);
     let is_critical = service.pressure() == Some(Pressure::Critical);
-    let leases = service.leases();
-    let (held, age) = match is_critical && leases.are_current(now) {
-        true => (Some(leases.open_inodes()), lease / 2),
-        false => (leases.held(now), lease),
+    let age = match is_critical && service.leases().are_current(now) {
+        true => lease / 2,
+        false => lease,
     };
-    drop(leases);
-    let Some(held) = held else {
+    if !service.leases().has_led_for(age, now) {
         return Ok(Vec::new());
-    };
+    }
     let until = service.clock.version_before(age);
-    lookup::orphans(&*service.kv, first, until, &held, ORPHANS_PER_COMMAND)
+    let is_held = |inode| {
+        // A loss of the leadership clears the leases.
+        let leases = service.leases();
+        !leases.has_led_for(age, now) || leases.is_open(inode)
+    };
+    lookup::orphans_except(&*service.kv, first, until, &is_held, ORPHANS_PER_COMMAND)
 }

@@ -72,6 +72,9 @@ pub enum Request {
     Conversion(quarry_metaserver_state::contents::policies::Query),
     /// From shard 0: the referenced chunks in a range of orders. Reply: [`InventoryPage`].
     Inventory(InventoryQuery),
+    /// From shard 0, at feature level 4: a disk's unconfirmed chunks. Reply: `Findings`.
+    #[doc(hidden)]
+    Unconfirmed(DiskId, Vec<(PoolId, ChunkId)>),
 }
 
 /// Sends a request to the leader of a shard.

@@ -4,6 +4,8 @@ pub mod balance;
 pub(super) mod coded;
 pub mod convert;
 pub mod fsck;
+#[doc(hidden)]
+pub mod notices;
 pub mod pools;
 pub mod retirement;
 pub mod scrub;

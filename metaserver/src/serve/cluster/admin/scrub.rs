@@ -6,8 +6,9 @@ use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::list_inventory;
+use bytes::Bytes;
 use quarry_common::identity::PeerName;
-use quarry_common::ids::{ChunkId, DiskId, PoolId, Version};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ServerId, Version};
 use quarry_common::map::DiskState;
 use quarry_common::sync::lock;
 use quarry_common::version::Feature;
@@ -20,8 +21,9 @@ use quarry_common::wire::meta::scrub::{
 use quarry_common::wire::meta::{CodedChunk, Liveness};
 use quarry_common::{Code, Result, codec, task};
 use quarry_metaserver_state::cluster::scrub;
+use quarry_metaserver_state::format::keys::{self, SystemKey};
 use quarry_metaserver_state::machine::command::Action;
-use quarry_metaserver_store::blocking;
+use quarry_metaserver_store::{Family, blocking};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -45,6 +47,16 @@ pub(in crate::serve::cluster) struct ScrubReports {
     reports: Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>,
     /// The chunks of each disk's bad replicas.
     bad_chunks: Mutex<BTreeMap<DiskId, Chunks>>,
+    orders: Mutex<DecodedOrders>,
+}
+
+/// The scrub settings by dataserver. Their record can list every disk, so it is not decoded for each poll.
+#[derive(Default)]
+struct DecodedOrders {
+    /// The stored record and the epoch of the topology that these come from.
+    source: Option<(Option<Bytes>, Epoch)>,
+    interval_seconds: u32,
+    requests: BTreeMap<ServerId, Vec<(DiskId, Version)>>,
 }
 
 impl ScrubReports {
@@ -135,7 +147,11 @@ impl ClusterService {
     }
 
     /// Notes a dataserver's reports on its own disks, and returns its orders.
-    fn scrub_orders(&self, peer: &Peer, reports: Vec<ScrubReport>) -> Result<Option<ScrubOrders>> {
+    pub(in crate::serve::cluster) fn scrub_orders(
+        &self,
+        peer: &Peer,
+        reports: Vec<ScrubReport>,
+    ) -> Result<Option<ScrubOrders>> {
         let (server, map, now) = (peer.dataserver()?, self.map(), Instant::now());
         let is_own = |disk: &DiskId| {
             let found = map.topology.disks.get(disk);
@@ -153,12 +169,28 @@ impl ClusterService {
         if !self.offers(Feature::Scrubbing)? {
             return Ok(None);
         }
-        let record = scrub::load(&*self.kv)?;
-        let requests = record.requests.into_iter();
+        let mut orders = lock(&known.orders);
+        let view = self.kv.view();
+        let stored = view.get(Family::System, &keys::system(SystemKey::Scrub))?;
+        let source = Some((stored, map.topology.changed_at));
+        if orders.source != source {
+            let record = scrub::load(&*view)?;
+            orders.requests.clear();
+            for (id, request) in record.requests {
+                if let Some(disk) = map.topology.disks.get(&id) {
+                    orders
+                        .requests
+                        .entry(disk.server)
+                        .or_default()
+                        .push((id, request));
+                }
+            }
+            (orders.source, orders.interval_seconds) = (source, record.interval_seconds);
+        }
         Ok(Some(ScrubOrders {
             now: self.clock.now(),
-            interval_seconds: record.interval_seconds,
-            requests: requests.filter(|(disk, _)| is_own(disk)).collect(),
+            interval_seconds: orders.interval_seconds,
+            requests: orders.requests.get(&server).cloned().unwrap_or_default(),
         }))
     }
 

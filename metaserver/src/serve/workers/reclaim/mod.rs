@@ -40,6 +40,8 @@ pub(super) struct ReclaimState {
     pub retention: Retention,
     /// The pending deletes that each disk gets without a grace period.
     expedited: HashMap<DiskId, Chunks>,
+    /// When each disk last got one.
+    expedited_at: HashMap<DiskId, Instant>,
     pressure: Option<(Pressure, Instant)>,
     /// When a client that relies on the grace period last read from this shard.
     older_reader_at: Option<Instant>,

@@ -15,6 +15,7 @@ use quarry_metaserver_state::format::data_records::DoomedRecord;
 use quarry_metaserver_state::format::keys;
 use quarry_metaserver_state::sessions::session::OpenRanges;
 use quarry_metaserver_store::{Family, blocking};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The longest delay of one commit. It is below the clients' timeout per attempt, so backpressure causes no errors.
@@ -25,6 +26,9 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// A collection gives up after this long without progress. Every live session has sent its marks by then.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A disk asks often for this long after an expedited deletion, because more are likely to follow.
+const URGENT_FOR: Duration = Duration::from_secs(10);
 
 /// Replaced chunks that are still on disk.
 #[derive(Default)]
@@ -130,6 +134,7 @@ impl ShardService {
                 (ChunkStatus::Doomed, _) => {
                     let mut state = self.reclaim_state();
                     for disk in map.locate(pool, chunk)?.1.chain() {
+                        state.expedited_at.insert(disk, Instant::now());
                         state
                             .expedited
                             .entry(disk)
@@ -145,6 +150,13 @@ impl ShardService {
             garbage.len += len.unwrap_or(0);
         }
         Ok(garbage)
+    }
+
+    /// The disks that have had expedited deletions lately.
+    pub(in crate::serve::workers) fn expedited_disks(&self) -> BTreeSet<DiskId> {
+        let mut state = self.reclaim_state();
+        state.expedited_at.retain(|_, at| at.elapsed() < URGENT_FOR);
+        state.expedited_at.keys().copied().collect()
     }
 
     /// Fills up a disk's page of due chunks from its queue. Only the state says whether a chunk may be deleted.

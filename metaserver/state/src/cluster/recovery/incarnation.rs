@@ -64,7 +64,8 @@ pub fn unused_metaserver(state: &dyn KvRead, number: u16) -> Result<ServerId> {
     narrow(next + steps * METASERVER_STRIDE).map(ServerId)
 }
 
-/// Selects the chunks of shards and pools that only a lost history had. There are none until the restore is confirmed.
+/// Selects the chunks of removed pools, and of shards and pools that only a lost history had. There are none during the
+/// hold after a restore.
 ///
 /// `state` must be a view of shard 0 that was current after a disk listed the chunks. It then knows every shard and pool
 /// of this history that can have written one. The result is final, because a shard that reuses an id starts beyond the
@@ -74,14 +75,18 @@ pub fn abandoned_chunks(
     state: &dyn KvRead,
     chunks: &[(PoolId, ChunkId)],
 ) -> Result<Vec<(PoolId, ChunkId)>> {
-    let Some(restore) = last_restore(state)?.filter(|restore| !restore.held) else {
-        return Ok(Vec::new());
+    let (last_pool, new_from) = match last_restore(state)? {
+        Some(restore) if restore.held => return Ok(Vec::new()),
+        Some(restore) => (
+            PoolId(u16::MAX),
+            u64::from(restore.incarnation.number) * SEQUENCE_STRIDE,
+        ),
+        None => (map_state::pool_changes::record(state)?.last_removed, 0),
     };
     let topology = map_state::topology(&mut Txn::new(state))?;
     let shards = shard_table::count(state)?;
-    let new_from = u64::from(restore.incarnation.number) * SEQUENCE_STRIDE;
     let is_abandoned = |(pool, chunk): &(PoolId, ChunkId)| match chunk.shard().0 < shards {
-        true => !topology.pools.contains_key(pool),
+        true => *pool <= last_pool && !topology.pools.contains_key(pool),
         false => chunk.sequence() < new_from,
     };
     Ok(chunks.iter().copied().filter(is_abandoned).collect())

@@ -1,6 +1,8 @@
 //! The data plane of a cluster with several shards: the copies of shard 0's records, repair and garbage collection.
 
+mod garbage;
 mod long;
+mod partial_map;
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Place, PublishOptions};

@@ -176,3 +176,14 @@ fn a_closed_pool_takes_no_conversion_and_a_pool_with_a_chunk_stays() {
     change(&mut world, Change::Close(COLD)).unwrap();
     assert_eq!(step(&mut world, COLD, Step::Remove), Err(Code::Busy));
 }
+
+#[test]
+fn the_leftovers_of_a_removed_pool_are_garbage() {
+    use crate::cluster::recovery::abandoned_chunks;
+    let mut world = world();
+    let chunks = [POOL, COLD, PoolId(3)].map(|pool| (pool, quarry_common::ids::ChunkId(5)));
+    change(&mut world, Change::Close(COLD)).unwrap();
+    assert_eq!(abandoned_chunks(&*world.kv, &chunks).unwrap(), []);
+    step(&mut world, COLD, Step::Remove).unwrap();
+    assert_eq!(abandoned_chunks(&*world.kv, &chunks).unwrap(), [chunks[1]]);
+}

@@ -30,9 +30,13 @@ pub struct DeleteQueue {
     /// Only groups that have entries.
     groups: HashMap<Group, GroupQueue>,
     len: usize,
-    /// The groups of which each disk is a member or a holder, ascending, as of `roles_at`.
-    roles: HashMap<DiskId, Vec<Group>>,
+    /// The groups with entries of which each disk is a member or a holder, as of `roles_at`.
+    roles: HashMap<DiskId, BTreeSet<Group>>,
     roles_at: Option<Epoch>,
+    /// The groups that are not in `roles` yet.
+    new_groups: Vec<Group>,
+    /// For each disk that may have entries to confirm, a lower bound on their versions.
+    oldest: HashMap<DiskId, Version>,
     /// The last entry of each disk's last full page. The protocol's cursor has the chunk but not its version.
     page_ends: HashMap<DiskId, Entry>,
 }
@@ -43,6 +47,9 @@ struct GroupQueue {
     entries: BTreeSet<Entry>,
     /// For each disk, the entry up to which it has confirmed all.
     confirmed: BTreeMap<DiskId, Entry>,
+    /// The members and holders, and the `changed_at` of the row that named them.
+    disks: Vec<DiskId>,
+    disks_at: Option<Epoch>,
 }
 
 impl DeleteQueue {
@@ -98,6 +105,7 @@ impl DeleteQueue {
                 .and_then(|group| self.groups.get_mut(&group))
             {
                 queue.confirmed.clear();
+                queue.announce_all(&mut self.oldest);
             }
         }
     }
@@ -111,11 +119,22 @@ impl DeleteQueue {
             return;
         };
         let (queue, entry) = (self.groups.entry(group).or_default(), (at, chunk.1));
+        if queue.entries.is_empty() {
+            self.new_groups.push(group);
+        }
         if queue.entries.insert(entry) {
+            queue.announce(at, &mut self.oldest);
             self.len += 1;
             // Concurrent commands may be noted out of order.
             queue.confirmed.retain(|_, confirmed| *confirmed < entry);
         }
+    }
+
+    /// The disks that may have chunks to delete which were marked before `until`. Reads no record.
+    pub fn due_disks(&mut self, map: &ClusterMap, until: Version) -> BTreeSet<DiskId> {
+        self.update_roles(map);
+        let due = self.oldest.iter().filter(|(_, at)| **at < until);
+        due.map(|(disk, _)| *disk).collect()
     }
 
     /// The same chunks as [`due`](super::due), oldest first within each group. `state` must be at least as new as every
@@ -134,8 +153,8 @@ impl DeleteQueue {
         let page_end = self.page_ends.remove(&disk);
         let page_end = page_end.filter(|end| from.is_some_and(|from| from.1 == end.1));
         let (mut page, mut reads) = (ChunkPage::default(), 0);
-        let groups = self.roles.get(&disk).into_iter().flatten();
-        for group in groups.filter(|group| Some(**group) >= first) {
+        let groups = Vec::from_iter(self.roles.get(&disk).into_iter().flatten().copied());
+        for group in groups.iter().filter(|group| Some(**group) >= first) {
             let Some(queue) = self.groups.get_mut(group) else {
                 continue;
             };
@@ -166,38 +185,65 @@ impl DeleteQueue {
                 }
             }
             if queue.entries.is_empty() {
+                queue.drop_roles(*group, &mut self.roles);
                 self.groups.remove(group);
             }
             if page.next.is_some() {
                 break;
             }
         }
+        let queues = groups.iter().filter_map(|group| self.groups.get(group));
+        let waiting = queues.filter_map(|queue| queue.after(queue.confirmed.get(&disk).copied()));
+        match waiting.min() {
+            Some((at, _)) => self.oldest.insert(disk, at),
+            None => self.oldest.remove(&disk),
+        };
         Ok(page)
     }
 
+    /// Reads the rows of the new groups, and once per epoch those of all groups with entries.
     fn update_roles(&mut self, map: &ClusterMap) {
-        if self.roles_at.replace(map.epoch) == Some(map.epoch) {
-            return;
+        let mut groups = std::mem::take(&mut self.new_groups);
+        if self.roles_at.replace(map.epoch) != Some(map.epoch) {
+            groups = self.groups.keys().copied().collect();
         }
-        self.roles.clear();
-        for (pool, table) in &map.rows {
-            for (pg, row) in (0..).map(PgId).zip(table) {
-                for disk in row
-                    .chain()
-                    .chain(row.holders.iter().map(|holder| holder.disk))
-                {
-                    let groups = self.roles.entry(disk).or_default();
-                    // A member may be a holder too.
-                    if groups.last() != Some(&(*pool, pg)) {
-                        groups.push((*pool, pg));
-                    }
+        for group @ (pool, pg) in groups {
+            if let Some(row) = map.rows.get(&pool).and_then(|rows| rows.get(pg.0 as usize))
+                && let Some(queue) = self.groups.get_mut(&group)
+                && queue.disks_at.replace(row.changed_at) != Some(row.changed_at)
+            {
+                queue.drop_roles(group, &mut self.roles);
+                queue.disks = row.sources();
+                for disk in &queue.disks {
+                    self.roles.entry(*disk).or_default().insert(group);
                 }
+                queue.announce_all(&mut self.oldest);
             }
         }
     }
 }
 
 impl GroupQueue {
+    /// Notes that the group's disks have an entry of the version `at` to confirm.
+    fn announce(&self, at: Version, oldest: &mut HashMap<DiskId, Version>) {
+        for disk in &self.disks {
+            let oldest = oldest.entry(*disk).or_insert(at);
+            *oldest = at.min(*oldest);
+        }
+    }
+
+    fn announce_all(&self, oldest: &mut HashMap<DiskId, Version>) {
+        if let Some((at, _)) = self.entries.first() {
+            self.announce(*at, oldest);
+        }
+    }
+
+    fn drop_roles(&self, group: Group, roles: &mut HashMap<DiskId, BTreeSet<Group>>) {
+        for disk in &self.disks {
+            roles.entry(*disk).or_default().remove(&group);
+        }
+    }
+
     fn after(&self, entry: Option<Entry>) -> Option<Entry> {
         let start = entry.map_or(Bound::Unbounded, Bound::Excluded);
         self.entries

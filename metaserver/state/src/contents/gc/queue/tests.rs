@@ -79,11 +79,14 @@ impl Leader {
         self.queue.handle_marked(&state, &chunks).unwrap();
     }
 
-    /// All pages of what is due, checked against the scan.
+    /// All pages of what is due if the disk is announced, checked against the scan.
     fn due(&mut self, disk: DiskId, until: Version) -> Vec<ChunkId> {
         let map = self.world.map();
         let state = Counted(&*self.world.kv, &self.reads);
-        let due = all_pages(|from| self.queue.due(&state, &map, disk, until, from));
+        let due = match self.queue.due_disks(&map, until).contains(&disk) {
+            true => all_pages(|from| self.queue.due(&state, &map, disk, until, from)),
+            false => Vec::new(),
+        };
         let state = Counted(&*self.world.kv, &self.scanned);
         assert_eq!(
             due,
@@ -294,4 +297,18 @@ fn the_sweep_after_a_split_reads_every_group() {
     leader.reads = AtomicUsize::new(0);
     leader.sweep(since);
     assert_eq!(*leader.reads.get_mut(), chunks.len());
+}
+
+#[test]
+fn only_disks_with_due_chunks_are_announced() {
+    let (mut leader, chunks) = Leader::new(1);
+    let (before, map) = (leader.now(), leader.world.map());
+    leader.mark(&chunks);
+    assert!(leader.queue.due_disks(&map, before).is_empty());
+    let members = BTreeSet::from_iter(leader.world.members_of(chunks[0]));
+    assert_eq!(leader.queue.due_disks(&map, ALL_DUE), members);
+    leader.round(ALL_DUE);
+    leader.round(ALL_DUE);
+    assert!(leader.queue.due_disks(&map, ALL_DUE).is_empty());
+    assert!(leader.queue.roles.values().all(BTreeSet::is_empty));
 }
