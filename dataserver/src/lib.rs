@@ -6,6 +6,8 @@
 //! - [`node`] holds the state that all of these share.
 //! - [`disk`] is the chunk store in one data directory.
 
+#[doc(hidden)]
+pub mod budget;
 pub mod config;
 mod convert;
 mod deprecated;

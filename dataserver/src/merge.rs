@@ -69,6 +69,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     }
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being confirmed");
     let _permit = node.confirms.try_acquire().map_err(busy)?;
+    let _busy = node.budgets.transfer(disk, len);
     let create = move |disk: &Disk| disk.create_copy(pool, chunk, len);
     let mut writer = node.turns.take(&own, create).await?;
     let capabilities: Arc<[Capability]> = capabilities.into();
@@ -326,6 +327,7 @@ async fn read_from(
     let is_coded = is_coded(map, pool);
     let (start, crcs, data) = match node.disks.find(source) {
         Ok(own) if !is_coded => {
+            let _busy = node.budgets.transfer(source, len);
             let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
             let found = node.turns.take(&own, read).await?;
             (found.offset, found.crcs, found.data)

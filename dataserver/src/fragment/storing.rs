@@ -46,6 +46,7 @@ pub async fn store(
     };
     let storing = async {
         if node.disks.find(disk).is_ok() {
+            let _busy = node.budgets.transfer(disk, durable.len);
             let (mut writer, _reservation) = begin(node, &header).await?;
             for (pieces, crcs) in frames(fragment) {
                 in_time(STALL_TIMEOUT, writer.append(pieces.to_vec(), crcs)).await?;
@@ -129,6 +130,7 @@ pub async fn receive(
     }
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being written");
     let _permit = node.write_streams.try_acquire().map_err(busy)?;
+    let _busy = node.budgets.transfer(header.disk, header.fragment.len);
     let (mut writer, _reservation) = begin(node, header).await?;
     let DurableFragment { len, crc, .. } = header.fragment;
     let mut offset = 0;

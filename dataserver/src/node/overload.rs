@@ -8,6 +8,7 @@ use super::disks::Disks;
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
 use quarry_common::ids::DiskId;
+use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -105,7 +106,8 @@ fn new_queue(owner: &str, work: &'static str, slots: usize, refusals: &Refusals)
 impl ClientQueues {
     /// Creates the queues of a dataserver with these disks.
     pub fn new(disks: &Disks, refusals: &Refusals) -> ClientQueues {
-        let streams = |work| new_queue("the dataserver", work, OPEN_STREAM_SLOTS, refusals);
+        let slots = OPEN_STREAM_SLOTS * super::stream_scale(Machine::current());
+        let streams = |work| new_queue("the dataserver", work, slots, refusals);
         let queues = ClientQueues {
             read_streams: streams("chunk reads"),
             write_streams: streams("chunk writes"),

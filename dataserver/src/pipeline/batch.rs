@@ -49,6 +49,7 @@ pub async fn write(
     };
     let placed: Vec<Result<Durable>> = chunks.into_iter().map(|chunk| accept(chunk?)).collect();
     node.pace.note_client();
+    let _busy = node.budgets.request(id);
     let writing = async { Ok(disk.write_small_batch(accepted).await) };
     let mut written = io_limiter::wait_for(id, writing).await?.into_iter();
     let sign = |placed: Result<Durable>| -> Result<MemberMac> {

@@ -177,6 +177,7 @@ impl Hop {
             turn,
             work,
             frame: Incoming::default(),
+            busy: None,
         };
         let others = async {
             tokio::join!(
@@ -340,6 +341,8 @@ struct Owner<'a> {
     turn: TransferTurn,
     work: mpsc::Sender<DiskWork>,
     frame: Incoming,
+    /// Set while a frame or a sync is in progress. An idle stream is no load on the disk.
+    busy: Option<crate::budget::Busy<'a>>,
 }
 
 /// The part that has stalled.
@@ -369,6 +372,9 @@ impl Owner<'_> {
         mut done: mpsc::Receiver<Result<()>>,
     ) {
         loop {
+            if self.frame.left == 0 && !self.core.is_waiting() {
+                self.busy = None;
+            }
             let takes_frames = self.core.takes_frames() && !self.next_broken;
             // A member that stops accepting data should soon send its reason or close its stream.
             let silence_max = match self.core.is_waiting() || self.next_broken {
@@ -460,6 +466,7 @@ impl Owner<'_> {
 
     fn take_head(&mut self, head: Head, crcs: Vec<Crc>) -> Vec<Action> {
         self.node.pace.note_client();
+        self.busy = Some(self.node.budgets.request(self.core.place().disk));
         let actions = self.core.handle_head(head);
         if let (Head::Data { offset, len }, true) = (head, actions.is_empty()) {
             self.frame = Incoming {

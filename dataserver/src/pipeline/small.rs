@@ -40,6 +40,7 @@ pub async fn write(
         .await?;
     let admitted = admit::admit(node, caller, &target, len).await?;
     node.pace.note_client();
+    let _busy = node.budgets.request(target.disk);
     let place = &admitted.place;
     let (pool, chunk) = (place.pool, place.chunk);
     let write = admitted.disk.write_small(pool, chunk, data.clone(), crc);

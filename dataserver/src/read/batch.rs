@@ -37,6 +37,7 @@ pub async fn read(
         return Ok(found);
     }
     node.pace.note_client();
+    let _busy = node.budgets.request(id);
     let cost = wanted.len().div_ceil(CHUNKS_PER_SLOT);
     let read = move |disk: &Disk| Ok(disk.read_small_batch(&wanted));
     let stored = node.turns.take_many(disk, cost, read).await?;

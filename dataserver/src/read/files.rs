@@ -92,6 +92,7 @@ pub async fn ticket(
     let issued = files.tickets.issue(secret, granted, Instant::now());
     if issued {
         node.metrics.local_open_bytes.add(layout.len.into());
+        node.budgets.note_local_read(disk, layout.len);
     }
     let runs = layout.runs.into_iter().map(|run| FileRun {
         file_at: run.file_at,

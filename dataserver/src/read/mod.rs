@@ -272,6 +272,7 @@ pub(crate) async fn own_fragment(
         relation: relation(map, name, Some(target.index), target.disk),
         is_repair: true,
     };
+    let _busy = node.budgets.transfer(target.disk, len);
     readable.read_stored(offset, len).await
 }
 
@@ -325,6 +326,7 @@ async fn read_small(
         fragment,
         &wanted.capability,
     )?;
+    let _busy = node.budgets.read(caller, wanted.disk, wanted.len);
     let found = readable.read(wanted.offset, wanted.len).await?;
     Ok(DataReply::Data {
         start: found.offset,

@@ -43,6 +43,7 @@ pub(super) async fn answer(
 ) -> Result<()> {
     let wanted = &header.read;
     trace::describe_read_stream(wanted);
+    let _busy = node.budgets.read(caller, wanted.disk, wanted.len);
     let in_place = sink.takes_files();
     let begun = async {
         let permits = (slot(node, caller)?, node.queues.read_stream(caller).await?);

@@ -112,7 +112,11 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             let same = cleanup_permit(&map, *group, id) == Some(&*row);
             same && *until > Instant::now()
         });
-        let mut pause = LOOK_EVERY;
+        let mut pause = if disk.is_held() {
+            LOOK_SOON
+        } else {
+            LOOK_EVERY
+        };
         for group in groups.unwrap_or_else(|error| {
             tracing::warn!("cannot list the placement groups of disk {id}: {error}");
             outcome = Err(error);
@@ -151,6 +155,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             }
         }
         worker.record(outcome.as_ref().copied());
+        drop(map);
         tokio::select! {
             changed = changes.changed() => {
                 if changed.is_err() {

@@ -4,7 +4,8 @@
 //! that those listings cover, together with its own, include all epochs before it joined. Every
 //! listing carries the group's epoch, and a change of members restarts the group's backfill. The
 //! member then asks the metaservers which chunks are referenced: a source may have lost some, and a
-//! listed chunk that no disk can supply may be garbage.
+//! listed chunk that no disk can supply may be garbage. A disk that returns to its group lists
+//! all sources instead, and asks only if that leaves a doubt.
 //!
 //! [`super::worker`] reports maps, pages and copies through the `handle_*` functions, and executes
 //! the actions that [`Core::next`] returns.
@@ -13,8 +14,9 @@ mod backfill;
 
 use self::backfill::{Backfill, Choice, MissingChunk, Step, complete, sources};
 use super::fetch::{ExpectedChunk, Outcome};
+use super::filling::{groups_of, row_of};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, ShardId};
-use quarry_common::map::backfill::{covers, may_backfill};
+use quarry_common::map::backfill::covers;
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo};
 use quarry_common::wire::meta::{CommittedChunk, Complete};
@@ -53,6 +55,9 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The delay before resending a report that had no effect.
 const REPORT_EVERY: Duration = Duration::from_secs(3);
+
+/// While other groups are unfinished, completions are collected for this long.
+const BATCH_FOR: Duration = Duration::from_millis(500);
 
 /// An action for the IO layer. Each ends with a call to the function that it names.
 #[derive(Clone, Debug, PartialEq)]
@@ -106,6 +111,8 @@ pub struct Core {
     copies: usize,
     quiet_until: BTreeMap<DiskId, Duration>,
     lost: BTreeSet<(PoolId, ChunkId)>,
+    /// When the next batch of completions is due.
+    report_at: Duration,
 }
 
 impl Core {
@@ -119,6 +126,7 @@ impl Core {
             copies: 0,
             quiet_until: BTreeMap::new(),
             lost: BTreeSet::new(),
+            report_at: Duration::ZERO,
         }
     }
 
@@ -134,40 +142,40 @@ impl Core {
 
     /// Updates the groups to backfill, and their sources, from a new map.
     pub fn handle_map(&mut self, map: &ClusterMap) {
+        self.handle_groups(map, &groups_of(map, self.disk));
+    }
+
+    /// Like [`Core::handle_map`], for a caller that knows the groups which the disk should backfill.
+    #[doc(hidden)]
+    pub fn handle_groups(&mut self, map: &ClusterMap, groups: &[Group]) {
         let mut before = std::mem::take(&mut self.fills);
-        for (pool, rows) in &map.rows {
-            let settings = map.pool(*pool).ok();
-            let replicated = settings.filter(|pool| pool.redundancy.scheme().is_none());
-            let Some(pg_count) = replicated.map(|pool| pool.pg_count) else {
+        for &group in groups {
+            let pool = map.topology.pools.get(&group.0);
+            let replicated = pool.filter(|pool| pool.redundancy.scheme().is_none());
+            let (Some(pool), Some(row)) = (replicated, row_of(map, group)) else {
                 continue;
             };
-            for (pg, row) in rows.iter().enumerate() {
-                let group = (*pool, PgId(pg as u32));
-                let own = row
-                    .members
-                    .iter()
-                    .flatten()
-                    .find(|own| own.disk == self.disk);
-                let Some(own) = own.filter(|own| own.state == MemberState::Filling) else {
-                    continue;
-                };
-                if !may_backfill(map, group.0, group.1, self.disk) {
-                    continue;
-                }
-                let known = before.remove(&group);
-                // A listing counts only under the same members, and only if it covered the whole group.
-                let known =
-                    known.filter(|known| known.epoch == row.epoch && known.pg_count <= pg_count);
-                let new = || Backfill::new((group.1, pg_count), row.epoch, own.since);
-                let mut fill = known.unwrap_or_else(new);
-                if fill.pg_count < pg_count {
-                    fill.narrow(pg_count);
-                }
-                fill.live = complete(row);
-                fill.own = covers(row, self.disk);
-                fill.sources = sources(map, row, self.disk, group.1);
-                self.fills.insert(group, fill);
+            let own = row
+                .members
+                .iter()
+                .flatten()
+                .find(|own| own.disk == self.disk);
+            let Some(own) = own.filter(|own| own.state == MemberState::Filling) else {
+                continue;
+            };
+            let (known, pg_count) = (before.remove(&group), pool.pg_count);
+            // A listing counts only under the same members, and only if it covered the whole group.
+            let known =
+                known.filter(|known| known.epoch == row.epoch && known.pg_count <= pg_count);
+            let new = || Backfill::new((group.1, pg_count), row.epoch, own.since);
+            let mut fill = known.unwrap_or_else(new);
+            if fill.pg_count < pg_count {
+                fill.narrow(pg_count);
             }
+            fill.live = complete(row);
+            fill.own = covers(row, self.disk);
+            fill.sources = sources(map, row, self.disk, group.1);
+            self.fills.insert(group, fill);
         }
     }
 
@@ -214,8 +222,6 @@ impl Core {
             }
             match fill.choose(&self.quiet_until) {
                 Choice::Report => {
-                    let again_at = now + REPORT_EVERY;
-                    fill.step = Step::Reported { again_at };
                     reports.push(Complete {
                         disk: self.disk,
                         pool: group.0,
@@ -249,10 +255,25 @@ impl Core {
             groups.truncate(GROUPS_PER_LIST);
             self.begin_list(source, pool, groups, &mut actions);
         }
-        if !reports.is_empty() {
-            actions.push(Action::Report(reports));
-        }
+        actions.extend(self.report(reports, now));
         actions
+    }
+
+    /// Reports the finished groups if a batch is due, or if there is no other group to wait for.
+    fn report(&mut self, reports: Vec<Complete>, now: Duration) -> Option<Action> {
+        let is_unreported = |fill: &&Backfill| !matches!(fill.step, Step::Reported { .. });
+        let are_last = || self.fills.values().filter(is_unreported).count() == reports.len();
+        if reports.is_empty() || (now < self.report_at && !are_last()) {
+            return None;
+        }
+        self.report_at = now + BATCH_FOR;
+        for report in &reports {
+            if let Some(fill) = self.fills.get_mut(&(report.pool, report.pg)) {
+                let again_at = now + REPORT_EVERY;
+                fill.step = Step::Reported { again_at };
+            }
+        }
+        Some(Action::Report(reports))
     }
 
     fn begin_list(
@@ -436,7 +457,10 @@ impl Core {
                 self.lost.insert((group.0, chunk));
             }
             // Safe to skip: if the chunk is referenced, the final check against the metaservers' list finds it.
-            Outcome::Nobody => drop(fill.lacking.remove(&chunk)),
+            Outcome::Nobody => {
+                fill.lacking.remove(&chunk);
+                fill.is_in_doubt = true;
+            }
             Outcome::Later(_) => lacking.again_at = now + AGAIN_AFTER,
         }
     }

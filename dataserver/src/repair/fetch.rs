@@ -220,6 +220,8 @@ async fn copy(
     source: DiskId,
     (priority, busy_timeout): (Priority, Duration),
 ) -> Result<(), Failure> {
+    // A source on another dataserver is charged there.
+    let _busy = [disk.identity().disk, source].map(|id| node.budgets.transfer(id, wanted.len));
     let mut feed = open(node, map, wanted, source).await.map_err(of_source)?;
     let mut writer = create(node, disk, wanted, busy_timeout)
         .await

@@ -16,6 +16,8 @@ pub mod core;
 #[cfg(test)]
 mod fencing_tests;
 pub mod fetch;
+#[doc(hidden)]
+pub mod filling;
 pub(crate) mod fragments;
 pub mod list;
 pub mod moves;

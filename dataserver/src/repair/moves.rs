@@ -1,185 +1,88 @@
 //! Paces *moves*: backfill that restores no redundancy, as for balancing or a drain.
 //!
-//! While this dataserver or the source of a copy serves clients, moves run in short bursts, and each burst is followed
-//! by a rest that is proportional to the time it took. They therefore take the same share of fast and slow hardware.
-//! Without clients they run at full speed.
+//! A move starts once the budgets of the receiving disk and of one source have admitted it.
 
+use super::core::Group;
 use super::fetch::{self, ExpectedChunk, Outcome, Priority};
+use super::filling::row_of;
 use crate::disk::Disk;
 use crate::node::Node;
-use quarry_common::ids::{DiskId, Epoch, PgId};
-use quarry_common::map::backfill::{all_before, covers, may_backfill};
-use quarry_common::map::{ClusterMap, DiskState, Member, MemberState, Row};
+use quarry_common::Result;
+use quarry_common::ids::{DiskId, Epoch};
+use quarry_common::map::backfill::{all_before, covers};
+use quarry_common::map::{ClusterMap, Member, MemberState, Row};
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::balance::MovePace;
+use quarry_common::wire::Revision;
+use quarry_common::wire::data::{BudgetClaim, DataReply, DataRequest};
 use quarry_common::wire::meta::workers::ClusterActivity;
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// A burst starts copies for this long, or until it has this many bytes. Small chunks share their syncs.
-const BURST_FOR: Duration = Duration::from_millis(200);
-const BURST_LEN: u64 = 16 << 20;
-
-/// The longest rest. A burst only implies a longer one if it has waited for a timeout.
-const REST_MAX: Duration = Duration::from_secs(120);
-
-/// How often a waiting copy checks whether it may start.
-const POLL_EVERY: Duration = Duration::from_millis(100);
+/// The longest delay before a waiting copy asks again.
+const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// How long the leader's view of the other servers is trusted. Without one, all backfill counts as repair.
 const ACTIVITY_VALID_FOR: Duration = Duration::from_secs(15);
 
-/// Alternates bursts of copies with rests.
-#[derive(Debug, Default)]
-struct DutyCycle {
-    burst: Option<Burst>,
-    /// The latest finished burst, which decides the length of the rest.
-    previous: Option<Burst>,
-}
-
-#[derive(Debug)]
-struct Burst {
-    began_at: Instant,
-    len: u64,
-    running: usize,
-    /// When the latest copy ended.
-    ended_at: Instant,
-}
-
-impl Burst {
-    fn is_open(&self, now: Instant) -> bool {
-        now < self.began_at + BURST_FOR && self.len < BURST_LEN
-    }
-
-    /// When the rest after this burst ends.
-    fn rested_at(&self, pace: MovePace) -> Instant {
-        let percent = u32::from(u8::from(pace));
-        let rest = (self.ended_at - self.began_at) * (100 - percent) / percent;
-        self.ended_at + rest.min(REST_MAX)
-    }
-}
-
-impl DutyCycle {
-    /// Starts a copy of `len` bytes if it may run now.
-    fn try_start(&mut self, len: u32, pace: MovePace, now: Instant) -> bool {
-        let is_over = |burst: &mut Burst| burst.running == 0 && !burst.is_open(now);
-        if let Some(burst) = self.burst.take_if(is_over) {
-            self.previous = Some(burst);
-        }
-        let is_resting = |burst: &Burst| now < burst.rested_at(pace);
-        if self.burst.is_none() && self.previous.as_ref().is_some_and(is_resting) {
-            return false;
-        }
-        let burst = self.burst.get_or_insert(Burst {
-            began_at: now,
-            len: 0,
-            running: 0,
-            ended_at: now,
-        });
-        let is_open = burst.is_open(now);
-        if is_open {
-            burst.len += u64::from(len);
-            burst.running += 1;
-        }
-        is_open
-    }
-
-    fn finish(&mut self, now: Instant) {
-        if let Some(burst) = &mut self.burst {
-            burst.running -= 1;
-            burst.ended_at = now;
-        }
-    }
-}
-
-/// Paces the moves to all disks of a dataserver, which share its processors and network.
+/// Tells moves from repairs, and knows their pace.
 #[derive(Debug, Default)]
 pub struct MoveThrottle(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    cycle: DutyCycle,
-    activity: Option<(Instant, ClusterActivity)>,
+    activity: ClusterActivity,
+    received_at: Option<Instant>,
     /// The results of [`only_moves`] for the current activity, each with the epoch of its map.
     only_moves: BTreeMap<DiskId, (Epoch, bool)>,
-    /// The pace of each disk's latest copy.
-    paces: BTreeMap<DiskId, Pace>,
-}
-
-/// A copy that belongs to a burst.
-struct InBurst<'a>(&'a MoveThrottle);
-
-impl Drop for InBurst<'_> {
-    fn drop(&mut self) {
-        self.0.state().cycle.finish(Instant::now());
-    }
 }
 
 impl MoveThrottle {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
-    }
-
     /// The disks that were down in the leader's latest view.
-    pub(super) fn down(&self) -> Vec<DiskId> {
-        let state = self.state();
-        let activity = state.activity.as_ref();
-        activity.map_or_else(Vec::new, |(_, activity)| activity.down.clone())
+    pub(crate) fn down(&self) -> Vec<DiskId> {
+        lock(&self.0).activity.down.clone()
     }
 
     /// Takes the leader's view of the other servers.
     pub fn set_activity(&self, activity: ClusterActivity) {
-        let mut state = self.state();
-        if (state.activity.as_ref()).is_none_or(|(_, old)| old.down != activity.down) {
+        let mut state = lock(&self.0);
+        if state.activity.down != activity.down {
             state.only_moves.clear();
         }
-        state.activity = Some((Instant::now(), activity));
+        (state.activity, state.received_at) = (activity, Some(Instant::now()));
     }
 }
 
-impl State {
-    /// Whether a copy to `disk` is a move that would disturb clients.
-    fn must_yield(
-        &mut self,
-        map: &ClusterMap,
-        disk: DiskId,
-        source: Option<DiskId>,
-        has_clients: bool,
-    ) -> bool {
-        let is_valid = |(at, _): &&(Instant, ClusterActivity)| at.elapsed() < ACTIVITY_VALID_FOR;
-        let Some((_, activity)) = self.activity.as_ref().filter(is_valid) else {
-            return false;
-        };
-        let source = source.and_then(|source| map.topology.disks.get(&source));
-        if !has_clients && !source.is_some_and(|source| activity.busy.contains(&source.server)) {
-            return false;
+/// The pace in percent, if the copies to `disk` are moves.
+fn pace_of_moves(node: &Node, disk: DiskId) -> Option<u8> {
+    let map = node.membership.map();
+    let mut state = lock(&node.moves.0);
+    state
+        .received_at
+        .filter(|at| at.elapsed() < ACTIVITY_VALID_FOR)?;
+    let are_moves = match state.only_moves.get(&disk) {
+        Some((epoch, known)) if *epoch == map.epoch => *known,
+        _ => {
+            let found = only_moves(
+                &map,
+                &node.filling.of(&map, disk),
+                disk,
+                &state.activity.down,
+            );
+            state.only_moves.insert(disk, (map.epoch, found));
+            found
         }
-        match self.only_moves.get(&disk) {
-            Some((epoch, known)) if *epoch == map.epoch => *known,
-            _ => {
-                let found = only_moves(map, disk, &activity.down);
-                self.only_moves.insert(disk, (map.epoch, found));
-                found
-            }
-        }
-    }
+    };
+    are_moves.then_some(state.activity.pace.into())
 }
 
 /// Whether all groups that `disk` backfills are fully redundant without it. The answer is for the whole disk, because
 /// resting moves would occupy the copy slots that a repair needs.
-fn only_moves(map: &ClusterMap, disk: DiskId, down: &[DiskId]) -> bool {
-    let is_up = |other: DiskId| {
-        let known = map.topology.disks.get(&other);
-        known.is_some_and(|known| known.state != DiskState::Out) && !down.contains(&other)
-    };
-    map.rows.iter().all(|(pool, rows)| {
-        rows.iter().zip(0..).all(|(row, pg)| {
-            let pg = PgId(pg);
-            is_redundant_without(row, disk, is_up) || !may_backfill(map, *pool, pg, disk)
-        })
-    })
+fn only_moves(map: &ClusterMap, groups: &[Group], disk: DiskId, down: &[DiskId]) -> bool {
+    let is_up = |other: DiskId| !fetch::is_out(map, other) && !down.contains(&other);
+    let mut rows = groups.iter().filter_map(|group| row_of(map, *group));
+    rows.all(|row| is_redundant_without(row, disk, is_up))
 }
 
 /// Whether as many other disks as the group has positions are up and have everything that `disk` still lacks.
@@ -202,52 +105,102 @@ pub(super) async fn copy(
     sources: &[DiskId],
 ) -> Outcome {
     let id = disk.identity().disk;
-    let source = sources.iter().copied().find(|source| *source != id);
-    let turn = wait_for_turn(node, id, source, wanted.len).await;
-    let len = wanted.len;
+    let (len, full) = (wanted.len, full_sources(node, id, wanted, sources));
+    let (priority, admitted) = wait_for_turn(node, id, &full, len).await;
+    let mut sources = sources.to_vec();
+    sources.sort_by_key(|source| Some(*source) != admitted);
     let reserve = move |disk: &Disk| disk.reserve_for_background(len);
     match node.turns.take(disk, reserve).await {
-        Ok(_reservation) => fetch::fetch(node, disk, wanted, sources, turn.priority()).await,
+        Ok(_reservation) => fetch::fetch(node, disk, wanted, &sources, priority).await,
         Err(error) => Outcome::Later(error),
     }
 }
 
-/// The permission for one copy, which lasts until it is dropped.
-pub(super) struct Turn<'a>(Option<InBurst<'a>>);
-
-impl Turn<'_> {
-    /// A copy within a burst needs no further throttling.
-    pub(super) fn priority(&self) -> Priority {
-        match self.0 {
-            Some(_) => Priority::Now,
-            None => Priority::Paced,
-        }
-    }
+/// Those of `sources` that are up and have everything that `disk` lacks of the chunk's group.
+fn full_sources(
+    node: &Node,
+    disk: DiskId,
+    wanted: ExpectedChunk,
+    sources: &[DiskId],
+) -> Vec<DiskId> {
+    let (map, down) = (node.membership.map(), node.moves.down());
+    let Ok((_, row)) = map.locate(wanted.pool, wanted.chunk) else {
+        return Vec::new();
+    };
+    let own = row.members.iter().flatten().find(|own| own.disk == disk);
+    let is_full = |source: &DiskId| {
+        !down.contains(source)
+            && !fetch::is_out(&map, *source)
+            && own.is_some_and(|own| all_before(&covers(row, *source), own.since))
+    };
+    sources.iter().copied().filter(is_full).collect()
 }
 
-/// Waits until backfill may copy `len` bytes from `source` to the disk `id`.
+/// Waits until backfill may copy `len` bytes to `disk`. For a move, also returns the source that has admitted it.
 pub(super) async fn wait_for_turn(
     node: &Node,
-    id: DiskId,
-    source: Option<DiskId>,
+    disk: DiskId,
+    sources: &[DiskId],
     len: u32,
-) -> Turn<'_> {
-    loop {
-        {
-            let (map, has_clients) = (node.membership.map(), node.pace.has_clients());
-            let mut state = node.moves.state();
-            if !state.must_yield(&map, id, source, has_clients) {
-                state.paces.insert(id, node.pace.current());
-                return Turn(None);
-            }
-            let pace = state.activity.as_ref().map(|(_, activity)| activity.pace);
-            let pace = pace.unwrap_or_default();
-            state.paces.insert(id, Pace::PercentOfTime(pace.into()));
-            if state.cycle.try_start(len, pace, Instant::now()) {
-                return Turn(Some(InBurst(&node.moves)));
-            }
+) -> (Priority, Option<DiskId>) {
+    while let Some(pace) = pace_of_moves(node, disk) {
+        let claim = BudgetClaim {
+            disk,
+            len,
+            pace,
+            may_wait: false,
+        };
+        match Box::pin(admit(node, claim, sources)).await {
+            Ok(source) => return (Priority::Now, source),
+            Err(delay) => tokio::time::sleep(delay).await,
         }
-        tokio::time::sleep(POLL_EVERY).await;
+    }
+    (Priority::Paced, None)
+}
+
+/// Asks the receiving disk, and then one source after another. If none answers, the copy starts and reports the cause.
+async fn admit(
+    node: &Node,
+    own: BudgetClaim,
+    sources: &[DiskId],
+) -> Result<Option<DiskId>, Duration> {
+    node.budgets.admit(own)?;
+    let mut shortest = None;
+    for &disk in sources {
+        // It has just admitted the copy, and would refuse a second one.
+        if disk == own.disk {
+            continue;
+        }
+        match ask_source(node, BudgetClaim { disk, ..own }).await {
+            Ok(None) => return Ok(Some(disk)),
+            Ok(Some(delay)) => shortest = Some(delay.min(shortest.unwrap_or(RETRY_MAX))),
+            Err(error) => tracing::debug!("cannot ask disk {disk} to admit a move: {error}"),
+        }
+    }
+    let Some(delay) = shortest else {
+        return Ok(None);
+    };
+    node.budgets.cancel(own);
+    Err(delay)
+}
+
+/// Returns `None` if the source admits the move, and otherwise when to ask again.
+async fn ask_source(node: &Node, claim: BudgetClaim) -> Result<Option<Duration>> {
+    if node.disks.find(claim.disk).is_ok() {
+        return Ok(node.budgets.admit(claim).err());
+    }
+    let map = node.membership.map();
+    let (disk, server) = map.disk(claim.disk)?;
+    let peer = node.dataserver(disk.server, &server.address).await?;
+    if peer.connection.revision() < Revision::V4 {
+        return Ok(None);
+    }
+    match node
+        .call(disk.server, &server.address, &DataRequest::Budget(claim))
+        .await?
+    {
+        DataReply::Budget(delay) => Ok(delay),
+        _ => Err(quarry_common::Error::malformed("unexpected reply type")),
     }
 }
 
@@ -285,8 +238,11 @@ impl BackfillWorker {
             total: Some(self.done + left),
             unit: Unit::Groups,
         }));
-        let pace = node.moves.state().paces.get(&self.disk).copied();
-        let pace = pace.filter(|_| left > 0).unwrap_or(Pace::OnDemand);
+        let pace = match left {
+            0 => Pace::OnDemand,
+            _ => pace_of_moves(node, self.disk)
+                .map_or_else(|| node.pace.current(), Pace::PercentOfTime),
+        };
         self.worker.set_pace(pace);
     }
 }
@@ -295,39 +251,6 @@ impl BackfillWorker {
 mod tests {
     use super::*;
     use quarry_common::map::{EpochRange, Holder};
-
-    /// The per mille of an hour in which copies run, if 16 always wait and each takes `takes`.
-    fn per_mille_of_time(len: u32, takes: Duration, pace: MovePace) -> u32 {
-        const STEP: Duration = Duration::from_millis(10);
-        const STEPS: u32 = 360_000;
-        let (mut cycle, start) = (DutyCycle::default(), Instant::now());
-        let (mut ends, mut busy): (Vec<Instant>, u32) = (Vec::new(), 0);
-        for step in 0..STEPS {
-            let now = start + STEP * step;
-            while ends.first().is_some_and(|end| *end <= now) {
-                cycle.finish(ends.remove(0));
-            }
-            while ends.len() < 16 && cycle.try_start(len, pace, now) {
-                ends.push(now + takes);
-            }
-            busy += u32::from(!ends.is_empty());
-        }
-        busy * 1_000 / STEPS
-    }
-
-    #[test]
-    fn moves_take_the_same_share_of_slow_and_fast_hardware() {
-        for (len, millis) in [(4_096, 10), (4_096, 500), (64 << 20, 30), (64 << 20, 4_000)] {
-            for percent in [5, 50, 100] {
-                let pace = MovePace::try_from(percent).unwrap();
-                let share = per_mille_of_time(len, Duration::from_millis(millis), pace);
-                assert!(
-                    share.abs_diff(10 * u32::from(percent)) <= 2 + u32::from(percent) / 4,
-                    "{len} B in {millis} ms at {percent}%: {share}"
-                );
-            }
-        }
-    }
 
     #[test]
     fn a_copy_is_a_move_only_while_all_replicas_are_up() {

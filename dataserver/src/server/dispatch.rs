@@ -191,6 +191,7 @@ async fn answer(
                 }
             }))
         }
+        DataRequest::Budget(claim) => crate::budget::answer(node, caller, claim).await,
         DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::Verify {
             disk,

@@ -28,6 +28,8 @@ pub(crate) use service::ShardService;
 pub use service::{Settings, ShardService as Service};
 pub use workers::admission::follow_admission;
 pub use workers::clock::keep_time;
+#[doc(hidden)]
+pub use workers::conversion::queue as conversion_queue;
 pub use workers::gc::collect_garbage;
 pub use workers::maintenance::run_maintenance;
 pub use workers::merging::merge;

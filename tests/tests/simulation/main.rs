@@ -19,6 +19,7 @@ mod history;
 mod leader;
 mod model;
 mod network;
+mod pacing;
 mod races;
 mod requests;
 mod scenario;

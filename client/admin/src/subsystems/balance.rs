@@ -8,10 +8,15 @@ use crate::text::table::Table;
 use quarry_client::Client;
 use quarry_client::escaped;
 use quarry_common::map::DiskState;
+use quarry_common::time::rounded;
+use quarry_common::wire::meta::AdminOp;
+use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::balance::{
     BalanceLimit, BalanceMode, BalanceOp, BalanceStatus, Delay, DiskBalance, PoolBalance,
 };
+use quarry_common::wire::meta::workers::{WorkersOp, WorkersReply};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// The balancer's part of `quarry status`.
 ///
@@ -58,6 +63,26 @@ pub async fn stall(
         return Ok(None);
     }
     Ok(super::workers::stalled(&client.workers().await?).map(|stall| stall.message()))
+}
+
+/// The estimated seconds until the moves in `status` end. A leader of an older release gives no estimate.
+///
+/// # Errors
+/// The request fails.
+#[doc(hidden)]
+pub async fn seconds_left(
+    client: &Client,
+    status: &BalanceStatus,
+) -> quarry_common::Result<Option<u64>> {
+    if status.pools.iter().all(|pool| pool.moving == 0) {
+        return Ok(None);
+    }
+    match client.admin(AdminOp::Workers(WorkersOp::MovesEnd)).await {
+        Ok(AdminReply::Workers(WorkersReply::SecondsLeft(seconds))) => Ok(seconds),
+        Ok(_) => Err(quarry_common::Error::malformed("unexpected reply type")),
+        Err(error) if error.code == quarry_common::Code::NotSupported => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn mode_text(mode: BalanceMode) -> &'static str {
@@ -116,20 +141,37 @@ impl Report<'_> {
         )
     }
 
+    /// The same with their expected end.
+    #[doc(hidden)]
+    pub fn outlook(&self, seconds_left: Option<u64>) -> String {
+        let activity = self.activity();
+        match seconds_left.map(Duration::from_secs) {
+            Some(left) => format!("{activity}; expected end: in about {}", rounded(left)),
+            None if self.0.pools.iter().all(|pool| pool.moving == 0) => activity,
+            None => format!("{activity}; expected end: not known yet"),
+        }
+    }
+
     /// The pace in one line.
     pub fn pace(&self) -> String {
         let status = self.0;
         let percent = u8::from(status.pace);
-        format!("while clients are active, moves take {percent}% of the time")
+        format!("moves take {percent}% of the time on busy disks, and more on others")
     }
 
     /// The state, and a table of each pool's disks.
     pub fn text(&self) -> String {
+        self.text_with(None)
+    }
+
+    /// The same with the expected end of the moves.
+    #[doc(hidden)]
+    pub fn text_with(&self, seconds_left: Option<u64>) -> String {
         let status = self.0;
         let mut text = format!(
             "balancing is {}\n{}\n{}\n",
             mode_text(status.mode),
-            self.activity(),
+            self.outlook(seconds_left),
             self.pace()
         );
         for pool in &status.pools {

@@ -54,7 +54,7 @@ impl Client {
             .map_err(|error| error.context(shown(path)))
     }
 
-    /// Sets the percentage of the time in which conversion runs while clients are active. 0 pauses it.
+    /// Sets the percentage of the time in which conversion runs on a disk under heavy load. 0 pauses it.
     ///
     /// # Errors
     /// `NotPermitted` unless the user is an admin; `Invalid` above 100; `NotSupported` below feature level 2.

@@ -360,6 +360,7 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
         | DataRequest::TcpTicket
         | DataRequest::Fragment(_)
         | DataRequest::Convert(_)
+        | DataRequest::Budget(_)
         | DataRequest::Inspect(_) => Err(Error::malformed("a client asks no such thing")),
     }
 }

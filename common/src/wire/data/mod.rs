@@ -185,6 +185,9 @@ pub enum DataRequest {
     /// From the leader: encode a chunk, store its fragments and verify them; from protocol revision 2 on. Reply:
     /// [`DataReply::Converted`].
     Convert(fragment::ConvertChunk),
+    /// From a server: asks a disk to admit background work; from protocol revision 4 on.
+    #[doc(hidden)]
+    Budget(BudgetClaim),
 }
 
 impl DataRequest {
@@ -192,6 +195,19 @@ impl DataRequest {
     pub fn ping() -> Bytes {
         codec::encode(&DataRequest::Ping).into()
     }
+}
+
+/// A job's claim on a disk's budget for background work.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BudgetClaim {
+    pub disk: DiskId,
+    /// The bytes that the job will read or write there.
+    pub len: u32,
+    /// The percentage of the time that such work gets under heavy client load.
+    pub pace: u8,
+    /// Whether the dataserver should hold the request for a few seconds before it refuses.
+    pub may_wait: bool,
 }
 
 /// Asks a dataserver to build a chunk from parts of others, for extent merging.
@@ -322,6 +338,9 @@ pub enum DataReply {
     TcpTicket(tcp::TcpTicket),
     /// All fragments are durable, and were read back and verified.
     Converted(FragmentReceipt),
+    /// To `Budget`: `None` if the job may start, and otherwise when to ask again.
+    #[doc(hidden)]
+    Budget(Option<std::time::Duration>),
 }
 
 /// What a disk knows of a chunk.

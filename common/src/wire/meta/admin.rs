@@ -123,6 +123,9 @@ pub enum AdminOp {
     /// Sets or removes notes. → `Done`
     #[doc(hidden)]
     ChangePeerNotes(Vec<(Vec<u8>, Option<super::mirror::PeerNote>)>),
+    /// The figures of `df`, in a reply of constant size. Open to all users. → `Space`
+    #[doc(hidden)]
+    Space,
 }
 
 impl AdminOp {
@@ -141,6 +144,7 @@ impl AdminOp {
                 | WorkersOp::Directories(_)
                 | WorkersOp::Encryption,
             ) => Revision::V3,
+            AdminOp::Workers(WorkersOp::Update(_) | WorkersOp::MovesEnd) => Revision::V4,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
             AdminOp::Account(AccountOp::Switch(super::account::Switch::ProtectedHardlinks)) => {
                 Revision::V4
@@ -161,6 +165,7 @@ impl AdminOp {
             {
                 Revision::V3
             }
+            AdminOp::Gateway(GatewayOp::Turn(_)) => Revision::V4,
             AdminOp::Gateway(
                 GatewayOp::Token(..)
                 | GatewayOp::Refused(_)
@@ -193,6 +198,7 @@ impl AdminOp {
             AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
             AdminOp::Clients(_) => Revision::V4,
             AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
+            AdminOp::Space => Revision::V4,
             _ => Revision::V1,
         }
     }
@@ -285,6 +291,9 @@ pub enum AdminReply {
     /// To `PeerNotes`. The keys lack the prefix, and an empty page is the last one.
     #[doc(hidden)]
     PeerNotes(Vec<(Vec<u8>, super::mirror::PeerNote)>),
+    /// To `Space`.
+    #[doc(hidden)]
+    Space(crate::wire::capacity::ClusterSpace),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

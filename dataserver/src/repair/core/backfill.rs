@@ -79,6 +79,8 @@ pub struct Backfill {
     /// The metaservers' whole list was read.
     pub asked: bool,
     pub ask_at: Duration,
+    /// A listed chunk was skipped or differs from the local replica, so only the metaservers know what is needed.
+    pub is_in_doubt: bool,
 }
 
 /// The next step for an idle group.
@@ -123,6 +125,7 @@ impl Backfill {
             lacking: BTreeMap::new(),
             asked: false,
             ask_at: Duration::ZERO,
+            is_in_doubt: false,
         }
     }
 
@@ -146,6 +149,8 @@ impl Backfill {
             return;
         }
         let ReplicaInfo { len, crc, state } = listed.info;
+        let differs = |own: ReplicaInfo| (own.len, own.crc) != (len, crc);
+        self.is_in_doubt |= state == ReplicaState::SetAside || own.is_some_and(differs);
         if state == ReplicaState::SetAside {
             // Safe to skip: if the chunk is referenced, the final check against the metaservers' list finds it.
             return;
@@ -165,19 +170,38 @@ impl Backfill {
         backfill::all_before(&all, self.since)
     }
 
+    /// Whether the disk was complete before an absence, and another member still is. After a restore of the metadata,
+    /// a member backfills without having been absent.
+    fn is_returning(&self) -> bool {
+        let until_absence =
+            |range: &EpochRange| range.first == Epoch::ZERO && range.last < self.since;
+        self.live > 0 && self.own.first().is_some_and(until_absence)
+    }
+
     pub fn choose(&self, quiet_until: &BTreeMap<DiskId, Duration>) -> Choice {
         let is_quiet = |source: &&Source| quiet_until.contains_key(&source.disk);
         if self.asked {
             return Choice::Report;
-        }
-        if self.is_all_with(self.listed.values().flatten()) {
-            return Choice::Ask;
         }
         let useful = |source: &&Source| {
             let before = |range: &EpochRange| range.first < self.since;
             self.listed.get(&source.disk) != Some(&source.covers)
                 && source.covers.iter().any(before)
         };
+        if self.is_all_with(self.listed.values().flatten()) {
+            // Once the disk has every chunk of every source, the metaservers' list could name only lost chunks, which
+            // the scrub finds too. That spares the leader a list of all chunks of each server that restarts.
+            let mut unlisted = self.sources.iter().filter(useful);
+            let is_silent = unlisted
+                .clone()
+                .any(|source| source.out || is_quiet(&source));
+            if !self.is_returning() || self.is_in_doubt || is_silent {
+                return Choice::Ask;
+            }
+            return unlisted
+                .next()
+                .map_or(Choice::Report, |source| Choice::List(source.disk));
+        }
         let next = self
             .sources
             .iter()

@@ -95,6 +95,7 @@ async fn store(
     priority: Priority,
 ) -> Result<()> {
     let (stored, name) = (wanted.stored(), wanted.name());
+    let _busy = node.budgets.transfer(disk.identity().disk, stored.len);
     let sources = Sources {
         node,
         wanted,

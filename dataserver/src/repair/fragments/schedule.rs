@@ -3,9 +3,10 @@
 use super::index_of;
 use crate::repair::core::Group;
 use crate::repair::fetch::is_out;
+use crate::repair::filling::row_of;
 use quarry_common::erasure::{FragmentIndex, Scheme};
-use quarry_common::ids::{DiskId, Epoch, PgId};
-use quarry_common::map::backfill::{may_backfill, predecessor};
+use quarry_common::ids::{DiskId, Epoch};
+use quarry_common::map::backfill::predecessor;
 use quarry_common::map::{ClusterMap, MemberState, Row};
 use quarry_common::retry::Backoff;
 use std::collections::BTreeMap;
@@ -14,8 +15,11 @@ use std::time::{Duration, Instant};
 /// The limit on groups that a disk backfills at once. Each reads from k other disks.
 const JOBS_MAX: usize = 4;
 
-/// The delays before a group is attempted again. That follows a failure, or a report that had no effect.
+/// The delays before a group is attempted again after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(15));
+
+/// The time for a completion to be reported and to appear in the map.
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The backfill of one position. A change of the members or a split makes it another job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,35 +51,39 @@ impl Schedule {
         self.jobs.len()
     }
 
-    /// Takes the jobs of `disk` from a map. `down` are the disks that the leader considers down.
-    pub fn handle_map(&mut self, map: &ClusterMap, disk: DiskId, down: &[DiskId]) {
+    /// Takes the groups that `disk` should backfill. `down` are the disks that the leader considers down.
+    pub fn handle_groups(
+        &mut self,
+        map: &ClusterMap,
+        groups: &[Group],
+        disk: DiskId,
+        down: &[DiskId],
+    ) {
         let mut before = std::mem::take(&mut self.jobs);
         let is_up = |other: DiskId| !is_out(map, other) && !down.contains(&other);
-        for (&pool, settings) in &map.topology.pools {
-            let (Some(scheme), Some(rows)) = (settings.redundancy.scheme(), map.rows.get(&pool))
+        for &group in groups {
+            let (Some(pool), Some(row)) = (map.topology.pools.get(&group.0), row_of(map, group))
             else {
                 continue;
             };
-            for (pg, row) in (0..).map(PgId).zip(rows) {
-                let index = index_of(row, disk).filter(|_| may_backfill(map, pool, pg, disk));
-                let Some(index) = index else {
-                    continue;
-                };
-                let job = Job {
-                    group: (pool, pg),
-                    pg_count: settings.pg_count,
-                    epoch: row.epoch,
-                    scheme,
-                    index,
-                };
-                let mut waiting = before.remove(&job).unwrap_or(Waiting {
-                    margin: None,
-                    due_at: None,
-                    backoff: BACKOFF,
-                });
-                waiting.margin = margin(row, scheme, is_up);
-                self.jobs.insert(job, waiting);
-            }
+            let (Some(scheme), Some(index)) = (pool.redundancy.scheme(), index_of(row, disk))
+            else {
+                continue;
+            };
+            let job = Job {
+                group,
+                pg_count: pool.pg_count,
+                epoch: row.epoch,
+                scheme,
+                index,
+            };
+            let mut waiting = before.remove(&job).unwrap_or(Waiting {
+                margin: None,
+                due_at: None,
+                backoff: BACKOFF,
+            });
+            waiting.margin = margin(row, scheme, is_up);
+            self.jobs.insert(job, waiting);
         }
     }
 
@@ -92,8 +100,15 @@ impl Schedule {
         order.into_iter().map(|(.., job)| job).collect()
     }
 
-    /// Postpones a job whose attempt has ended. After a success it remains until the map shows the member as complete.
-    pub fn handle_end(&mut self, job: Job, now: Instant) {
+    /// Postpones a job that has succeeded. It remains until the map shows the member as complete.
+    pub fn handle_filled(&mut self, job: Job, now: Instant) {
+        if let Some(waiting) = self.jobs.get_mut(&job) {
+            waiting.due_at = Some(now + REPORTED_WITHIN);
+        }
+    }
+
+    /// Postpones a job whose attempt has failed.
+    pub fn handle_failure(&mut self, job: Job, now: Instant) {
         if let Some(waiting) = self.jobs.get_mut(&job) {
             waiting.due_at = Some(now + waiting.backoff.next_delay());
         }
@@ -115,6 +130,8 @@ fn margin(row: &Row, scheme: Scheme, is_up: impl Fn(DiskId) -> bool) -> Option<u
 mod tests {
     use super::super::testing::{POOL, map};
     use super::*;
+    use crate::repair::filling::groups_of;
+    use quarry_common::ids::PgId;
 
     const OWN: DiskId = DiskId(9);
 
@@ -136,14 +153,14 @@ mod tests {
             "C1 C2 C3 C9",
         ];
         let (map, mut schedule, now) = (map(&rows), Schedule::default(), Instant::now());
-        schedule.handle_map(&map, OWN, &[]);
+        schedule.handle_groups(&map, &groups_of(&map, OWN), OWN, &[]);
         assert_eq!(schedule.groups_left(), 7);
         let first = schedule.select(|job| job.group.1 == PgId(2), now);
         assert_eq!(groups(&first), [4, 5, 6, 2]);
         let indexes: Vec<u8> = first.iter().map(|job| job.index.0).collect();
         assert_eq!(indexes, [1, 0, 2, 3]);
         // Group 5 has k fragments left, and group 6 fewer.
-        schedule.handle_map(&map, OWN, &[6, 7, 8].map(DiskId));
+        schedule.handle_groups(&map, &groups_of(&map, OWN), OWN, &[6, 7, 8].map(DiskId));
         let second = schedule.select(|job| first.contains(job), now);
         assert_eq!(groups(&second), [5, 4, 2, 0]);
     }
@@ -152,15 +169,15 @@ mod tests {
     fn a_failed_group_waits_unless_its_members_change() {
         let (mut map, mut schedule) = (map(&["C1 C2 C3 F9"]), Schedule::default());
         let now = Instant::now();
-        schedule.handle_map(&map, OWN, &[]);
+        schedule.handle_groups(&map, &groups_of(&map, OWN), OWN, &[]);
         let job = schedule.select(|_| false, now)[0];
-        schedule.handle_end(job, now);
-        schedule.handle_map(&map, OWN, &[]);
+        schedule.handle_failure(job, now);
+        schedule.handle_groups(&map, &groups_of(&map, OWN), OWN, &[]);
         assert_eq!(schedule.select(|_| false, now), []);
         assert_eq!(schedule.select(|_| false, now + BACKOFF.delay_at(0)), [job]);
         let epoch = Epoch(6);
         map.rows.get_mut(&POOL).unwrap()[0].epoch = epoch;
-        schedule.handle_map(&map, OWN, &[]);
+        schedule.handle_groups(&map, &groups_of(&map, OWN), OWN, &[]);
         assert_eq!(schedule.select(|_| false, now), [Job { epoch, ..job }]);
     }
 }

@@ -6,7 +6,7 @@ use crate::controller::counts::{copies, has_old_chunks};
 use quarry_common::ids::DiskId;
 use quarry_common::map::{DiskState, MemberState, Topology};
 use quarry_common::wire::meta::balance::Delay;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// The moves and rebuilds in progress.
 pub(super) struct Pace<'a> {
@@ -16,9 +16,8 @@ pub(super) struct Pace<'a> {
     /// The moves in which each disk takes part, and those in which it receives.
     busy: HashMap<DiskId, u32>,
     incoming: HashMap<DiskId, u32>,
-    is_rebuilding: bool,
-    /// A disk that is in but not up.
-    down: Option<DiskId>,
+    /// The disks that a rebuild reads or writes.
+    rebuilding: HashSet<DiskId>,
 }
 
 /// Why a move may not start: for a delay, or because one of its disks takes part in enough moves.
@@ -30,21 +29,13 @@ impl<'a> Pace<'a> {
         space: &'a Space,
         liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
     ) -> Pace<'a> {
-        let taking_part = topology
-            .disks
-            .iter()
-            .filter(|(_, disk)| disk.state == DiskState::In);
-        let down = taking_part
-            .map(|(id, _)| *id)
-            .find(|id| liveness(*id) != DiskLiveness::Up);
         Pace {
             topology,
             space,
             liveness,
             busy: HashMap::new(),
             incoming: HashMap::new(),
-            is_rebuilding: false,
-            down,
+            rebuilding: HashSet::new(),
         }
     }
 
@@ -68,12 +59,16 @@ impl<'a> Pace<'a> {
         let copies = copies(redundancy, group.row, |disk| {
             (self.liveness)(disk) != DiskLiveness::Down
         });
-        self.is_rebuilding |= (1..redundancy.copies()).contains(&copies)
+        let is_rebuild = (1..redundancy.copies()).contains(&copies)
             && receivers.iter().any(|disk| !self.space.is_overfull(*disk));
+        if is_rebuild {
+            self.rebuilding.extend(group.row.chain());
+        }
         self.add(group, &receivers);
     }
 
-    /// Counts a move if it may start now. One that `is_drain` does not wait for unrelated disks that are down.
+    /// Counts a move if it may start now. Only its own disks can delay it, and one that `is_drain` does not wait for
+    /// those that it leaves.
     pub(super) fn admit(&mut self, group: &Group<'_>, is_drain: bool) -> Result<(), Refusal> {
         let target = || group.target.iter().flatten().copied();
         if let Some(disk) = target().find(|disk| (self.liveness)(*disk) != DiskLiveness::Up) {
@@ -85,15 +80,17 @@ impl<'a> Pace<'a> {
         if receivers.is_empty() {
             return Ok(());
         }
-        if self.is_rebuilding {
+        let involved = self.involved(group);
+        if involved.iter().any(|disk| self.rebuilding.contains(disk)) {
             return Err(Some(Delay::Rebuild));
         }
-        if let Some(disk) = self.down.filter(|_| !is_drain) {
+        let is_down = |disk: &DiskId| (self.liveness)(*disk) != DiskLiveness::Up;
+        if !is_drain && let Some(disk) = involved.iter().copied().find(is_down) {
             return Err(Some(Delay::DiskDown(disk)));
         }
         let count = |counts: &HashMap<DiskId, u32>, disk| counts.get(&disk).copied().unwrap_or(0);
         let is_busy = |disk| count(&self.busy, disk) >= self.space.moves_max();
-        if self.involved(group).into_iter().any(is_busy) {
+        if involved.into_iter().any(is_busy) {
             return Err(None);
         }
         for disk in &receivers {

@@ -244,7 +244,18 @@ impl ShardService {
         within: Duration,
     ) -> Result<DataReply> {
         let (known, server) = map.disk(disk)?;
-        let name = PeerName::dataserver(map.topology.cluster, known.server);
+        self.ask_dataserver((known.server, &server.address).into(), request, within)
+            .await
+    }
+
+    /// Like [`ShardService::ask_disk`], but keeps no map in memory while it waits.
+    pub(in crate::serve) async fn ask_dataserver(
+        &self,
+        server: quarry_common::ids::ServerAddress,
+        request: impl FnOnce(&Peer) -> Result<DataRequest>,
+        within: Duration,
+    ) -> Result<DataReply> {
+        let name = PeerName::dataserver(self.map().topology.cluster, server.server);
         let asked = async {
             let peer = self.dial.get(&name, &server.address).await?;
             let request = codec::encode(&request(&peer)?);
@@ -256,7 +267,8 @@ impl ShardService {
                 error.code,
                 Code::Unreachable | Code::OtherServer | Code::Disconnected
             ) {
-                self.health().handle_suspect(map, known.server);
+                let map = self.map();
+                self.health().handle_suspect(&map, server.server);
             }
         })
     }

@@ -242,3 +242,24 @@ fn files_are_converted_back(site: &Site) -> Result<()> {
     site.check_files()?;
     cluster.ok(["fsck"]).map(drop)
 }
+
+#[test]
+fn a_stuck_conversion_holds_up_no_other_and_survives_a_pause() -> Result<()> {
+    let mut site = Site::start()?;
+    let paths = ["/cold/1", "/cold/2", "/cold/3", "/cold/4"];
+    for path in paths {
+        site.put(path, CONVERTIBLE_LEN)?;
+    }
+    let cluster = &site.cluster;
+    let wait_for = |key: &str, value: usize| poll_until(key, || Ok(site.status()?[key] == value));
+    erasure::create_pool(cluster, "2+2")?;
+    cluster.ok(["policy", "set", "/cold", "redundancy=2+2", "after=1h"])?;
+    wait_for("waiting_bytes", paths.len() * CONVERTIBLE_LEN)?;
+    fs::write(site.local("convert-encoded"), "")?;
+    erasure::set_policy(cluster, "/cold", "2+2")?;
+    wait_for("converted_chunks", paths.len() - 1)?;
+    wait_for("due_bytes", CONVERTIBLE_LEN)?;
+    cluster.ok(["convert", "pace", "0"])?;
+    fs::remove_file(site.local("convert-encoded.held"))?;
+    wait_for("converted_chunks", paths.len())
+}

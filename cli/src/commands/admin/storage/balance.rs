@@ -3,7 +3,7 @@
 use crate::context::Context;
 use anyhow::Result;
 use clap::Subcommand;
-use quarry_admin::subsystems::balance::{Report, stall};
+use quarry_admin::subsystems::balance::{Report, seconds_left, stall};
 use quarry_client::Client;
 use quarry_common::note;
 use quarry_common::wire::meta::balance::{BalanceOp, BalanceStatus, MovePace};
@@ -24,7 +24,7 @@ pub struct Balance {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show how evenly the disks are filled, and what is moving
+    /// Show how evenly the disks are filled, what is moving, and when that will end
     ///
     /// Balancing is automatic. It keeps the fullest disk within a tenth of the mean, as far as hosts and racks allow.
     /// FILL is a disk's placement groups per capacity, in percent of the mean.
@@ -41,8 +41,8 @@ enum Action {
     Resume,
     /// Set how fast data moves while clients are active, for balancing and drains
     ///
-    /// Each dataserver moves data for this share of the time. A higher pace finishes sooner and slows clients more.
-    /// The default is 5%. Without clients, data moves at full speed.
+    /// A disk under heavy client load moves data for this share of the time. The share grows as its load falls, up to
+    /// full speed without clients. A higher pace finishes sooner and slows clients more. The default is 5%.
     Pace {
         /// From 1 to 100, with or without '%'
         #[arg(value_parser = parse_pace)]
@@ -69,13 +69,18 @@ impl Balance {
             Action::Resume => BalanceOp::Resume,
             Action::Pace { percent } => BalanceOp::SetPace(percent),
         };
-        let (status, stalled) = match self.action {
-            Action::Status { wait: true } => (context.with_transfer_client(wait).await?, None),
+        let (status, stalled, left) = match self.action {
+            Action::Status { wait: true } => {
+                (context.with_transfer_client(wait).await?, None, None)
+            }
             _ => {
                 let ask = async |client: &Client| {
                     let status = client.balance(op).await?;
                     let stalled = stall(client, &status).await?;
-                    Ok((status, stalled))
+                    let left = seconds_left(client, &status)
+                        .await?
+                        .filter(|_| stalled.is_none());
+                    Ok((status, stalled, left))
                 };
                 context.ask(ask).await?
             }
@@ -84,11 +89,12 @@ impl Balance {
             (true, _) => {
                 let mut value = Report(&status).json();
                 value["stalled"] = stalled.into();
+                value["seconds_left"] = left.into();
                 context.print_json(&value)
             }
             (false, BalanceOp::Status) => {
                 let stalled = stalled.map(|line| line + "\n").unwrap_or_default();
-                context.print(&(stalled + &Report(&status).text()))
+                context.print(&(stalled + &Report(&status).text_with(left)))
             }
             (false, BalanceOp::Pause) => {
                 context.print("balancing is paused: 'quarry balance resume' continues it\n")
@@ -108,7 +114,8 @@ async fn wait(client: &Client) -> Result<BalanceStatus> {
         }
         if reported.0.is_empty() || reported.1.elapsed() >= REPORT_EVERY {
             let stalled = stall(client, &status).await?;
-            let line = stalled.unwrap_or_else(|| Report(&status).activity());
+            let left = seconds_left(client, &status).await?;
+            let line = stalled.unwrap_or_else(|| Report(&status).outlook(left));
             if line != reported.0 {
                 note!("{line}");
             }

@@ -54,8 +54,9 @@ enum Action {
     Status,
     /// Set how fast data is converted while clients are active
     ///
-    /// Conversion runs for this share of the time. A higher pace finishes sooner and slows clients more. The default is
-    /// 10%, and 0 pauses conversion. Without clients, it runs at full speed unless it is paused.
+    /// A disk under heavy client load converts data for this share of the time. The share grows as its load falls, up
+    /// to full speed without clients. A higher pace finishes sooner and slows clients more. The default is 10%, and 0
+    /// pauses conversion.
     Pace {
         /// From 0 to 100, with or without '%'
         #[arg(value_parser = parse_pace)]
@@ -98,7 +99,7 @@ async fn set_pace(context: &Context, percent: u8) -> Result<()> {
 fn pace_text(percent: u8) -> String {
     match percent {
         0 => "conversion is paused: 'quarry convert pace 10' continues it".into(),
-        _ => format!("while clients are active, conversion takes {percent}% of the time"),
+        _ => format!("conversion takes {percent}% of the time on busy disks, and more on others"),
     }
 }
 

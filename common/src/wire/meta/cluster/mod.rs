@@ -6,4 +6,6 @@ pub mod protection;
 pub mod recovery;
 pub mod servers;
 pub mod upgrade;
+#[doc(hidden)]
+mod worker_updates;
 pub mod workers;

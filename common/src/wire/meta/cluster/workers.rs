@@ -8,6 +8,9 @@ use crate::wire::meta::balance::MovePace;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use super::worker_updates::{ServerUpdate, SharedUsage, UpdateEncoder, UpdateReply};
+
 /// The interval between two reports of a server.
 pub const REPORT_EVERY: Duration = Duration::from_secs(2);
 
@@ -21,7 +24,7 @@ pub const TEXT_LEN_MAX: usize = 512;
 pub const LATENCY_BUCKETS_MAX: usize = 64;
 
 /// Disks in one report, which is the most that a dataserver can register.
-const DISKS_MAX: usize = 256;
+pub(super) const DISKS_MAX: usize = 256;
 
 /// A request about background work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +50,12 @@ pub enum WorkersOp {
     /// Lists the encryption of all directories. Open to all users. → `Encryption`
     #[doc(hidden)]
     Encryption,
+    /// From a dataserver, in place of `Report` and `SyncTimes`. → `Updated`
+    #[doc(hidden)]
+    Update(Box<ServerUpdate>),
+    /// Estimates when the moves will end. Open to all users. → `SecondsLeft`
+    #[doc(hidden)]
+    MovesEnd,
 }
 
 /// The reply to a [`WorkersOp`].
@@ -66,6 +75,10 @@ pub enum WorkersReply {
     SlowDisks(Vec<SlowDisk>),
     #[doc(hidden)]
     Encryption(EncryptionStatus),
+    #[doc(hidden)]
+    Updated(UpdateReply),
+    #[doc(hidden)]
+    SecondsLeft(Option<u64>),
 }
 
 /// The encryption at rest in a cluster.

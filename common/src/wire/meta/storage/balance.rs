@@ -17,7 +17,7 @@ pub enum BalanceOp {
     SetPace(MovePace),
 }
 
-/// The percentage of the time in which a dataserver moves data while clients are active.
+/// The percentage of the time in which a disk moves data under heavy client load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct MovePace(u8);
@@ -98,7 +98,7 @@ pub struct PoolBalance {
     pub moving: u32,
     /// Other groups whose members are not their target yet.
     pub waiting: u32,
-    /// Why the fullest disk will stay more than a tenth above the mean, if it will.
+    /// Why the fullest disk will stay more than a tenth above the mean, or why the pool is not balanced at all.
     pub limit: Option<BalanceLimit>,
     /// The disks that are not out.
     pub disks: Vec<DiskBalance>,

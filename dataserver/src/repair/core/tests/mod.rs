@@ -3,6 +3,7 @@
 mod backfill;
 mod counterexamples;
 mod histories;
+mod returning;
 mod splits;
 
 use super::*;

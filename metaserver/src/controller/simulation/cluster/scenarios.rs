@@ -143,28 +143,39 @@ fn nothing_moves_onto_a_nearly_full_disk() {
 }
 
 #[test]
-fn moves_wait_while_a_disk_is_down_and_until_its_data_is_rebuilt() {
+fn a_down_disk_delays_only_the_moves_of_its_own_groups() {
     let mut cluster = equal(1, 256, 8);
     cluster.down.insert(DiskId(1));
     cluster.control();
     cluster.add_hosts(&[(0, &[4]), (0, &[4])]);
-    let holders = |cluster: &Cluster| -> BTreeSet<DiskId> {
-        let holders = cluster.rows().iter().flat_map(|row| &row.holders);
-        let complete = holders.filter(|holder| holder.covers[0].first.0 == 0);
-        complete.map(|holder| holder.disk).collect()
-    };
     cluster.settle();
-    assert_eq!(holders(&cluster), [DiskId(1)].into());
-    assert!(matches!(
-        cluster.planner.delay(),
-        Some(Delay::DiskDown(DiskId(1)))
-    ));
+    assert!(cluster.groups_on(9) + cluster.groups_on(10) > 64);
+    for row in cluster.rows() {
+        let complete = row
+            .holders
+            .iter()
+            .filter(|holder| holder.covers[0].first.0 == 0);
+        assert!(
+            complete
+                .map(|holder| holder.disk)
+                .all(|disk| disk == DiskId(1))
+        );
+    }
+    assert_eq!(cluster.planner.delay(), Some(Delay::DiskDown(DiskId(1))));
     cluster.set_state(DiskId(1), DiskState::Out);
-    cluster.control();
-    assert_eq!(holders(&cluster), [DiskId(1)].into());
-    assert_eq!(cluster.planner.delay(), Some(Delay::Rebuild));
     cluster.balance("a disk failed during growth");
     cluster.check_at_rest();
+}
+
+#[test]
+fn moves_wait_for_a_rebuild_on_their_disks() {
+    let mut cluster = equal(1, 256, 8);
+    cluster.down.insert(DiskId(1));
+    cluster.set_state(DiskId(1), DiskState::Out);
+    cluster.control();
+    cluster.add_hosts(&[(0, &[4]), (0, &[4])]);
+    cluster.control();
+    assert_eq!(cluster.planner.delay(), Some(Delay::Rebuild));
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! The background tasks of shard 0, each with the requests that control it.
 
 pub(super) mod balancing;
+mod detection;
+mod forecast;
 pub(in crate::serve) mod members;
 pub(in crate::serve) mod placement;
 mod pool_removal;

@@ -1,5 +1,6 @@
 //! Collects the servers' reports on their background work. The leader keeps the latest one of each server in memory.
 
+use super::forecast::Forecast;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
@@ -11,14 +12,15 @@ use quarry_common::net::MetaCall;
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{
-    ClusterActivity, REPORT_EVERY, ServerReport, ServerWorkers, TEXT_LEN_MAX, Traffic,
-    WorkerReport, WorkersOp, WorkersReply, millis,
+    ClusterActivity, REPORT_EVERY, ServerReport, ServerUpdate, ServerWorkers, SharedUsage,
+    TEXT_LEN_MAX, Traffic, UpdateReply, WorkerReport, WorkersOp, WorkersReply, millis,
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state::balance;
 use quarry_metaserver_store::blocking;
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard};
@@ -42,9 +44,56 @@ pub(in crate::serve::cluster) struct Reports {
     directories: BTreeMap<Key, Vec<(String, Encryption)>>,
     /// Computed once per interval, because it visits every disk.
     activity: ClusterActivity,
+    down_digest: u64,
+    /// The number of the update from which each dataserver's report stems.
+    updates: BTreeMap<ServerId, u64>,
+    /// Each dataserver's use of each device and machine.
+    usage: BTreeMap<(u64, ServerId), (Instant, SharedUsage)>,
+    moves: Forecast,
 }
 
 impl Reports {
+    fn set_activity(&mut self, activity: ClusterActivity) {
+        if activity.pace != self.activity.pace {
+            self.moves = Forecast::default();
+        }
+        self.down_digest = BuildHasherDefault::<DefaultHasher>::new().hash_one(&activity.down);
+        self.activity = activity;
+    }
+
+    fn handle_update(
+        &mut self,
+        server: ServerId,
+        mut update: ServerUpdate,
+        now: Instant,
+    ) -> UpdateReply {
+        let mut usage = std::mem::take(&mut update.usage);
+        for total in &mut usage {
+            self.usage.insert((total.key, server), (now, *total));
+            let sharers = (total.key, ServerId(0))..=(total.key, ServerId(u32::MAX));
+            for ((_, other), (_, part)) in self.usage.range(sharers) {
+                if *other != server {
+                    total.include(*part);
+                }
+            }
+        }
+        let knows_down = update.down_digest == Some(self.down_digest);
+        let key = (ServerRole::Dataserver, server);
+        let workers = self.servers.remove(&key).map(|(_, report)| report.workers);
+        let number = self.updates.insert(server, update.number);
+        let report = update.into_report(number.zip(workers));
+        let is_stored = report.is_some();
+        self.servers
+            .extend(report.map(|report| (key, (now, report))));
+        UpdateReply {
+            is_stored,
+            pace: self.activity.pace,
+            down: (!knows_down).then(|| self.activity.down.clone()),
+            down_digest: self.down_digest,
+            usage,
+        }
+    }
+
     fn current_traffic(&self) -> Vec<Traffic> {
         let reports = self.servers.values();
         let current = reports.filter(|(at, _)| at.elapsed() < TRAFFIC_FOR);
@@ -140,10 +189,9 @@ impl ClusterService {
         let down = {
             let mut health = self.health();
             health.compare_speeds(&map);
-            let disks = map.topology.disks.iter();
-            let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
-            down.map(|(id, _)| *id).collect()
+            health.unreadable_disks(&map)
         };
+        let groups_to_move = self.groups_to_move().unwrap_or(0);
         let stored_pace = balance::pace(&*self.kv);
         let mut reports = self.reports();
         let pace = stored_pace.unwrap_or_else(|error| {
@@ -158,7 +206,19 @@ impl ClusterService {
         let busy =
             servers.filter(|(_, (at, report))| report.has_clients && at.elapsed() < BUSY_FOR);
         let busy = busy.map(|((_, id), _)| *id).collect();
-        reports.activity = ClusterActivity { busy, down, pace };
+        reports.set_activity(ClusterActivity { busy, down, pace });
+        reports
+            .updates
+            .retain(|id, _| map.topology.servers.contains_key(id));
+        reports.usage.retain(|_, (at, _)| at.elapsed() < BUSY_FOR);
+        reports.moves.observe(groups_to_move, Instant::now());
+    }
+
+    /// The placement groups that are moving or waiting to move.
+    fn groups_to_move(&self) -> Option<u64> {
+        let mut workers = self.workers.reports().into_iter();
+        let progress = workers.find(|worker| worker.name == "balance")?.progress?;
+        progress.total?.checked_sub(progress.done)
     }
 
     /// The directories that a server has reported.
@@ -179,18 +239,31 @@ impl ClusterService {
         match op {
             WorkersOp::Report(report) => {
                 let key = key_of(&peer.name)?;
-                if report.workers.iter().any(has_long_text) {
-                    let text = format!("a worker's name or error exceeds {TEXT_LEN_MAX} bytes");
-                    return Err(Error::malformed(text));
-                }
+                check_texts(&report)?;
                 let mut reports = self.reports();
                 reports.servers.insert(key, (now, report));
                 Ok(WorkersReply::Noted(reports.activity.clone()))
             }
+            WorkersOp::Update(update) => {
+                let (server, map) = (peer.dataserver()?, self.map());
+                check_texts(&update.report)?;
+                self.health()
+                    .handle_sync_times(&map, server, &update.sync_times);
+                Ok(WorkersReply::Updated(
+                    self.reports().handle_update(server, *update, now),
+                ))
+            }
+            WorkersOp::MovesEnd => {
+                peer.user()?;
+                Ok(WorkersReply::SecondsLeft(
+                    self.reports().moves.seconds_left(now),
+                ))
+            }
             WorkersOp::SyncTimes(times) => {
                 let (server, map) = (peer.dataserver()?, self.map());
                 self.health().handle_sync_times(&map, server, &times);
-                Ok(WorkersReply::Noted(self.reports().activity.clone()))
+                // Dataservers take the activity only from the reply to a report.
+                Ok(WorkersReply::Noted(ClusterActivity::default()))
             }
             WorkersOp::Directories(directories) => {
                 if directories
@@ -201,7 +274,7 @@ impl ClusterService {
                 }
                 let mut reports = self.reports();
                 reports.directories.insert(key_of(&peer.name)?, directories);
-                Ok(WorkersReply::Noted(reports.activity.clone()))
+                Ok(WorkersReply::Noted(ClusterActivity::default()))
             }
             WorkersOp::Encryption => {
                 peer.user()?;
@@ -234,6 +307,14 @@ fn key_of(name: &PeerName) -> Result<Key> {
     }
 }
 
+fn check_texts(report: &ServerReport) -> Result<()> {
+    if report.workers.iter().any(has_long_text) {
+        let text = format!("a worker's name or error exceeds {TEXT_LEN_MAX} bytes");
+        return Err(Error::malformed(text));
+    }
+    Ok(())
+}
+
 fn has_long_text(worker: &WorkerReport) -> bool {
     let error = worker.last_error.as_ref();
     worker.name.len() > TEXT_LEN_MAX || error.is_some_and(|error| error.text.len() > TEXT_LEN_MAX)
@@ -254,7 +335,71 @@ impl ShardService {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::codec::encode;
+    use quarry_common::ids::DiskId;
+    use quarry_common::wire::meta::workers::UpdateEncoder;
     use quarry_common::worker::{Pace, Workers};
+
+    #[test]
+    fn updates_carry_only_changes_and_give_the_whole_report() {
+        let (workers, server) = (Workers::default(), ServerId(1));
+        let register = |n| {
+            workers.register_for_disk("garbage collection", DiskId(n), Pace::Every(REPORT_EVERY))
+        };
+        let registered: Vec<_> = (0..72).map(register).collect();
+        let (mut reports, mut encoder) = (Reports::default(), UpdateEncoder::default());
+        let mut exchange = |reports: &mut Reports| {
+            let report = ServerReport {
+                workers: workers.reports(),
+                ..ServerReport::default()
+            };
+            let update = encoder.encode(report.clone(), Vec::new(), Vec::new());
+            let sent = encode(&update).len();
+            let reply = reports.handle_update(server, update, Instant::now());
+            encoder.acknowledge(&reply);
+            let stored = reports.servers.values().next().map(|(_, stored)| stored);
+            assert_eq!(stored, reply.is_stored.then_some(&report));
+            (sent + encode(&reply).len(), reply)
+        };
+        let with_down = |count| ClusterActivity {
+            down: (0..count).map(DiskId).collect(),
+            ..ClusterActivity::default()
+        };
+        reports.set_activity(with_down(480));
+        assert!(exchange(&mut reports).0 > 3_000);
+        registered.iter().for_each(|worker| worker.record(Ok(())));
+        registered[7].set_pace(Pace::OnDemand);
+        let (len, reply) = exchange(&mut reports);
+        assert!(reply.is_stored && len < 250, "{len}");
+        reports.set_activity(with_down(1));
+        assert_eq!(exchange(&mut reports).1.down, Some(vec![DiskId(0)]));
+        let mut new_leader = Reports::default();
+        assert!(!exchange(&mut new_leader).1.is_stored);
+        assert!(exchange(&mut new_leader).1.is_stored);
+    }
+
+    #[test]
+    fn the_usage_of_a_device_is_summed_over_its_dataservers() {
+        let mut reports = Reports::default();
+        for (server, key, load, expected) in [
+            (1, 7, 100, (100, 1)),
+            (2, 7, 50, (150, 2)),
+            (3, 8, 10, (10, 1)),
+            (1, 7, 0, (50, 2)),
+        ] {
+            let usage = vec![SharedUsage {
+                key,
+                load,
+                disks: 1,
+            }];
+            let update =
+                UpdateEncoder::default().encode(ServerReport::default(), Vec::new(), usage);
+            let total = reports
+                .handle_update(ServerId(server), update, Instant::now())
+                .usage[0];
+            assert_eq!((total.load, total.disks), expected);
+        }
+    }
 
     #[test]
     fn pages_list_every_server_once() {

@@ -1,85 +1,150 @@
-//! Converts chunks: the dataservers write a new chunk with the same bytes, and one command switches over to it.
+//! Runs one job: the dataservers write a new chunk with the same bytes, and one command switches over to it.
 //!
 //! Until that command the source is untouched, so a failure at any step leaves only garbage.
 
-use super::pool_of;
+use super::claims::{Claims, Orders};
+use super::{Chunk, address_of, pool_of};
 use crate::serve::ShardService;
 use crate::serve::workers::merging::replicated_pool;
-use crate::serve::workers::own_session::Ids;
-use crate::shards::link::join_all;
-use quarry_common::ids::{ChunkId, PoolId, SessionId, Version};
-use quarry_common::map::{DiskState, Member, MemberState};
+use quarry_common::ids::{DiskId, PoolId, SessionId, Version};
+use quarry_common::limits::ERASURE_CHUNK_LEN_MIN;
+use quarry_common::map::{ClusterMap, DiskState, Member, MemberState};
 use quarry_common::net::Peer;
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::data::fragment::ConvertChunk;
 use quarry_common::wire::data::{DataReply, DataRequest, MergePart};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::contents::conversion::{Conversion, Location, Target};
-use quarry_metaserver_state::contents::policies::Candidate;
+use quarry_metaserver_state::contents::conversion::{Conversion, Location, Target, locate};
+use quarry_metaserver_state::contents::policies::{Candidate, Pack};
 use quarry_metaserver_state::machine::command::Action;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// The timeout for reading, encoding, storing and verifying one chunk.
 const ENCODE_WITHIN: Duration = Duration::from_secs(120);
 
-/// How many ids are tried to find a healthy placement group.
-const IDS_TRIED_MAX: usize = 256;
+/// The subject of a job.
+pub(super) enum Work {
+    Convert(Candidate),
+    Pack(Pack),
+}
 
-/// A chunk with its pool.
-type Chunk = (PoolId, ChunkId);
+impl Work {
+    /// The pool of the new chunk.
+    pub fn pool(&self, map: &ClusterMap) -> Result<PoolId> {
+        match self {
+            Work::Convert(Candidate {
+                scheme: Some(scheme),
+                ..
+            }) => pool_of(map, *scheme),
+            _ => replicated_pool(map),
+        }
+    }
+
+    /// Whether it encodes a short chunk.
+    pub fn is_short(&self) -> bool {
+        matches!(self, Work::Convert(chunk) if chunk.scheme.is_some() && chunk.location.len < ERASURE_CHUNK_LEN_MIN)
+    }
+
+    /// The chunks that it reads, and how many bytes of each.
+    pub fn reads(&self) -> Vec<(Chunk, u32)> {
+        let read = |part: &MergePart| match *part {
+            MergePart::Chunk {
+                pool, chunk, len, ..
+            } => Some(((pool, chunk), len)),
+            MergePart::Inline(_) => None,
+        };
+        match self {
+            Work::Convert(chunk) => vec![(chunk.location.stored, chunk.location.len)],
+            Work::Pack(pack) => pack.job.parts.iter().filter_map(read).collect(),
+        }
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Work::Convert(candidate) => {
+                let (pool, chunk) = candidate.location.stored;
+                format!("chunk {chunk} of pool {pool}")
+            }
+            Work::Pack(pack) => format!("packing short chunks of inode {}", pack.at.inode),
+        }
+    }
+}
+
+/// How a job has ended.
+pub(super) enum Outcome {
+    Done,
+    /// The run was stopped before the job had written anything.
+    Stopped,
+    /// A member of the new chunk's group cannot take part. Nothing was written.
+    Unavailable(DiskId, Error),
+    /// The new chunk is garbage, unless its command was applied after all.
+    Failed(Error),
+}
+
+/// The context of one job.
+pub(super) struct Job {
+    pub service: Arc<ShardService>,
+    pub session: SessionId,
+    pub new: Chunk,
+    pub orders: watch::Receiver<Orders>,
+    /// All jobs commit at multiples of the interval from this time on, so that Raft batches their commands.
+    pub commits_from: Instant,
+    pub commit_interval: Duration,
+}
+
+impl Job {
+    pub async fn run(self, work: Work) -> Outcome {
+        let name = work.name();
+        let running = Box::pin(self.try_run(work));
+        let outcome = self.service.renewing(self.session, running).await;
+        outcome.unwrap_or_else(|error| Outcome::Failed(error.context(name)))
+    }
+
+    async fn try_run(&self, work: Work) -> Result<Outcome> {
+        let (service, session) = (&self.service, self.session);
+        let claims = Claims::of(&service.map(), &work.reads(), self.new)?;
+        if let Err((disk, error)) = claims.wait(service, &self.orders).await {
+            let error = error.context(format!("{}: disk {disk}", work.name()));
+            return Ok(Outcome::Unavailable(disk, error));
+        }
+        if self.orders.borrow().pace == 0 {
+            return Ok(Outcome::Stopped);
+        }
+        let action = match work {
+            Work::Convert(candidate) => {
+                // It may have been deleted while it waited.
+                let found = locate(&*service.kv.view(), candidate.source)?;
+                if found.is_none_or(|found| found.references == 0) {
+                    return Ok(Outcome::Done);
+                }
+                service
+                    .prepare_conversion(session, &candidate, self.new)
+                    .await?
+            }
+            Work::Pack(pack) => {
+                service
+                    .prepare_merge(session, self.new, pack.at.inode, pack.job)
+                    .await?
+            }
+        };
+        let interval = self.commit_interval.as_micros();
+        let delay = interval - self.commits_from.elapsed().as_micros() % interval;
+        tokio::time::sleep(Duration::from_micros(delay as u64)).await;
+        if !service.is_first() {
+            // The members may have signed with keys that this shard has not copied yet.
+            service.catch_up().await?;
+        }
+        service.propose(Version::default(), action).await?;
+        Ok(Outcome::Done)
+    }
+}
 
 impl ShardService {
-    /// Converts chunks concurrently, and returns an error for each that failed.
-    pub(super) async fn convert_batch(self: &Arc<Self>, candidates: &[Candidate]) -> Vec<Error> {
-        let (mut ids, mut failures) = (Ids::default(), Vec::new());
-        let (mut new_chunks, mut running) = (Vec::new(), Vec::new());
-        for candidate in candidates {
-            match Box::pin(self.new_chunk(&mut ids, candidate)).await {
-                Ok((session, new)) => {
-                    new_chunks.push(new);
-                    let converting = Box::pin(self.convert_chunk(session, candidate, new));
-                    running.push(self.renewing(session, converting));
-                }
-                Err(error) => failures.push(error),
-            }
-        }
-        let outcomes = join_all(running).await;
-        let left_garbage = outcomes.iter().any(Result::is_err);
-        let errors = outcomes.into_iter().filter_map(Result::err);
-        // A chunk that was deleted or rewritten meanwhile needs no conversion.
-        failures.extend(errors.filter(|error| error.code != Code::Changed));
-
-        let mut tidied = ids.give_back(self).await;
-        if left_garbage && tidied.is_ok() {
-            tidied = self.doom_unreferenced(new_chunks).await.map(drop);
-        }
-        if let Err(error) = tidied {
-            tracing::debug!(%error, "leaving unused chunks to the disks' next garbage scan");
-        }
-        failures
-    }
-
-    /// Takes an id for the converted chunk, in a placement group that is at full redundancy.
-    async fn new_chunk(&self, ids: &mut Ids, candidate: &Candidate) -> Result<(SessionId, Chunk)> {
-        let pool = match candidate.scheme {
-            Some(scheme) => pool_of(&self.map(), scheme)?,
-            None => replicated_pool(&self.map())?,
-        };
-        for _ in 0..IDS_TRIED_MAX {
-            let (session, chunk) = ids.take(self, pool).await?;
-            if self.is_healthy((pool, chunk))? {
-                return Ok((session, (pool, chunk)));
-            }
-        }
-        let text = format!(
-            "pool {pool} has no placement group whose disks are all up and complete: see 'quarry status'"
-        );
-        Err(Error::new(Code::TooFewDisks, text))
-    }
-
-    /// Only shard 0 knows which disks are down. The other shards find out when the conversion fails.
-    fn is_healthy(&self, (pool, chunk): Chunk) -> Result<bool> {
+    /// The members of a chunk's group, if all are up and complete. Only shard 0 knows which disks are down. The other
+    /// shards find out when a claim fails.
+    pub(super) fn healthy_members(&self, (pool, chunk): Chunk) -> Result<Option<Vec<DiskId>>> {
         let (map, health) = (self.map(), self.health());
         let is_ready = |member: Member| {
             let disk = map.topology.disks.get(&member.disk);
@@ -89,21 +154,21 @@ impl ShardService {
                 })
         };
         let (_, row) = map.locate(pool, chunk)?;
-        Ok(row
+        let is_healthy = row
             .members
             .iter()
-            .all(|member| member.is_some_and(is_ready)))
+            .all(|member| member.is_some_and(is_ready));
+        Ok(is_healthy.then(|| row.chain().collect()))
     }
 
-    async fn convert_chunk(
+    /// Has the new chunk written, and returns the command that switches to it.
+    async fn prepare_conversion(
         self: &Arc<Self>,
         session: SessionId,
         candidate: &Candidate,
         new: Chunk,
-    ) -> Result<()> {
+    ) -> Result<Action> {
         let location = &candidate.location;
-        let (pool, chunk) = location.stored;
-        let named = |error: Error| error.context(format!("chunk {chunk} of pool {pool}"));
         let written = match candidate.scheme {
             Some(_) => self.write_fragments(location, new).await,
             None => self.write_replicas(location, new).await,
@@ -113,18 +178,12 @@ impl ShardService {
             from: location.stored,
             len: location.len,
             crc: location.crc,
-            to: written.map_err(named)?,
+            to: written?,
         };
-        if !self.is_first() {
-            // The members may have signed with keys that this shard has not copied yet.
-            self.catch_up().await?;
-        }
-        let action = Action::Convert {
+        Ok(Action::Convert {
             session,
             conversion,
-        };
-        let committed = self.propose(Version::default(), action).await;
-        committed.map(drop).map_err(named)
+        })
     }
 
     /// Has the first member of the new chunk's group encode, distribute and verify it.
@@ -133,6 +192,8 @@ impl ShardService {
         let (_, row) = map.locate(pool, chunk)?;
         let no_disks = || Error::new(Code::TooFewDisks, format!("pool {pool} has no disks yet"));
         let worker = row.chain().next().ok_or_else(no_disks)?;
+        let (worker, epoch) = (address_of(&map, worker)?, row.epoch);
+        drop(map);
         let request = |peer: &Peer| {
             let (key, reader) = (self.capability_key()?, peer.connection.peer_hash());
             let expires_at = self.capability_expiry();
@@ -146,11 +207,11 @@ impl ShardService {
                 crc: from.crc,
                 pool,
                 chunk,
-                epoch: row.epoch,
+                epoch,
                 capabilities: vec![to_read(from.stored), to_read((pool, chunk))],
             }))
         };
-        match self.ask_disk(&map, worker, request, ENCODE_WITHIN).await? {
+        match self.ask_dataserver(worker, request, ENCODE_WITHIN).await? {
             DataReply::Converted(receipt) if (receipt.pool, receipt.chunk) == (pool, chunk) => {
                 Ok(Target::Fragments(receipt))
             }

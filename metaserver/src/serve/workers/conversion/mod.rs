@@ -1,11 +1,16 @@
 //! Conversion between replicas and erasure coding, on the leader of each shard.
 //!
 //! This file answers the leaders' queries about policies. `pass` is the background task that works through the due
-//! chunks, `chunk` has the dataservers convert them, and `report` has the figures.
+//! chunks, and `run` keeps its jobs going in the order that `queue` decides. A job waits for its disks in `claims`, and
+//! then has the dataservers do the work in `chunk`. `report` has the figures.
 
 mod chunk;
+mod claims;
 mod pass;
+#[doc(hidden)]
+pub mod queue;
 mod report;
+mod run;
 
 pub(in crate::serve) use pass::convert;
 
@@ -14,12 +19,26 @@ use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::{self, Request, reply};
 use bytes::Bytes;
 use quarry_common::erasure::Scheme;
-use quarry_common::ids::{PoolId, ShardId};
+use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerAddress, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::contents::policies::{self, Query};
+use quarry_metaserver_state::contents::policies::{
+    self, Position, Query, ScanOptions, Selector, Survey,
+};
 use quarry_metaserver_store::blocking;
 use serde::de::DeserializeOwned;
+
+/// The pause after a page of the scan, as a multiple of the time that it took.
+const SCAN_PAUSE: u32 = 9;
+
+/// A chunk with its pool.
+type Chunk = (PoolId, ChunkId);
+
+/// The dataserver of a disk.
+fn address_of(map: &ClusterMap, disk: DiskId) -> Result<ServerAddress> {
+    let (disk, server) = map.disk(disk)?;
+    Ok((disk.server, &server.address).into())
+}
 
 fn erasure_pools(map: &ClusterMap) -> impl Iterator<Item = (PoolId, Scheme)> {
     let pools = map.topology.pools.iter();
@@ -42,6 +61,24 @@ pub(in crate::serve) fn pool_of(map: &ClusterMap, scheme: Scheme) -> Result<Pool
 }
 
 impl ShardService {
+    /// Scans one page for due chunks.
+    fn scan_due(
+        &self,
+        selector: &Selector<'_>,
+        from: Position,
+        packed_until: Option<Position>,
+        is_full: &dyn Fn(&Survey) -> bool,
+    ) -> Result<Survey> {
+        let map = self.map();
+        let options = ScanOptions {
+            topology: &map.topology,
+            version_before: &|age| self.clock.version_before(age),
+            is_full,
+            packed_until,
+        };
+        blocking(|| selector.survey(&*self.kv.view(), from, &options))
+    }
+
     /// Answers the leader of a shard, which may be this one.
     pub(in crate::serve) async fn answer_policy_query(&self, query: Query) -> Result<Bytes> {
         // Every shard polls the policies, and an outdated answer only delays a change.

@@ -24,47 +24,53 @@ const MAKE_WITHIN: Duration = Duration::from_secs(120);
 /// The interval between requests to a member that is still copying.
 const CONFIRM_EVERY: Duration = Duration::from_secs(1);
 
+/// The data that a merge replaces in a file that has `live` bytes.
+pub(in crate::serve::workers) fn replaced_by(inode: InodeId, live: u64, job: &Job) -> Overwritten {
+    let mut old = Overwritten {
+        inode,
+        live,
+        len: 0,
+        chunks: Vec::new(),
+    };
+    for part in &job.parts {
+        if let MergePart::Chunk {
+            pool, chunk, len, ..
+        } = *part
+        {
+            old.len += u64::from(len);
+            old.chunks.push((pool, chunk));
+        }
+    }
+    old
+}
+
 impl ShardService {
     /// Merges a range of a file that has `live` bytes, and records the garbage that this leaves.
-    pub(in crate::serve::workers) async fn merge_job(
+    pub(super) async fn merge_job(
         self: &Arc<Self>,
         inode: InodeId,
         live: u64,
         job: Job,
     ) -> Result<()> {
         let pool = replicated_pool(&self.map())?;
-        let mut old = Overwritten {
-            inode,
-            live,
-            len: 0,
-            chunks: Vec::new(),
-        };
-        for part in &job.parts {
-            if let MergePart::Chunk {
-                pool, chunk, len, ..
-            } = *part
-            {
-                old.len += u64::from(len);
-                old.chunks.push((pool, chunk));
-            }
-        }
+        let mut old = replaced_by(inode, live, &job);
         // A session per merge, because its chunks cannot be collected before it ends.
         let mut ids = Ids::default();
         let (session, chunk) = match ids.take(self, pool).await {
             Ok(taken) => taken,
             Err(error) => return ids.give_back(self).await.and(Err(error)),
         };
-        let merged = self.merge_into(session, (pool, chunk), inode, job).await;
+        let merged = match self.prepare_merge(session, (pool, chunk), inode, job).await {
+            Ok(action) => self.propose(Version::default(), action).await.map(drop),
+            Err(error) => Err(error),
+        };
         ids.give_back(self).await?;
         if merged.is_err() {
             // The state machine ignores this if the merge was applied after all.
             self.doom(vec![(pool, chunk)]).await?;
         }
         old.chunks.push((pool, chunk));
-        let step = self.reclaim_step(live);
-        self.reclaim_state()
-            .ledger
-            .handle_merged(old, step, Instant::now());
+        self.note_merged(old);
         match merged {
             // The range was overwritten or the file was deleted meanwhile.
             Err(error) if matches!(error.code, Code::Changed | Code::Stale) => Ok(()),
@@ -72,13 +78,22 @@ impl ShardService {
         }
     }
 
-    async fn merge_into(
+    /// Records the garbage of a merge whose session has ended.
+    pub(in crate::serve::workers) fn note_merged(&self, old: Overwritten) {
+        let step = self.reclaim_step(old.live);
+        self.reclaim_state()
+            .ledger
+            .handle_merged(old, step, Instant::now());
+    }
+
+    /// Builds the merged chunk, and returns the command that commits it.
+    pub(in crate::serve::workers) async fn prepare_merge(
         self: &Arc<Self>,
         session: SessionId,
         (pool, chunk): (PoolId, ChunkId),
         inode: InodeId,
         job: Job,
-    ) -> Result<()> {
+    ) -> Result<Action> {
         let map = self.map();
         let runs = job.runs.iter();
         // No run is longer than a window.
@@ -92,8 +107,7 @@ impl ShardService {
             runs,
             receipt,
         };
-        let action = Action::Merge { session, merged };
-        self.propose(Version::default(), action).await.map(drop)
+        Ok(Action::Merge { session, merged })
     }
 
     /// Builds a chunk from these parts on all members of its group.

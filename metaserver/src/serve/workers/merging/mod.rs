@@ -7,6 +7,8 @@ mod chunk;
 mod file;
 mod staged;
 
+pub(super) use chunk::replaced_by;
+
 use self::file::FileMerge;
 use crate::serve::{ShardService, lookup};
 use quarry_common::ids::{InodeId, PoolId, Version};
