@@ -85,7 +85,7 @@ impl Connection {
         let client = run(py, async move {
             let cluster = cluster.map(local_path);
             let (_, file) = ClientFile::find(cluster.as_deref())?;
-            Box::pin(Client::connect_with(file, options)).await
+            Box::pin(Client::connect_on_demand(file, options)).await
         })?;
         let client = ProcessLocal::new(py, client)?;
         Ok(Connection { client })

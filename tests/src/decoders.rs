@@ -41,6 +41,7 @@ use quarry_metaserver::state::undelete::RemovedRecord;
 use quarry_metaserver::state::{accounts, certificates, data_records, gateway, join, rotation};
 use quarry_metaserver::state::{commit, copies, prepared};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig, gather, intershard, transaction};
+use quarry_metaserver_state::cluster::map_state::journal::JournalRecord;
 use quarry_metaserver_state::cluster::map_state::pool_changes::PoolsRecord;
 use quarry_metaserver_state::cluster::protection::ProtectionRecord;
 use quarry_metaserver_state::cluster::recovery::MountsRecord;
@@ -174,6 +175,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<quarry_metaserver::state::policies::PoliciesRecord>("PoliciesRecord"),
         record::<quarry_metaserver::state::policies::PassRecord>("PassRecord"),
         record::<ShardTable>("ShardTable"),
+        record::<JournalRecord>("JournalRecord"),
         record::<copies::Stamp>("Stamp"),
         record::<copies::Page>("copies::Page"),
         record::<commit::TxnRecord>("TxnRecord"),

@@ -18,9 +18,10 @@ use crate::data::budget::MemoryPermit;
 use crate::file::{Prefetcher, SharedFiles};
 use crate::meta::cache::{InvalidationHandler, MetadataCache};
 use crate::meta::expect_reply;
+use crate::meta::map_cache::Coverage;
 use crate::meta::shards::valid;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::ids::{Epoch, InodeId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{
@@ -126,7 +127,7 @@ impl Client {
 
     /// Returns the cached cluster map.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.context.shared.data.map.get()
+        self.context.shared.data.map.get().into_map()
     }
 
     /// Updates the cached cluster map from the leader and returns it.
@@ -134,11 +135,37 @@ impl Client {
     /// # Errors
     /// Same as [`Client::read`].
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
-        let deadline = self.context.meta_deadline();
-        let map = &self.context.shared.data.map;
-        let map = map.fetch(&self.context.shared.meta, None, deadline).await?;
-        self.context.shared.shards.learn(&map);
-        Ok(map)
+        self.fetch_map(Coverage::Whole, None).await
+    }
+
+    /// Like [`Client::refresh_map`], for only the part that is cached: see [`Client::connect_on_demand`].
+    ///
+    /// # Errors
+    /// Same as [`Client::read`].
+    #[doc(hidden)]
+    pub async fn update_map(&self) -> Result<Arc<ClusterMap>> {
+        self.fetch_map(Coverage::Chunks, None).await
+    }
+
+    /// Returns a map with all rows and disks. It asks the leader unless the cache has them as of `epoch`.
+    pub(crate) async fn map_with_rows(&self, epoch: Epoch) -> Result<Arc<ClusterMap>> {
+        let map = self.context.shared.data.map.get();
+        if map.coverage >= Coverage::Rows && map.epoch >= epoch {
+            return Ok(map.into_map());
+        }
+        drop(map);
+        self.fetch_map(Coverage::Rows, Some(epoch)).await
+    }
+
+    async fn fetch_map(&self, coverage: Coverage, epoch: Option<Epoch>) -> Result<Arc<ClusterMap>> {
+        let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
+        let fetched = shared
+            .data
+            .map
+            .fetch(&shared.meta, coverage, epoch, deadline);
+        let map = fetched.await?;
+        shared.shards.learn(&map);
+        Ok(map.into_map())
     }
 
     /// Returns the number of bytes that this client and its clones have read directly from the chunk files of

@@ -7,6 +7,7 @@ use super::same_host::ChunkFile;
 use crate::data::chunk_range::ChunkRange;
 use crate::data::health::IoKind;
 use crate::data::{DataLink, peer_of};
+use crate::meta::map_cache::CachedMap;
 use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, ReadStream};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::DiskId;
 use quarry_common::limits::BLOCK_LEN;
-use quarry_common::map::{ClusterMap, MemberState};
+use quarry_common::map::MemberState;
 use quarry_common::retry::Backoff;
 use quarry_common::task;
 use quarry_common::wire::data::frame::check_crcs;
@@ -99,7 +100,8 @@ impl DataLink {
         // Keep the data that a replica delivered before it failed.
         let mut have: Vec<Bytes> = Vec::new();
         for round in 0.. {
-            let map = self.map.get();
+            let map = self.map_with(range.pool, range.chunk, deadline).await;
+            let map = map.map_err(|error| error.context(file))?;
             // The map of the first round may not have the pool yet.
             if let Some(scheme) = scheme_of(&map, range.pool) {
                 match Box::pin(self.fetch_from_fragments(file, range, scheme, missing)).await {
@@ -118,6 +120,8 @@ impl DataLink {
                     Vec::new()
                 }
             };
+            // An update has to copy a map that is in use.
+            drop(map);
             sources.retain(|source| {
                 let known = faults.get(&source.disk);
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
@@ -415,7 +419,7 @@ impl DataLink {
     }
 
     /// Returns the disks to read from, best first.
-    fn sources(&self, map: &ClusterMap, range: &ChunkRange) -> Result<Vec<Source>> {
+    fn sources(&self, map: &CachedMap, range: &ChunkRange) -> Result<Vec<Source>> {
         let (_, row) = map.locate(range.pool, range.chunk)?;
         let now = Instant::now();
         let rack = map
@@ -469,7 +473,7 @@ pub(super) fn stall_timeout_in(round: u32) -> Duration {
 }
 
 /// Returns whether a disk should have every chunk of the range's placement group.
-fn is_complete(map: &ClusterMap, range: &ChunkRange, disk: DiskId) -> bool {
+fn is_complete(map: &CachedMap, range: &ChunkRange, disk: DiskId) -> bool {
     let Ok((_, row)) = map.locate(range.pool, range.chunk) else {
         return false;
     };

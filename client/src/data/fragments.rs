@@ -88,7 +88,8 @@ impl DataLink {
         round: u32,
         missing: &Notify,
     ) -> Result<Vec<Bytes>> {
-        let map = self.map.get();
+        let deadline = Instant::now() + self.deadline;
+        let map = self.map_with(range.pool, range.chunk, deadline).await?;
         let source = GroupSource {
             link: self,
             map: &map,

@@ -10,7 +10,7 @@ use crate::data::space_wait::SpaceWait;
 use crate::data::staging::StagingPause;
 use crate::data::trailer_cache::TrailerCache;
 use crate::meta::MetaLink;
-use crate::meta::map_cache::MapCache;
+use crate::meta::map_cache::{CachedMap, Coverage, MapCache};
 use crate::meta::session::ranges::OpenChunk;
 use crate::meta::shards::Shards;
 use crate::meta::stall_warning::StallWarning;
@@ -43,7 +43,7 @@ pub struct DataOptions {
     /// The pool for new chunks. Defaults to the first pool in the map.
     pub pool: Option<PoolId>,
     /// The failure domain of this machine.
-    pub host: Option<String>,
+    pub host: String,
     /// Whether to read chunks on this host directly from their files.
     pub same_host_reads: bool,
     /// The local disk cache, if any.
@@ -112,10 +112,6 @@ impl DataLink {
         shards: Arc<Shards>,
         options: DataOptions,
     ) -> DataLink {
-        let nodename = || {
-            let name = rustix::system::uname();
-            name.nodename().to_string_lossy().into_owned()
-        };
         DataLink {
             batches: Batches::new(Arc::clone(&transport)),
             transport,
@@ -134,7 +130,7 @@ impl DataLink {
             deadline: options.deadline,
             pool: options.pool,
             prefers_own_host: AtomicBool::new(false),
-            host: options.host.unwrap_or_else(nodename),
+            host: options.host,
         }
     }
 
@@ -175,14 +171,33 @@ impl DataLink {
     /// `WrongRole` from a pipeline is not enough for that, because it may concern a dataserver.
     pub async fn refresh(&self) -> Option<Error> {
         let deadline = Instant::now() + Duration::from_secs(5);
-        let error = self.map.fetch(&self.meta, None, deadline).await.err()?;
+        let fetched = self.map.fetch(&self.meta, Coverage::Chunks, None, deadline);
+        let error = fetched.await.err()?;
         tracing::debug!(%error, "cannot fetch the cluster map");
         (error.code == Code::WrongRole).then_some(error)
     }
 
+    /// Returns a map that covers a chunk. A missing row comes from the chunk's shard, which serves without shard 0.
+    ///
+    /// # Errors
+    /// Same as any metadata request.
+    pub(crate) async fn map_with(
+        &self,
+        pool: PoolId,
+        chunk: ChunkId,
+        deadline: Instant,
+    ) -> Result<CachedMap> {
+        let map = self.map.get();
+        if map.covers(pool, chunk) {
+            return Ok(map);
+        }
+        let meta = &self.shards.get(chunk.shard()).meta;
+        self.map.fetch_row(meta, (pool, chunk), deadline).await
+    }
+
     /// Returns the placement penalty of a chunk ID; 0 is best. Full members weigh more than failing ones, because a
     /// write to a full disk cannot succeed.
-    fn score(&self, map: &ClusterMap, pool: PoolId, chunk: ChunkId, small: bool) -> u32 {
+    fn score(&self, map: &CachedMap, pool: PoolId, chunk: ChunkId, small: bool) -> u32 {
         let now = Instant::now();
         let Ok((_, row)) = map.locate(pool, chunk) else {
             return 0;
@@ -232,14 +247,29 @@ impl DataLink {
     /// # Errors
     /// `TooFewDisks` if the groups of all candidate IDs have too few members.
     pub async fn target(&self, shard: ShardId, small: bool, deadline: Instant) -> Result<Target> {
-        let map = self.map.get();
+        let mut map = self.map.get();
         let pool = self.written_pool(&map).ok_or_else(|| {
             let text = "the cluster has no pool yet: start its dataservers";
             Error::new(Code::TooFewDisks, text)
         })?;
-        let score = |chunk| self.score(&map, pool, chunk, small);
-        let sessions = &self.shards.get(shard).sessions;
-        let chunk = sessions.take_chunk(pool, score, deadline).await?;
+        let shard = self.shards.get(shard);
+        let chunk = loop {
+            let score = |chunk| self.score(&map, pool, chunk, small);
+            let chunk = shard.sessions.take_chunk(pool, score, deadline).await?;
+            if map.coverage > Coverage::Chunks {
+                break chunk;
+            }
+            map = self.map_with(pool, chunk.chunk, deadline).await?;
+            // The id was taken without its row. A better choice needs all rows, which is too much to save a handshake.
+            if self.score(&map, pool, chunk.chunk, small) <= u32::from(small) {
+                break chunk;
+            }
+            let any_epoch = Some(Epoch::ZERO);
+            let all = self
+                .map
+                .fetch(&shard.meta, Coverage::Rows, any_epoch, deadline);
+            map = all.await?;
+        };
         let (pg, row) = map.locate(pool, chunk.chunk)?;
         let min_members = map.pool(pool)?.redundancy.min_members();
         if row.present() < min_members {

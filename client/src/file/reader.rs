@@ -16,6 +16,7 @@ use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::{self, BoxFuture};
+use quarry_common::wire::meta::ExtentSource;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -260,9 +261,24 @@ impl Reader {
         Err(Error::new(Code::Stale, text))
     }
 
+    /// If the row of `range` has to be fetched, asks for those of its whole window, whose reads then need no leader.
+    fn want_rows(&self, offset: u64, range: &ChunkRange) {
+        let map = &self.context.shared.data.map;
+        if !map.get().covers(range.pool, range.chunk)
+            && let Some(window) = self.cache().find(offset)
+        {
+            let extents = window.extents().iter();
+            map.want(extents.filter_map(|extent| match extent.source {
+                ExtentSource::Chunk { pool, chunk, .. } => Some((pool, chunk)),
+                ExtentSource::Inline(_) => None,
+            }));
+        }
+    }
+
     /// Fetches the chunk range at `offset` of the file. Fails with `Io` if the chunk is replaced while the read waits:
     /// it may then remain only on a dataserver that is down.
     async fn fetch(&self, offset: u64, range: &ChunkRange) -> Result<Vec<Bytes>> {
+        self.want_rows(offset, range);
         let missing = Notify::new();
         let replaced = async {
             loop {

@@ -62,6 +62,8 @@ pub struct MetaLink {
     newest_epoch: watch::Sender<Epoch>,
     /// Held by the one request that probes for a new leader on behalf of all.
     probing: tokio::sync::Mutex<()>,
+    /// Held by the one request that fetches the cluster map from this shard. Waiters reuse its result.
+    pub(super) fetching_map: tokio::sync::Mutex<()>,
     window: Arc<Semaphore>,
     /// The last server that replied as the leader, and when.
     served: std::sync::Mutex<Option<(ServerId, Instant)>>,
@@ -98,6 +100,7 @@ impl MetaLink {
             seen: AtomicU64::new(0),
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             probing: tokio::sync::Mutex::default(),
+            fetching_map: tokio::sync::Mutex::default(),
             window: Arc::new(Semaphore::new(WINDOW)),
             served: std::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
@@ -149,14 +152,14 @@ impl MetaLink {
     /// Waits up to a minute for a metaserver to reply as the leader.
     pub(crate) async fn find_leader(&self) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(60);
-        self.call(None, self.leader_check(), deadline)
+        self.call(None, Self::leader_check(), deadline)
             .await
             .map(drop)
     }
 
     /// A request that only the leader serves, and whose reply is small.
-    fn leader_check(&self) -> MetaBody {
-        let since = *self.newest_epoch.borrow();
+    fn leader_check() -> MetaBody {
+        let since = Epoch(u64::MAX);
         MetaBody::Map { since, from: None }
     }
 
@@ -476,7 +479,7 @@ impl MetaLink {
                 _ = due.tick() => {
                     for other in self.servers() {
                         if other.server != peer.server && pending.insert(other.server) {
-                            let (transport, body) = (Arc::clone(&self.transport), self.leader_check());
+                            let (transport, body) = (Arc::clone(&self.transport), Self::leader_check());
                             probes.spawn(ask_for_leader(transport, self.shard, other, body));
                         }
                     }

@@ -94,7 +94,7 @@ impl Ends {
                 "the source and the target are in the same cluster: give the other cluster's client file with --from",
             );
         }
-        let incarnation = source.refresh_map().await?.epoch.incarnation();
+        let incarnation = source.update_map().await?.epoch.incarnation();
         let found = End::find(source, &settings.source, false).await;
         let mut source = found.map_err(|error| error.context("the source"))?;
         for other in &source.targets {
@@ -160,7 +160,7 @@ impl Ends {
 
     /// Fails if the source was restored since it was found.
     pub async fn check_incarnation(&self) -> Result<()> {
-        match self.source.client.refresh_map().await?.epoch.incarnation() == self.incarnation {
+        match self.source.client.update_map().await?.epoch.incarnation() == self.incarnation {
             true => Ok(()),
             false => refuse(format!(
                 "the source was restored during the round: {RESYNC}"

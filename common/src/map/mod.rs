@@ -1,9 +1,11 @@
 //! The cluster map: the disks, and which of them hold each placement group.
 //!
-//! The map is small and versioned by [`Epoch`]. The metaservers replicate it through Raft, and dataservers
+//! The map is versioned by [`Epoch`]. The metaservers replicate it through Raft, and dataservers
 //! and clients cache it.
 
 pub mod backfill;
+#[doc(hidden)]
+pub mod diff;
 pub mod fixed_log;
 pub mod placement;
 pub mod row;
@@ -45,7 +47,7 @@ pub struct ClusterMap {
     pub rows: BTreeMap<PoolId, Vec<Row>>,
 }
 
-/// What changed in the map after some epoch; pages follow each other by `next`.
+/// One page of the changes to the map after some epoch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MapUpdate {
     /// The epoch of the map that this was cut from.
@@ -68,41 +70,52 @@ const ENTRIES_PER_PAGE: usize = 8 * ROWS_PER_PAGE;
 pub const TOPOLOGY_LEN_MAX: usize = 2 << 20;
 
 impl ClusterMap {
-    /// What someone who has the map of epoch `since` lacks, from row `from` on.
+    /// A page of the changes after epoch `since`, from row `from` on.
     pub fn update_since(&self, since: Epoch, from: Option<(PoolId, PgId)>) -> MapUpdate {
-        let start = from.unwrap_or_default();
-        let mut rows = Vec::new();
-        let (mut entries, mut next) = (0, None);
-        'pools: for (pool, table) in self.rows.range(start.0..) {
-            let first = if *pool == start.0 {
-                start.1.0 as usize
-            } else {
-                0
-            };
-            for (at, row) in table.iter().enumerate().skip(first) {
-                if row.changed_at <= since {
-                    continue;
-                }
-                let place = (*pool, PgId(at as u32));
-                if rows.len() == ROWS_PER_PAGE || entries >= ENTRIES_PER_PAGE {
-                    next = Some(place);
-                    break 'pools;
-                }
-                let ranges = row.holders.iter().map(|holder| holder.covers.len());
-                entries += row.members.len() + ranges.sum::<usize>();
-                rows.push((place.0, place.1, row.clone()));
-            }
+        MapUpdate {
+            topology: (self.topology.changed_at > since).then(|| self.topology.clone()),
+            ..self.page(self.rows_since(since, from))
         }
-        let topology = (self.topology.changed_at > since).then(|| self.topology.clone());
+    }
+
+    /// Scans for the rows that have changed after `since`, from row `from` on.
+    fn rows_since(
+        &self,
+        since: Epoch,
+        from: Option<(PoolId, PgId)>,
+    ) -> impl Iterator<Item = (PoolId, PgId, &Row)> {
+        let (first_pool, first_pg) = from.unwrap_or_default();
+        self.rows
+            .range(first_pool..)
+            .flat_map(move |(pool, table)| {
+                let first = if *pool == first_pool { first_pg.0 } else { 0 };
+                let rows = table.iter().enumerate().skip(first as usize);
+                rows.filter(move |(_, row)| row.changed_at > since)
+                    .map(move |(at, row)| (*pool, PgId(at as u32), row))
+            })
+    }
+
+    /// A page with as many of the `changed` rows as fit, and no topology.
+    fn page<'a>(&self, changed: impl IntoIterator<Item = (PoolId, PgId, &'a Row)>) -> MapUpdate {
+        let (mut rows, mut entries, mut next) = (Vec::new(), 0, None);
+        for (pool, pg, row) in changed {
+            if rows.len() == ROWS_PER_PAGE || entries >= ENTRIES_PER_PAGE {
+                next = Some((pool, pg));
+                break;
+            }
+            let ranges = row.holders.iter().map(|holder| holder.covers.len());
+            entries += row.members.len() + ranges.sum::<usize>();
+            rows.push((pool, pg, row.clone()));
+        }
         MapUpdate {
             epoch: self.epoch,
-            topology,
+            topology: None,
             rows,
             next,
         }
     }
 
-    /// Takes over an update. The epoch moves only with the last page.
+    /// Applies an update. The epoch moves only with the last page.
     ///
     /// # Errors
     /// `Malformed` for a row of a pool or a group that the topology does not have.

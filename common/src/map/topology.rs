@@ -1,4 +1,4 @@
-//! Servers, disks and pools: the part of the cluster map that is always sent in full.
+//! Servers, disks and pools: the cluster map without its rows.
 
 use crate::erasure::Scheme;
 use crate::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId, ServerId};

@@ -105,13 +105,20 @@ impl Membership {
     /// The new map is installed before the lease is renewed, under the map's lock. With a renewed lease and the old
     /// map, the dataserver would acknowledge writes of a stale epoch.
     pub fn take_over(&self, map: Option<ClusterMap>, keys: Keys, sent_at: Duration) {
+        self.install(map.map(Arc::new), keys, sent_at);
+    }
+
+    /// Like [`Membership::take_over`], for a shared map.
+    pub(crate) fn install(&self, map: Option<Arc<ClusterMap>>, keys: Keys, sent_at: Duration) {
         *lock(&self.keys) = Arc::new(keys);
-        self.map.send_modify(|ours| {
-            if let Some(map) = map {
-                *ours = Arc::new(map);
-            }
+        self.map.send_if_modified(|ours| {
             let mut lease = lock(&self.lease);
+            let has_changed = map.is_some() || lease.check(boot_time()).is_err();
+            if let Some(map) = map {
+                *ours = map;
+            }
             lease.renew(sent_at);
+            has_changed
         });
     }
 
@@ -206,7 +213,7 @@ impl Membership {
         ))
     }
 
-    /// Subscribes to the cluster map. Every successful heartbeat signals a change.
+    /// Subscribes to the cluster map. The renewal of an expired lease also signals a change.
     pub fn changes(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.map.subscribe()
     }
@@ -252,6 +259,18 @@ mod tests {
             "a reply to an older heartbeat does not shorten the lease"
         );
         assert_eq!(lease.check(second(14)).unwrap_err().code, Code::NoLease);
+    }
+
+    #[test]
+    fn subscribers_wake_only_for_a_new_map_or_a_regained_lease() {
+        let membership = Membership::new(Keys::default());
+        let mut changes = membership.changes();
+        let sent_at = boot_time() + Duration::from_secs(3_600);
+        let newer = Some(ClusterMap::default());
+        for (map, wakes) in [(None, true), (None, false), (newer, true)] {
+            membership.take_over(map, Keys::default(), sent_at);
+            assert_eq!(changes.borrow_and_update().has_changed(), wakes);
+        }
     }
 
     #[test]

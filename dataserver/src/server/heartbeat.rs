@@ -8,8 +8,10 @@ use crate::node::disks::{DiskProbe, probe_disk};
 use crate::node::membership::boot_time;
 use quarry_common::ids::{Epoch, OpenNumber, ServerId};
 use quarry_common::limits::HEARTBEAT_EVERY;
-use quarry_common::map::{ClusterMap, MapUpdate};
+use quarry_common::map::ClusterMap;
+use quarry_common::map::diff::{MapDiff, MapQuery, Scope};
 use quarry_common::task;
+use quarry_common::wire::meta::admin::Keys;
 use quarry_common::wire::meta::{Heartbeat, HeartbeatReply, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -24,6 +26,9 @@ const ASKED_FOR_EVERY: Duration = Duration::from_millis(50);
 
 /// The timeout before trying another metaserver. Several attempts fit within the lease.
 const ANSWER_WAIT: Duration = Duration::from_millis(1_500);
+
+/// The timeout for a further page of the map. It is longer, because a failure discards the earlier pages.
+const PAGE_WAIT: Duration = Duration::from_secs(4);
 
 /// How long a heartbeat waits for disk probes before it reuses a disk's last report, so that a hung
 /// disk cannot silence the others.
@@ -203,66 +208,61 @@ async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers
     // The lease starts before the heartbeat is sent. The leader's timeout for this dataserver starts on receipt, so
     // never earlier than the lease.
     let sent_at = boot_time();
-    let body = MetaBody::Heartbeat(Heartbeat {
+    let heartbeat = Heartbeat {
         epoch: ours.epoch,
         disks: reports,
-    });
-    let reply = metaservers.call(body, ANSWER_WAIT).await?;
-    let MetaReply::Heartbeat(HeartbeatReply { map, keys }) = reply else {
-        return Err(Error::malformed("unexpected reply type"));
     };
-    let map = follow(&ours, map, metaservers).await?;
-    let is_newer = map.is_some();
-    node.membership.take_over(map, keys, sent_at);
-    if is_newer {
-        metaservers.learn(&node.membership.map().topology.metaservers);
+    let mut pages = Vec::new();
+    let (_, keys) = exchange(metaservers, heartbeat, |page| pages.push(page)).await?;
+    let mut newer = None;
+    if !pages.is_empty() {
+        let map = newer.insert(ClusterMap::clone(&ours));
+        map.apply_pages(pages)?;
+        metaservers.learn(&map.topology.metaservers);
     }
+    node.membership.take_over(newer, keys, sent_at);
     Ok(())
 }
 
-/// The map after an update and the pages that follow it; `None` if nothing has changed.
+/// Sends a heartbeat, and passes on the pages of the changes to the map, if it has any. Returns its epoch and the keys.
 ///
 /// # Errors
-/// `Malformed` for an update that is inconsistent with the map; those of the metaservers.
-async fn follow(
-    ours: &ClusterMap,
-    first: MapUpdate,
+/// `NotLeader` for a reply with an older map; those of the metaservers.
+pub(super) async fn exchange(
     metaservers: &Metaservers,
-) -> Result<Option<ClusterMap>> {
-    if first.epoch < ours.epoch {
-        return Err(Error::new(
-            Code::NotLeader,
-            format!(
-                "a metaserver's cluster map has epoch {}, but this dataserver's has {}",
-                first.epoch, ours.epoch
-            ),
-        ));
+    heartbeat: Heartbeat,
+    mut on_page: impl FnMut(MapDiff),
+) -> Result<(Epoch, Keys)> {
+    let unexpected = || Err(Error::malformed("unexpected reply type"));
+    let (since, body) = (heartbeat.epoch, MetaBody::Heartbeat(heartbeat));
+    let (first, keys, has_diffs) = match metaservers.call(body, ANSWER_WAIT).await? {
+        MetaReply::HeartbeatDiff { map, keys } => (*map, keys, true),
+        MetaReply::Heartbeat(HeartbeatReply { map, keys }) => (map.into(), keys, false),
+        _ => return unexpected(),
+    };
+    let epoch = first.update.epoch;
+    if epoch < since {
+        let text = format!(
+            "a metaserver's cluster map has epoch {epoch}, but this dataserver's has {since}"
+        );
+        return Err(Error::new(Code::NotLeader, text));
     }
-    if first.epoch == ours.epoch {
-        return Ok(None);
+    if epoch == since {
+        return Ok((epoch, keys));
     }
-    let (since, epoch): (Epoch, Epoch) = (ours.epoch, first.epoch);
-    let mut map = ours.clone();
-    let mut next = first.next;
-    map.apply(first)?;
-    while let Some(from) = next {
-        let body = MetaBody::Map {
-            since,
-            from: Some(from),
+    let mut next = MapQuery::new(since, Scope::Whole).after(&first)?;
+    on_page(first);
+    while let Some(query) = next {
+        let body = MetaBody::map(&query, has_diffs);
+        let page = match metaservers.call(body, PAGE_WAIT).await? {
+            MetaReply::MapDiff(page) => *page,
+            MetaReply::Map(update) => update.into(),
+            _ => return unexpected(),
         };
-        let MetaReply::Map(page) = metaservers.call(body, ANSWER_WAIT).await? else {
-            return Err(Error::malformed("unexpected reply type"));
-        };
-        if page.next.is_some_and(|next| next <= from) {
-            return Err(Error::malformed("cluster map pages arrived out of order"));
-        }
-        next = page.next;
-        map.apply(page)?;
+        next = query.after(&page)?;
+        on_page(page);
     }
-    // Later pages may come from a newer map. Keep the first page's epoch, so that the next heartbeat fetches any rows
-    // of earlier pages that changed in between.
-    map.epoch = epoch;
-    Ok(Some(map))
+    Ok((epoch, keys))
 }
 
 #[cfg(test)]

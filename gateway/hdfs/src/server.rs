@@ -59,6 +59,8 @@ impl Server {
 
     async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
         config.check()?;
+        // The racks of gateways and the locations of blocks need the whole map.
+        Box::pin(client.refresh_map()).await?;
         let signer = Signer::load(client.clone()).await?;
         let users = Users::load(client.clone()).await?;
         let simple = config.simple.as_ref();

@@ -102,7 +102,7 @@ impl Drop for Server {
 async fn probe(gateway: Arc<Gateway>, client: Client) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        if Box::pin(client.refresh_map()).await.is_ok() {
+        if Box::pin(client.update_map()).await.is_ok() {
             gateway.metrics.handle_reached();
         }
     }

@@ -9,9 +9,10 @@ use crate::clock::ClusterClock;
 use crate::controller::{DiskTimeouts, Health};
 use crate::session::Leases;
 use quarry_common::identity::{Authority, Identity, PeerName};
-use quarry_common::ids::Version;
+use quarry_common::ids::{Epoch, PgId, PoolId, Version};
 use quarry_common::limits::CAPABILITY_LIFE;
-use quarry_common::map::ClusterMap;
+use quarry_common::map::diff::{MapDiff, MapQuery, Scope};
+use quarry_common::map::{ClusterMap, MapUpdate};
 use quarry_common::net::{Dial, Endpoint};
 use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::token::Key;
@@ -20,11 +21,12 @@ use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
 use quarry_metaserver_raft::Consensus;
-use quarry_metaserver_state::cluster::{accounts, map_state};
+use quarry_metaserver_state::cluster::map_state::{self, journal};
+use quarry_metaserver_state::cluster::{accounts, rotation};
 use quarry_metaserver_state::engine::level;
 use quarry_metaserver_state::format::reply::{Answer, Reply};
 use quarry_metaserver_state::machine::command::{Action, Command};
-use quarry_metaserver_store::Kv;
+use quarry_metaserver_store::{Kv, blocking};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -88,6 +90,8 @@ pub struct ShardService {
     /// The map in the state, and the key that signs capabilities; loaded after each change.
     map: RwLock<Arc<ClusterMap>>,
     capability_key: RwLock<Option<Key>>,
+    /// Held while they are loaded, so that concurrent changes share one load.
+    loading: Mutex<()>,
     leases: Mutex<Leases>,
     health: Mutex<Health>,
     /// The clients' invalidation streams.
@@ -142,6 +146,7 @@ impl ShardService {
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),
+            loading: Mutex::default(),
             invalidations,
             dial: Dial::new(endpoint.offering(Revision::LATEST)),
             endpoint,
@@ -198,17 +203,40 @@ impl ShardService {
 
     /// Loads the map and the signing key from the state.
     pub(crate) fn load_map(&self) -> Result<()> {
-        let view = self.kv.view();
-        let map = map_state::load(&*view)?;
-        *write_lock(&self.capability_key) =
-            quarry_metaserver_state::cluster::rotation::signing_key(&*view)?;
-        let mut current = write_lock(&self.map);
-        if map.epoch >= current.epoch {
-            *current = Arc::new(map);
+        blocking(|| {
+            let _one = lock(&self.loading);
+            let (view, older) = (self.kv.view(), self.map());
+            *write_lock(&self.capability_key) = rotation::signing_key(&*view)?;
+            if map_state::epoch(&*view)? > older.epoch {
+                let map = Arc::new(journal::reload(&*view, &older)?);
+                *write_lock(&self.map) = map;
+            }
+            self.map_changed.notify_one();
+            Ok(())
+        })
+    }
+
+    /// A page of the changes to the map.
+    pub(super) fn map_diff(&self, query: &MapQuery) -> Result<Box<MapDiff>> {
+        journal::answer(&*self.kv, &self.map(), query).map(Box::new)
+    }
+
+    /// The same in the format of the revisions before 4, which has the whole topology if any of it has changed.
+    pub(super) fn map_update(
+        &self,
+        since: Epoch,
+        from: Option<(PoolId, PgId)>,
+    ) -> Result<MapUpdate> {
+        let query = MapQuery {
+            from,
+            ..MapQuery::new(since, Scope::Whole)
+        };
+        let map = self.map();
+        let mut diff = journal::answer(&*self.kv, &map, &query)?;
+        if diff.topology.is_some() {
+            diff.update.topology = Some(map.topology.clone());
         }
-        drop(current);
-        self.map_changed.notify_one();
-        Ok(())
+        Ok(diff.update)
     }
 
     /// The map as of the last change that this metaserver has seen.

@@ -90,7 +90,7 @@ async fn stay_suspended(state: &MountState) {
             sleep(DISCONNECT_AFTER).await;
             if checked_in_at.elapsed() >= CHECK_IN_INTERVAL {
                 checked_in_at = Instant::now();
-                let fetched = timeout(CHECK_IN_TIMEOUT, state.client.refresh_map()).await;
+                let fetched = timeout(CHECK_IN_TIMEOUT, state.client.update_map()).await;
                 if !matches!(fetched, Ok(Ok(_))) {
                     tracing::debug!("cannot fetch the cluster map while idle");
                 }

@@ -136,7 +136,7 @@ async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
         data_deadline: stall_timeout,
         ..Options::default()
     };
-    Client::connect_with(file, options).await
+    Client::connect_on_demand(file, options).await
 }
 
 /// Connects, and builds the state of a mount of `root`, or else of the directory in the settings.

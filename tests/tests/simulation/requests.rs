@@ -18,6 +18,7 @@ use quarry_metaserver::state::txn::load;
 use quarry_metaserver::state::{copies, map_state, session};
 use quarry_metaserver::transaction::Mutation;
 use quarry_metaserver::{gather, plane};
+use quarry_metaserver_state::cluster::map_state::journal;
 
 /// All clients are the same admin.
 const CERTIFICATE: [u8; 32] = [1; 32];
@@ -114,6 +115,11 @@ impl Leader {
             MetaBody::Map { since, from } => {
                 let map = map_state::load(&*self.read().await?)?;
                 Ok(MetaReply::Map(map.update_since(since, from)))
+            }
+            MetaBody::MapDiff(query) => {
+                let view = self.read().await?;
+                let diff = journal::answer(&*view, &map_state::load(&*view)?, &query)?;
+                Ok(MetaReply::MapDiff(Box::new(diff)))
             }
             MetaBody::Suspect(_) => Ok(MetaReply::Noted),
             other => panic!("the simulation does not serve {other:?}"),

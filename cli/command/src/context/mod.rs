@@ -237,7 +237,7 @@ pub fn connect(
     options: Options,
 ) -> BoxFuture<'static, Result<Client>> {
     Box::pin(async move {
-        let client = Client::connect_with(file, options).await?;
+        let client = Client::connect_on_demand(file, options).await?;
         if let Some(words) = client.outdated() {
             tracing::warn!("{}: {words}", path.display());
         }

@@ -6,7 +6,7 @@ use quarry_common::error::{Code, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{ClusterMap, Pool, Redundancy, Topology};
-use quarry_common::wire::capacity::size_and_available;
+use quarry_common::wire::capacity::{ClusterSpace, size_and_available};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::quota::QuotaStatus;
 use quarry_common::wire::meta::usage::Usage;
@@ -69,6 +69,17 @@ impl Space {
         }
     }
 
+    /// Converts the figures that the leader has computed.
+    #[doc(hidden)]
+    pub fn of_cluster(space: ClusterSpace) -> Space {
+        Space {
+            total: space.size,
+            free: space.available,
+            files: space.inodes.saturating_add(FILES_FREE),
+            files_free: FILES_FREE,
+        }
+    }
+
     /// Replaces the bytes and the inodes by those of the quota that has the fewest left, if one limits them. A quota
     /// may have more left than the cluster.
     #[doc(hidden)]
@@ -113,9 +124,7 @@ impl Client {
     /// # Errors
     /// Those of any metaserver request.
     pub async fn space(&self) -> Result<Space> {
-        let status = self.status().await?;
-        let map = self.map_for(&status).await?;
-        Ok(Space::for_new_data(&status, &map.topology))
+        self.cluster_space().await.map(Space::of_cluster)
     }
 
     /// Returns a map whose racks and zones are as new as `status`, if any pool depends on them.
@@ -124,13 +133,11 @@ impl Client {
     /// Those of any metaserver request.
     #[doc(hidden)]
     pub async fn map_for(&self, status: &Status) -> Result<Arc<ClusterMap>> {
-        let (map, mut pools) = (self.map(), status.pools.iter());
-        if map.epoch >= status.epoch
-            || pools.all(|(_, pool, _)| Rules::of(pool).domain == Domain::Host)
-        {
-            return Ok(map);
+        let mut pools = status.pools.iter();
+        if pools.all(|(_, pool, _)| Rules::of(pool).domain == Domain::Host) {
+            return Ok(self.map());
         }
-        Box::pin(self.refresh_map()).await
+        Box::pin(self.map_with_rows(status.epoch)).await
     }
 
     /// Returns what the chunks of each pool are kept for. A leader before release 0.3.0 has no measurement.

@@ -59,7 +59,7 @@ impl Client {
                     continue;
                 };
                 if map.pool(pool).is_err() {
-                    map = self.refresh_map().await?;
+                    map = self.update_map().await?;
                 }
                 let end = extent.offset.0.saturating_add(extent.len).min(window.size);
                 let len = end.saturating_sub(extent.offset.0.max(at));

@@ -16,7 +16,7 @@ use crate::file::{
 use crate::meta::MetaLink;
 use crate::meta::atime::{AccessTimes, FLUSH_EVERY};
 use crate::meta::locks::Locks;
-use crate::meta::map_cache::MapCache;
+use crate::meta::map_cache::{Coverage, MapCache};
 use crate::meta::shards::Shards;
 use crate::transport::{Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
@@ -59,7 +59,31 @@ impl Client {
         file: ClientFile,
         options: Options,
     ) -> Result<Client> {
-        Self::connect_over_boxed(transport, file, options).await
+        Self::connect_over_boxed(transport, file, options, Coverage::Whole).await
+    }
+
+    /// Like [`Client::connect_with`], but fetches only the parts of a large cluster map that it uses. Until the first
+    /// [`Client::refresh_map`], [`Client::map`] may have only the epoch, the metaservers and the pools without targets.
+    ///
+    /// # Errors
+    /// Same as [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_on_demand(file: ClientFile, options: Options) -> Result<Client> {
+        let transport = Arc::new(Quic::new(&file)?);
+        Client::connect_on_demand_over(transport, file, options).await
+    }
+
+    /// Like [`Client::connect_on_demand`], over a custom [`Transport`].
+    ///
+    /// # Errors
+    /// Same as [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_on_demand_over(
+        transport: Arc<dyn Transport>,
+        file: ClientFile,
+        options: Options,
+    ) -> Result<Client> {
+        Self::connect_over_boxed(transport, file, options, Coverage::Chunks).await
     }
 
     #[inline(never)]
@@ -67,6 +91,7 @@ impl Client {
         transport: Arc<dyn Transport>,
         file: ClientFile,
         options: Options,
+        coverage: Coverage,
     ) -> BoxFuture<'static, Result<Client>> {
         Box::pin(async move {
             let known = match transport.endpoint() {
@@ -79,9 +104,13 @@ impl Client {
                 Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
                 None => None,
             };
-            let map = Arc::new(MapCache::default());
+            let host = options.host.clone().unwrap_or_else(|| {
+                let name = rustix::system::uname();
+                name.nodename().to_string_lossy().into_owned()
+            });
+            let map = Arc::new(MapCache::new(host.clone()));
             let deadline = Instant::now() + options.meta_deadline;
-            let found = map.fetch(&meta, None, deadline).await;
+            let found = map.fetch(&meta, coverage, None, deadline).await;
             let found = found.map_err(|error| match error.code {
                 Code::Configuration => file.unfit_at(SystemTime::now()).unwrap_or(error),
                 _ => error,
@@ -106,7 +135,7 @@ impl Client {
             let data_options = DataOptions {
                 deadline: options.data_deadline,
                 pool: options.pool,
-                host: options.host.clone(),
+                host,
                 same_host_reads: options.same_host_reads,
                 disk_cache,
             };
@@ -156,7 +185,10 @@ fn spawn_follower(
             };
             let deadline = Instant::now() + Duration::from_secs(60);
             let meta = &shards.get(ShardId::FIRST).meta;
-            match map.fetch(meta, Some(wanted), deadline).await {
+            match map
+                .fetch(meta, Coverage::Chunks, Some(wanted), deadline)
+                .await
+            {
                 Ok(map) => {
                     shards.learn(&map);
                     if metaservers != map.topology.metaservers {

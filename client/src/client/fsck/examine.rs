@@ -111,9 +111,9 @@ impl Checker {
 
     /// The capability of a page, and a map that is at least as new as the page.
     pub async fn access(&self, pool: PoolId, page: &ChunkPage) -> Result<PoolAccess> {
-        let mut map = self.client.map();
+        let mut map = self.client.map_with_rows(page.epoch).await?;
         while map.epoch < page.epoch {
-            map = self.client.refresh_map().await?;
+            map = self.client.update_map().await?;
         }
         let ids = page.chunks.iter().map(|chunk| chunk.chunk);
         let settings = map.topology.pools.get(&pool);

@@ -5,7 +5,7 @@ use crate::client::namespace::shown;
 use crate::data::fragments::scheme_of;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
-use quarry_common::ids::{ChunkId, PoolId};
+use quarry_common::ids::{ChunkId, Epoch, PoolId};
 use quarry_common::map::ClusterMap;
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::gateway::{Description, Detail};
@@ -42,7 +42,7 @@ impl Client {
                 GatewayAnswer::Chunks(found) if found.len() == some.len() => found,
                 _ => return Err(unexpected("the chunks of ranges")),
             };
-            let mut map = self.map();
+            let mut map = self.map_with_rows(Epoch::ZERO).await?;
             if found
                 .iter()
                 .flatten()
@@ -90,7 +90,10 @@ impl Client {
                 }
                 Err(error) => return Err(error.context(shown(path))),
             };
-            let map = self.map();
+            let map = match blocks.is_empty() {
+                true => self.map(),
+                false => self.map_with_rows(Epoch::ZERO).await?,
+            };
             let blocks = blocks
                 .iter()
                 .filter(|(_, chunks)| chunks.iter().all(|(pool, ..)| map.pool(*pool).is_ok()))

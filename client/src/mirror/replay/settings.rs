@@ -162,7 +162,7 @@ impl Replay {
         let Some(RedundancyPolicy::Erasure { scheme, .. }) = policy else {
             return Ok(false);
         };
-        let map = self.source.client.refresh_map().await?;
+        let map = self.source.client.update_map().await?;
         let mut pools = map.topology.pools.values();
         Ok(pools.all(|pool| pool.redundancy != Redundancy::Erasure(scheme)))
     }

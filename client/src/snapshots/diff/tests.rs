@@ -123,10 +123,11 @@ fn unreachable<'a, T>() -> Pending<'a, T> {
 impl Transport for Fake {
     fn meta(&self, _: &Peer, request: &MetaRequest, _: Duration) -> Pending<'_, MetaAnswer> {
         let result = match request.body.clone() {
-            MetaBody::Map { since, from } => {
+            MetaBody::MapDiff(query) => {
                 let mut map = ClusterMap::default();
                 map.topology.metaservers.insert(ServerId(1), "meta".into());
-                Ok(MetaReply::Map(map.update_since(since, from)))
+                let diff = map.diff(&query, &|_| Ok(None));
+                diff.map(|diff| MetaReply::MapDiff(Box::new(diff)))
             }
             MetaBody::Read(read) => self.read(read).map(MetaReply::Read),
             other => Err(Error::bug(format!("unexpected request {other:?}"))),

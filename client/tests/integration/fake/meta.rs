@@ -141,6 +141,13 @@ impl State {
                     lease_ms: 60_000,
                 })
             }
+            MetaBody::MapDiff(query) => match &mut self.map_rows_sent {
+                Some(sent) => self.map.diff(&query, &|_| Ok(None)).map(|diff| {
+                    *sent += diff.update.rows.len();
+                    MetaReply::MapDiff(Box::new(diff))
+                }),
+                None => Err(no(Code::NotSupported, "too old")),
+            },
             MetaBody::Map { since, from } => {
                 let mut update = self.map.update_since(since, from);
                 if std::mem::take(&mut self.faults.map_in_pages) {

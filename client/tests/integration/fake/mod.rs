@@ -126,6 +126,8 @@ pub struct Faults {
 pub struct State {
     pub faults: Faults,
     pub map: ClusterMap,
+    /// The rows in the replies to `MapDiff`. With `None` the leader is too old for that request.
+    pub map_rows_sent: Option<usize>,
     pub meta: meta::Meta,
     pub chunks: HashMap<(DiskId, ChunkId), Vec<u8>>,
     /// Streams that wrote chunks.
@@ -231,23 +233,26 @@ impl Fake {
         self.try_client(options).await.unwrap()
     }
 
-    pub async fn try_client(&self, options: Options) -> quarry_common::Result<Client> {
+    pub fn file(&self) -> ClientFile {
         let metaservers = self.state().map.topology.metaservers.clone();
         let metaservers = metaservers
             .into_iter()
             .map(|(id, address)| MetaAddress { id, address })
             .collect();
-        let file = ClientFile {
+        ClientFile {
             cluster: ClusterId([1; 16]),
             metaservers,
             identity: String::new(),
             user: "tester".into(),
-        };
+        }
+    }
+
+    pub async fn try_client(&self, options: Options) -> quarry_common::Result<Client> {
         let options = Options {
             data_deadline: options.data_deadline.min(Duration::from_secs(20)),
             ..options
         };
-        Client::connect_over(Arc::new(self.clone()), file, options).await
+        Client::connect_over(Arc::new(self.clone()), self.file(), options).await
     }
 }
 

@@ -5,6 +5,7 @@ mod commits;
 mod files;
 mod locks;
 mod metaservers;
+mod partial_map;
 mod pipelines;
 mod replicas;
 mod sessions;

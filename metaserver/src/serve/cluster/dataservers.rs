@@ -1,13 +1,18 @@
 //! Handles requests from dataservers: registration, heartbeats, shutdown notices, reports and queries.
 
 use super::ClusterService;
+use super::group_commit::GroupCommit;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::serve::workers::admission::generation;
 use crate::shards::map_copy;
 use quarry_common::config::values;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
+use quarry_common::map::ClusterMap;
+use quarry_common::map::diff::{MapQuery, Scope};
 use quarry_common::sync::lock;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::account::AccountReply;
 use quarry_common::wire::meta::{
     Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
@@ -27,6 +32,22 @@ const REPORTS_MAX: usize = 4_096;
 /// The timeout for connecting back to a dataserver. Some handshakes take this long at one-third packet loss. The
 /// dataserver waits five seconds.
 const DIAL_BACK_WITHIN: Duration = Duration::from_secs(3);
+
+/// The pause between two commits of backfill reports grows with the map, as the cost of an epoch does.
+const PAUSE_PER_GROUP: Duration = Duration::from_micros(250);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+fn pause(map: &ClusterMap) -> Duration {
+    let pools = map.topology.pools.values();
+    PAUSE_MAX.min(pools.map(|pool| PAUSE_PER_GROUP * pool.pg_count).sum())
+}
+
+/// The dataservers' changes of the map that wait for a commit.
+#[derive(Default)]
+pub(super) struct Commits {
+    registrations: GroupCommit<(ServerId, Registration, [u8; 32]), Vec<DiskId>>,
+    backfills: GroupCommit<Vec<Complete>, ()>,
+}
 
 /// The dataservers whose addresses are being verified. Each has one check at a time, because resolving a name can block
 /// a thread.
@@ -135,20 +156,7 @@ impl ClusterService {
     ) -> Result<MetaReply> {
         let server = peer.dataserver()?;
         let mut reports = registration.disks.clone();
-        // The leader's randomness: what applies is in the command.
-        let action = Action::Register {
-            server,
-            registration,
-            secret: rand::random(),
-        };
-        let disks = match self.change_map(action).await? {
-            Reply::Registered(disks) => disks,
-            other => {
-                return Err(Error::bug(format!(
-                    "unexpected reply to a registration: {other:?}"
-                )));
-            }
-        };
+        let disks = self.commit_registration(server, registration).await?;
         for (report, disk) in reports.iter_mut().zip(&disks) {
             report.disk = Some(*disk);
         }
@@ -170,6 +178,42 @@ impl ClusterService {
         }))
     }
 
+    /// Commits a registration, from feature level 4 on together with concurrent ones. Returns the ids of its disks.
+    async fn commit_registration(
+        &self,
+        server: ServerId,
+        registration: Registration,
+    ) -> Result<Vec<DiskId>> {
+        let unexpected =
+            |reply: Reply| Error::bug(format!("unexpected reply to a registration: {reply:?}"));
+        // The state machine is deterministic, so the command carries the secret of a new receipt key.
+        let secret = rand::random();
+        if self.level()? < FeatureLevel::V4 {
+            let action = Action::Register {
+                server,
+                registration,
+                secret,
+            };
+            return match self.change_map(action).await? {
+                Reply::Registered(disks) => Ok(disks),
+                other => Err(unexpected(other)),
+            };
+        }
+        let commit = |all| async move {
+            match self.change_map(Action::RegisterAll(all)).await? {
+                Reply::RegisteredAll(outcomes) => Ok(outcomes),
+                other => Err(unexpected(other)),
+            }
+        };
+        let (group, change) = (
+            &self.state.commits.registrations,
+            (server, registration, secret),
+        );
+        // A dataserver that starts waits for this, so the pause is shorter.
+        let pause = pause(&self.map()) / 4;
+        group.submit(change, pause, commit).await
+    }
+
     pub(in crate::serve) async fn heartbeat(
         &self,
         peer: &Peer,
@@ -181,11 +225,14 @@ impl ClusterService {
             .handle_heartbeat(&self.map(), server, disks, Instant::now());
         // The answer is a lease for writing: only a majority gives it.
         self.consensus.read_barrier().await?;
-        let map = self.map();
         let keys = keys_of(&*self.kv, server)?;
         // After the read: keys that replace those of a revoked server must not reach it.
         self.check_not_revoked(peer)?;
-        let map = map.update_since(heartbeat.epoch, None);
+        if peer.connection.revision() >= Revision::V4 {
+            let map = self.map_diff(&MapQuery::new(heartbeat.epoch, Scope::Whole))?;
+            return Ok(MetaReply::HeartbeatDiff { map, keys });
+        }
+        let map = self.map_update(heartbeat.epoch, None)?;
         Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
     }
 
@@ -209,7 +256,7 @@ impl ClusterService {
         Ok(MetaReply::Noted)
     }
 
-    /// Filling members have everything. A dataserver speaks for its own disks alone.
+    /// Commits a dataserver's reports that its disks have finished backfills.
     pub(in crate::serve) async fn report_complete(
         &self,
         peer: &Peer,
@@ -232,9 +279,17 @@ impl ClusterService {
             let text = format!("disk {} does not belong to dataserver {server}", other.disk);
             return Err(Error::new(Code::WrongRole, text));
         }
-        let groups = reports.len();
-        self.change_map(Action::Complete(reports)).await?;
-        tracing::info!(%server, groups, "backfill complete");
+        let pause = pause(&map);
+        drop(map);
+        let commit = |requests: Vec<Vec<Complete>>| async move {
+            let reports = requests.concat();
+            let groups = reports.len();
+            self.change_map(Action::Complete(reports)).await?;
+            tracing::info!(groups, "backfill complete");
+            Ok(vec![Ok(()); requests.len()])
+        };
+        let group = &self.state.commits.backfills;
+        group.submit(reports, pause, commit).await?;
         Ok(MetaReply::Noted)
     }
 

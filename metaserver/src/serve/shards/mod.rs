@@ -127,8 +127,10 @@ fn is_for_any_shard(body: &MetaBody) -> bool {
             | MetaBody::RenewSession(_)
             | MetaBody::CloseSession(_)
             | MetaBody::Map { .. }
+            | MetaBody::MapDiff(_)
             | MetaBody::WaitForLock(_)
             | MetaBody::Accessed(_)
+            | MetaBody::Release(_)
             | MetaBody::AwaitRecall(_)
             | MetaBody::Shard(_)
             | MetaBody::Admin(

@@ -10,7 +10,6 @@ pub mod level;
 pub mod replies;
 pub mod sharding;
 pub(crate) mod time;
-pub(crate) mod topology_cache;
 pub mod tracked;
 pub mod txn;
 pub mod usage;

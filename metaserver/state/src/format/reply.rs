@@ -55,6 +55,9 @@ pub enum Reply {
     /// To `Mutate`, from feature level 3 on: it was not run, because it exceeds this shard's shares of these quotas.
     #[doc(hidden)]
     NeedsQuota(Vec<Demand>),
+    /// To `RegisterAll`: the disks of each dataserver, or why it was refused.
+    #[doc(hidden)]
+    RegisteredAll(Vec<Result<Vec<DiskId>>>),
 }
 
 /// The reply to a [`Command`](crate::shards::commit::Command).

@@ -263,6 +263,9 @@ pub enum Action {
     /// Purges deleted entries early, given their keys in the list of expiries. → `Nothing`
     #[doc(hidden)]
     PurgeDeleted(Vec<Vec<u8>>),
+    /// Several `Register` commands, in one epoch.
+    #[doc(hidden)]
+    RegisterAll(Vec<(ServerId, Registration, [u8; 32])>),
 }
 
 impl Action {
@@ -288,7 +291,7 @@ impl Action {
             Action::Retire(_) | Action::CreatePool(_) => FeatureLevel::V2,
             Action::ShardCancellation(_) => FeatureLevel::V3,
             Action::Balance(_) => FeatureLevel::V2,
-            Action::PurgeDeleted(_) => FeatureLevel::V4,
+            Action::PurgeDeleted(_) | Action::RegisterAll(_) => FeatureLevel::V4,
             Action::Pools(_) => FeatureLevel::V3,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Protection(_) => FeatureLevel::V3,

@@ -19,11 +19,11 @@ use super::{map_state, recovery};
 use crate::engine::level;
 use crate::engine::sharding::shard_table;
 use crate::engine::txn::{Txn, load};
-use crate::format::keys::SystemKey;
+use crate::format::keys::{self, MapKey, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::namespace::hidden_directories;
 use quarry_common::ids::{Epoch, PgId, PoolId, ShardId, Version};
-use quarry_common::map::Pool;
+use quarry_common::map::{Pool, Topology};
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
@@ -146,7 +146,6 @@ fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
     }
     edit(txn, page.edits)?;
     clear(txn, Family::System, STAGED)?;
-    txn.topology = None;
     txn.shard_state.has_mirrors = None;
     level::raise(txn, FeatureLevel(to.level))?;
     txn.load_level()?;
@@ -179,7 +178,18 @@ fn edit(txn: &mut Txn<'_>, edits: Vec<Edit>) -> OpResult<()> {
     for edit in edits {
         match edit {
             Edit::Clear(index, prefix) => clear(txn, family(index)?, &prefix)?,
-            Edit::Put(index, key, value) => txn.put_bytes(family(index)?, key, value),
+            Edit::Put(index, key, value) => {
+                if family(index)? == Family::Map && key == keys::map(MapKey::Topology) {
+                    (txn.topology, txn.wrote_topology) = (None, true);
+                }
+                txn.put_bytes(family(index)?, key, value);
+            }
+            Edit::Topology(diff) => {
+                let mut topology = Topology::clone(&*map_state::topology(txn)?);
+                diff.apply(&mut topology);
+                let epoch = topology.changed_at;
+                map_state::put_topology(txn, topology, epoch);
+            }
         }
     }
     Ok(())

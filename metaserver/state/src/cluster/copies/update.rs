@@ -1,6 +1,6 @@
 //! Computes, in shard 0, what another shard's copy lacks.
 
-use crate::cluster::map_state;
+use crate::cluster::map_state::{self, journal};
 use crate::engine::level;
 use crate::engine::sharding::shard_table;
 use crate::format::data_records::{RowRecord, TopologyRecord};
@@ -8,8 +8,10 @@ use crate::format::keys::{self, MapKey, SystemKey};
 use crate::format::records::Record;
 use crate::namespace::fences;
 use bytes::Bytes;
-use quarry_common::Result;
 use quarry_common::ids::Epoch;
+use quarry_common::map::diff::{Changes, TopologyDiff};
+use quarry_common::version::FeatureLevel;
+use quarry_common::{Result, codec};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -100,13 +102,16 @@ impl Stamp {
     }
 }
 
-/// A write to the copy. The first field is the index of the family.
+/// A write to the copy. A `u8` is the index of a family.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Edit {
     /// Deletes all keys with a prefix.
     Clear(u8, Vec<u8>),
     /// Writes a key and its value.
     Put(u8, Vec<u8>, Bytes),
+    /// Changes the topology. From feature level 4 on.
+    #[doc(hidden)]
+    Topology(Box<TopologyDiff>),
 }
 
 /// A part of an [`Update`] that fits into a message and a log entry.
@@ -162,7 +167,11 @@ impl Update {
             update.replace(state, Family::Map, b"")?;
             update.replace(state, Family::System, REMOVED_DISKS)?;
         } else if from.epoch != to.epoch {
-            update.add_map_changes(state, from.epoch)?;
+            let changes = journal::between(state, from.epoch, to.epoch)?;
+            match changes.filter(|_| FeatureLevel(from.level) >= FeatureLevel::V4) {
+                Some(changes) => update.add_changes(state, &changes, from.epoch, to.epoch)?,
+                None => update.scan_map(state, from.epoch)?,
+            }
         }
         for (at, section) in sections().into_iter().enumerate() {
             if is_whole || from.digests[at] != to.digests[at] {
@@ -182,7 +191,32 @@ impl Update {
         &self.pages
     }
 
-    fn add_map_changes(&mut self, state: &dyn KvRead, since: Epoch) -> Result<()> {
+    /// Adds the changes to the map, and their records in the journal.
+    fn add_changes(
+        &mut self,
+        state: &dyn KvRead,
+        changes: &Changes,
+        since: Epoch,
+        until: Epoch,
+    ) -> Result<()> {
+        if changes.topology {
+            let diff = TopologyDiff::new(&map_state::load_topology(state)?, changes);
+            let len = codec::encode(&diff).len();
+            self.push(Edit::Topology(Box::new(diff)), len);
+            self.replace(state, Family::System, REMOVED_DISKS)?;
+        }
+        let rows = changes.rows.iter();
+        let rows = rows.map(|(pool, pg)| (Family::Map, keys::map(MapKey::Row(*pool, *pg))));
+        let epochs = (since.next().0..=until.0).map(Epoch);
+        for (family, key) in rows.chain(epochs.map(|epoch| (Family::System, journal::key(epoch)))) {
+            if let Some(value) = state.get(family, &key)? {
+                self.put(family, &key, &value);
+            }
+        }
+        Ok(())
+    }
+
+    fn scan_map(&mut self, state: &dyn KvRead, since: Epoch) -> Result<()> {
         each(state, Family::Map, b"", |key, value| {
             let is_topology = keys::parse_map(key)? == MapKey::Topology;
             let changed_at = match is_topology {

@@ -1,9 +1,9 @@
 //! Applies the balancer's commands: new targets for placement groups, its pause and its pace.
 
-use super::{check_begun, next_epoch, put_topology, topology};
+use super::{change_topology, check_begun, journal, topology};
 use crate::engine::txn::{self, Txn};
 use crate::format::keys::{self, SystemKey};
-use crate::format::op_error::OpResult;
+use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::NumberRecord;
 use crate::format::reply::Reply;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
@@ -50,7 +50,7 @@ pub fn is_paused(state: &dyn KvRead) -> Result<bool> {
 /// Applies `Balance`.
 ///
 /// # Errors
-/// `OldMap` if the topology has changed since the targets were computed; `Invalid` for an unknown pool or group;
+/// `OldMap` if a change of the topology has made the targets obsolete; `Invalid` for an unknown pool or group;
 /// `TooBig` if the topology would no longer fit into a message.
 pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<Reply> {
     check_begun(txn)?;
@@ -58,17 +58,33 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<Reply> {
         Change::SetPaused(paused) => txn.set_number(SystemKey::BalancePaused, paused.into()),
         Change::SetPace(pace) => txn.set_number(SystemKey::MovePace, u8::from(pace).into()),
         Change::Targets {
-            topology: computed_at,
+            topology: mut computed_at,
             pool,
             groups,
         } => {
             let before = topology(txn)?;
+            if are_valid(txn, &before, computed_at, &groups).map_err(OpError::Broken)? {
+                computed_at = before.changed_at;
+            }
             let after = with_targets(&before, computed_at, pool, groups)?;
-            let epoch = next_epoch(txn)?;
-            put_topology(txn, after, epoch);
+            change_topology(txn, after)?;
         }
     }
     Ok(Reply::Nothing)
+}
+
+/// Whether targets for an older topology still apply, so that restarting dataservers do not starve the balancer. Targets
+/// are only preferences, and it runs again if the disks have changed. Below feature level 4 there is no journal to tell.
+fn are_valid(
+    txn: &Txn<'_>,
+    topology: &Topology,
+    computed_at: Epoch,
+    groups: &[(PgId, Vec<DiskId>)],
+) -> Result<bool> {
+    let changes = journal::between(txn.state(), computed_at, topology.changed_at)?;
+    let mut disks = groups.iter().flat_map(|(_, disks)| disks);
+    Ok(changes.is_some_and(|changes| changes.exceptions.is_empty())
+        && disks.all(|disk| topology.disks.contains_key(disk)))
 }
 
 fn with_targets(

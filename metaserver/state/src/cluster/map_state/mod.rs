@@ -1,12 +1,14 @@
 //! Stores the cluster map, users and keys, and applies the commands that change them.
 //!
 //! The topology is one record, and each placement group's row is another. A server compares the epoch in `system` with
-//! that of its own map, and reloads the map if it has changed.
+//! that of its own map, and reloads what the journal lists as changed.
 
 pub mod balance;
 pub mod bootstrap;
 pub mod downs;
 mod homes;
+#[doc(hidden)]
+pub mod journal;
 pub mod keys;
 pub mod place;
 #[doc(hidden)]
@@ -27,11 +29,13 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{self, NumberRecord};
 use crate::format::reply::Reply;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
+use quarry_common::map::diff::Changes;
 use quarry_common::map::{ClusterMap, DiskState, Row, Topology};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Complete, Registration};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, try_scan};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -45,14 +49,11 @@ pub fn epoch(state: &dyn KvRead) -> Result<Epoch> {
     Ok(Epoch(record.unwrap_or_default().0))
 }
 
-/// The whole map, empty before the bootstrap: at the start of a server, after a snapshot, and
-/// whenever [`epoch`] has changed.
+/// The whole map, empty before the bootstrap.
 pub fn load(state: &dyn KvRead) -> Result<ClusterMap> {
-    let topology =
-        load_record::<TopologyRecord>(state, Family::Map, &state_keys::map(MapKey::Topology))?;
     let mut map = ClusterMap {
         epoch: epoch(state)?,
-        topology: topology.unwrap_or_default().0,
+        topology: load_topology(state)?,
         ..ClusterMap::default()
     };
     let from = state_keys::map(MapKey::Row(PoolId(0), PgId(0)));
@@ -60,6 +61,14 @@ pub fn load(state: &dyn KvRead) -> Result<ClusterMap> {
         read_row(&mut map, key, value).map(ControlFlow::Continue)
     })?;
     Ok(map)
+}
+
+/// The topology alone, empty before the bootstrap.
+#[doc(hidden)]
+pub fn load_topology(state: &dyn KvRead) -> Result<Topology> {
+    let key = state_keys::map(MapKey::Topology);
+    let record = load_record::<TopologyRecord>(state, Family::Map, &key)?;
+    Ok(record.unwrap_or_default().0)
 }
 
 fn read_row(map: &mut ClusterMap, key: &[u8], value: &[u8]) -> Result<()> {
@@ -89,20 +98,43 @@ pub fn topology(txn: &mut Txn<'_>) -> OpResult<Arc<Topology>> {
     if let Some(topology) = &txn.topology {
         return Ok(topology.clone());
     }
-    let topology = match txn.get_bytes(Family::Map, &state_keys::map(MapKey::Topology))? {
-        Some(record) => txn.topology_cache.decode(record).map_err(OpError::Broken)?,
-        None => Arc::default(),
-    };
+    let record: Option<TopologyRecord> =
+        txn.get(Family::Map, &state_keys::map(MapKey::Topology))?;
+    let topology = Arc::new(record.unwrap_or_default().0);
     txn.topology = Some(topology.clone());
     Ok(topology)
 }
 
-/// Writes a topology that changed at `epoch`.
+/// Writes a topology in an epoch of its own.
+fn change_topology(txn: &mut Txn<'_>, after: Topology) -> OpResult<()> {
+    let (before, epoch) = (topology(txn)?, next_epoch(txn)?);
+    // The journal does not list the rows of a removed pool.
+    if before.pools.keys().all(|id| after.pools.contains_key(id)) {
+        journal::record(txn, epoch, Changes::between(&before, &after));
+    }
+    put_topology(txn, after, epoch);
+    Ok(())
+}
+
+/// Ends the epoch in which `rows` were written. Without any, the map keeps its epoch.
+fn end_epoch(txn: &mut Txn<'_>, epoch: Epoch, rows: BTreeSet<(PoolId, PgId)>) {
+    if !rows.is_empty() {
+        txn.set_number(SystemKey::Epoch, epoch.0);
+        let changes = Changes {
+            rows,
+            ..Changes::default()
+        };
+        journal::record(txn, epoch, changes);
+    }
+}
+
+/// Writes a topology that changed at `epoch`, without a record in the journal.
 pub(crate) fn put_topology(txn: &mut Txn<'_>, mut topology: Topology, epoch: Epoch) {
     topology.changed_at = epoch;
     let record = TopologyRecord(topology);
     txn.put(Family::Map, state_keys::map(MapKey::Topology), &record);
     txn.topology = Some(Arc::new(record.0));
+    txn.wrote_topology = true;
 }
 
 /// The epoch of the map as it is now.
@@ -154,8 +186,7 @@ pub fn set_metaservers(txn: &mut Txn<'_>, metaservers: Vec<(ServerId, String)>) 
         let next = next_metaserver(txn)?;
         txn.set_number(SystemKey::NextMetaserver, next);
         changed.metaservers = metaservers;
-        let epoch = next_epoch(txn)?;
-        put_topology(txn, changed, epoch);
+        change_topology(txn, changed)?;
     }
     Ok(Reply::Nothing)
 }
@@ -183,26 +214,61 @@ pub fn register(
     registration: &Registration,
     secret: [u8; 32],
 ) -> OpResult<Reply> {
+    let mut outcomes = register_all(txn, &[(server, registration.clone(), secret)])?;
+    Ok(Reply::Registered(outcomes.remove(0)?))
+}
+
+/// Applies `RegisterAll`, in one epoch. A refused registration changes nothing, and does not affect the others.
+pub(crate) fn register_all(
+    txn: &mut Txn<'_>,
+    all: &[(ServerId, Registration, [u8; 32])],
+) -> OpResult<Vec<Result<Vec<DiskId>>>> {
     check_begun(txn)?;
     let before = topology(txn)?;
-    let mut after = Topology::clone(&*before);
+    let (mut after, mut outcomes) = (Topology::clone(&*before), Vec::new());
+    for (server, registration, secret) in all {
+        let (mark, saved) = (txn.mark(), (after.servers.clone(), after.disks.clone()));
+        outcomes.push(
+            match register_one(txn, &mut after, *server, registration, *secret) {
+                Ok(ids) => Ok(ids),
+                Err(OpError::Refused(error)) => {
+                    txn.roll_back(mark);
+                    (after.servers, after.disks) = saved;
+                    Err(error)
+                }
+                Err(broken) => return Err(broken),
+            },
+        );
+    }
+    pool_changes::follow_labels(&before, &mut after);
+    if after != *before {
+        change_topology(txn, after)?;
+    }
+    Ok(outcomes)
+}
+
+fn register_one(
+    txn: &mut Txn<'_>,
+    topology: &mut Topology,
+    server: ServerId,
+    registration: &Registration,
+    secret: [u8; 32],
+) -> OpResult<Vec<DiskId>> {
     retirement::check_registration(txn, server, registration)?;
-    super::recovery::readmit(txn, &mut after, server, registration)?;
+    super::recovery::readmit(txn, topology, server, registration)?;
     let next = txn.number(SystemKey::NextDisk)?.max(1);
     let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
-    let ids: Vec<DiskId> = register::register(&mut after, &mut fresh, server, registration)?;
-    pool_changes::follow_labels(&before, &mut after);
+    let ids = register::register(topology, &mut fresh, server, registration)?;
     txn.set_number(SystemKey::NextDisk, u64::from(fresh));
     keys::ensure_receipt_key(txn, server, secret)?;
-    if after != *before {
-        let epoch = next_epoch(txn)?;
-        put_topology(txn, after, epoch);
-    }
-    Ok(Reply::Registered(ids))
+    Ok(ids)
 }
 
-/// `Place`: valid only for the map it was computed from; all changes of one command have one epoch.
+/// Applies `Place`, in one epoch. It skips the rows that have changed since `computed_at`.
+///
+/// # Errors
+/// `OldMap` if the topology or all of the rows have changed since, and below feature level 4 if anything has.
 pub fn place(
     txn: &mut Txn<'_>,
     computed_at: Epoch,
@@ -211,39 +277,52 @@ pub fn place(
 ) -> OpResult<Reply> {
     check_begun(txn)?;
     let now = current_epoch(txn)?;
-    if computed_at != now {
+    let outdated = || {
         let text = format!(
             "the placement was computed at map epoch {computed_at}, but the current epoch is {now}: compute it again"
         );
-        return Err(Error::new(Code::OldMap, text).into());
-    }
+        Err(Error::new(Code::OldMap, text).into())
+    };
     let topology = topology(txn)?;
+    let oldest = match txn.level() >= FeatureLevel::V4 {
+        true => topology.changed_at,
+        false => now,
+    };
+    if !(oldest..=now).contains(&computed_at) {
+        return outdated();
+    }
     let missing = || Error::new(Code::Invalid, format!("there is no pool {pool_id}"));
     let pool = topology.pools.get(&pool_id).ok_or_else(missing)?;
     let epoch = now.next();
-    let mut changed = false;
+    let mut changed = BTreeSet::new();
+    let mut skipped = 0;
     for (pg, members) in rows {
         let before = row(txn, pool_id, *pg)?;
+        if computed_at < before.changed_at && before.changed_at <= now {
+            skipped += 1;
+            if skipped == rows.len() {
+                return outdated();
+            }
+            continue;
+        }
         place::check_change(&topology, (pool_id, pool), *pg, &before, members)?;
         let mut after = place::place_in(pool, &before, members, epoch);
         place::forget_holders(&topology, pool_id, pool, *pg, &mut after, epoch);
         if after != before {
             put_row(txn, pool_id, *pg, after);
-            changed = true;
+            changed.insert((pool_id, *pg));
         }
     }
-    if changed {
-        txn.set_number(SystemKey::Epoch, epoch.0);
-    }
+    end_epoch(txn, epoch, changed);
     Ok(Reply::Nothing)
 }
 
-/// `Complete`: what does not count is passed over; all that does has one epoch.
+/// Applies `Complete`, in one epoch. It ignores outdated reports.
 pub fn complete(txn: &mut Txn<'_>, reports: &[Complete]) -> OpResult<Reply> {
     check_begun(txn)?;
     let topology = topology(txn)?;
     let epoch = current_epoch(txn)?.next();
-    let mut changed = false;
+    let mut changed = BTreeSet::new();
     for report in reports {
         let Complete { disk, pool, pg, .. } = *report;
         let in_pool = topology.pools.get(&pool);
@@ -254,12 +333,10 @@ pub fn complete(txn: &mut Txn<'_>, reports: &[Complete]) -> OpResult<Reply> {
         if let Some(mut after) = place::complete(&before, disk, report.epoch, epoch) {
             place::forget_holders(&topology, pool, in_pool, pg, &mut after, epoch);
             put_row(txn, pool, pg, after);
-            changed = true;
+            changed.insert((pool, pg));
         }
     }
-    if changed {
-        txn.set_number(SystemKey::Epoch, epoch.0);
-    }
+    end_epoch(txn, epoch, changed);
     Ok(Reply::Nothing)
 }
 
@@ -274,8 +351,7 @@ pub fn set_disks(txn: &mut Txn<'_>, disks: &[(DiskId, DiskState)]) -> OpResult<R
         }
     }
     if after != *before {
-        let epoch = next_epoch(txn)?;
-        put_topology(txn, after, epoch);
+        change_topology(txn, after)?;
     }
     Ok(Reply::Nothing)
 }
@@ -287,8 +363,7 @@ pub fn set_in_use(txn: &mut Txn<'_>, pool: PoolId) -> OpResult<()> {
         Some(pool) if !pool.in_use => pool.in_use = true,
         _ => return Ok(()),
     }
-    let epoch = next_epoch(txn)?;
-    put_topology(txn, changed, epoch);
+    change_topology(txn, changed)?;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Adds an erasure pool to the cluster map.
 
 use super::bootstrap::check_pool;
-use super::{check_begun, next_epoch, pool_changes, put_topology, topology};
+use super::{change_topology, check_begun, pool_changes, topology};
 use crate::engine::txn::Txn;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
@@ -89,8 +89,7 @@ pub fn create(txn: &mut Txn<'_>, create: Create) -> OpResult<Reply> {
     check_pool(id, &pool)?;
     let mut after = Topology::clone(&*before);
     after.pools.insert(id, pool);
-    let epoch = next_epoch(txn)?;
-    put_topology(txn, after, epoch);
+    change_topology(txn, after)?;
     Ok(Reply::Nothing)
 }
 

@@ -27,7 +27,7 @@ pub fn register(
     registration: &Registration,
 ) -> Result<Vec<DiskId>> {
     check_texts(server, registration)?;
-    let mut changed = topology.clone();
+    let mut changed = topology.disks.clone();
     let mut fresh = *next_disk;
     let mut ids = Vec::with_capacity(registration.disks.len());
     for report in &registration.disks {
@@ -40,7 +40,7 @@ pub fn register(
                 Empty::Again(disk) => disk,
                 Empty::New { lost } => {
                     for lost in lost {
-                        if let Some(lost) = changed.disks.get_mut(&lost) {
+                        if let Some(lost) = changed.get_mut(&lost) {
                             lost.state = DiskState::Out;
                         }
                     }
@@ -64,7 +64,7 @@ pub fn register(
             state,
             open_number,
         };
-        changed.disks.insert(id, disk);
+        changed.insert(id, disk);
         ids.push(id);
     }
     let Registration {
@@ -74,7 +74,7 @@ pub fn register(
         zone,
         ..
     } = registration.clone();
-    changed.servers.insert(
+    topology.servers.insert(
         server,
         Server {
             address,
@@ -83,7 +83,7 @@ pub fn register(
             zone,
         },
     );
-    *topology = changed;
+    topology.disks = changed;
     *next_disk = fresh;
     Ok(ids)
 }

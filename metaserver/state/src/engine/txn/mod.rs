@@ -13,7 +13,6 @@ use super::extent_scan::{ScanBudget, TooMany, unchanged_since, visible, weight};
 use super::history::{self, AtSnapshot, Holders, Old, Table};
 use super::replies::{self, ReplyCache};
 use super::sharding::{crossing, recorder};
-use super::topology_cache::TopologyCache;
 use super::tracked::Tracked;
 use super::usage::{UsageChanges, parent_of};
 use crate::format::hidden;
@@ -101,8 +100,8 @@ pub struct Txn<'a> {
     pub(crate) answers: BTreeMap<SessionId, ReplyCache>,
     /// The topology including the changes so far, loaded on first use: see [`crate::cluster::map_state`].
     pub(crate) topology: Option<Arc<Topology>>,
-    /// Saves decoding the topology again for each entry.
-    pub(crate) topology_cache: Arc<TopologyCache>,
+    /// Whether this transaction has written the topology, so that a rollback must forget it.
+    pub(crate) wrote_topology: bool,
     /// The snapshot table including the changes so far, set on first use. `known_snapshots` is the last one loaded, and
     /// may be outdated.
     snapshots: Option<Arc<Table>>,
@@ -179,7 +178,7 @@ impl<'a> Txn<'a> {
             periods: BTreeMap::new(),
             answers: BTreeMap::new(),
             topology: None,
-            topology_cache: Arc::default(),
+            wrote_topology: false,
             snapshots: None,
             known_snapshots: Arc::default(),
             holders: BTreeMap::new(),
@@ -337,7 +336,9 @@ impl<'a> Txn<'a> {
         if let (Some(journal), Some(mark)) = (&mut self.journal, mark.journal) {
             journal.roll_back(mark);
         }
-        self.topology = None;
+        if self.wrote_topology {
+            self.topology = None;
+        }
         self.snapshots = None;
         if self.known_snapshots.changed_at() == self.version {
             // The rollback may undo only some snapshot changes of this version, so the version cannot validate the

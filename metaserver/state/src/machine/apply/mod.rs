@@ -11,7 +11,7 @@ use crate::engine::audit::{Journal, Position, Sink};
 use crate::engine::history::Table;
 use crate::engine::sharding::{footprint, shard_table};
 use crate::engine::txn::{AppliedCommand, ShardState, Touched, Txn};
-use crate::engine::{delegations, level, replies, time, topology_cache};
+use crate::engine::{delegations, level, replies, time};
 use crate::format::keys::SystemKey;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::reply::{Answer, Reply};
@@ -23,6 +23,7 @@ use crate::shards::{commit, prepared};
 use bytes::Bytes;
 use mutation::mutate;
 use quarry_common::ids::{Epoch, Version};
+use quarry_common::map::Topology;
 use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result, codec};
@@ -50,7 +51,9 @@ pub struct Machine {
     listener: Option<Arc<dyn Listener>>,
     /// The snapshots, as they were read last.
     snapshots: Mutex<Arc<Table>>,
-    topology_cache: Arc<topology_cache::TopologyCache>,
+    /// The decoded topology, and the version of the state that has it. Every commit of a chunk needs it, and its record
+    /// can take megabytes.
+    topology: Mutex<Option<(Version, Arc<Topology>)>>,
     delegations: Mutex<delegations::Cache>,
     /// The cached shard state, and the version of the state that it describes.
     shard: Mutex<Option<(Version, ShardState)>>,
@@ -125,7 +128,6 @@ impl Apply for Machine {
         let entry = Entry::decode(entry)?;
         let known = std::mem::take(&mut *self.snapshots());
         let mut txn = Txn::new(base).with_snapshots(known);
-        txn.topology_cache = Arc::clone(&self.topology_cache);
         txn.load_level()?;
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
         txn.version_lead = time::version_lead(base, last, entry.time_us)?;
@@ -133,6 +135,8 @@ impl Apply for Machine {
         if txn.level() > FeatureLevel::V1 {
             txn.delegations = self.delegations().get(base, last)?;
         }
+        let known = lock(&self.topology).take();
+        txn.topology = known.and_then(|(version, topology)| (version == last).then_some(topology));
         let known = self.shard().take();
         match known {
             Some((version, shard)) if version == last => txn.shard_state = shard,
@@ -157,6 +161,7 @@ impl Apply for Machine {
         self.end_audit(&mut txn, last)?;
         txn.set_number(SystemKey::LastVersion, last.0);
         *self.snapshots() = txn.known_snapshots();
+        *lock(&self.topology) = txn.topology.clone().map(|topology| (last, topology));
         *self.shard() = Some((last, txn.shard_state));
         if txn.level() > FeatureLevel::V1 {
             self.delegations().set(Arc::clone(&txn.delegations), last);
@@ -187,6 +192,7 @@ impl Apply for Machine {
     fn reset(&self) {
         *self.delegations() = delegations::Cache::default();
         *self.shard() = None;
+        *lock(&self.topology) = None;
         *self.journal() = None;
     }
 
@@ -334,6 +340,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
             registration,
             secret,
         } => map_state::register(txn, server, &registration, secret),
+        Action::RegisterAll(all) => map_state::register_all(txn, &all).map(Reply::RegisteredAll),
         Action::Place { epoch, pool, rows } => map_state::place(txn, epoch, pool, &rows),
         Action::AddUser(user) => {
             map_state::check_begun(txn)?;

@@ -9,7 +9,7 @@ mod tests;
 
 pub use settings::{adds_demands, with_settings};
 
-use super::{check_begun, next_epoch, pools, put_topology};
+use super::{change_topology, check_begun, pools};
 use crate::engine::txn::{Txn, load};
 use crate::format::keys::{self, MapKey, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
@@ -136,8 +136,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         }
     }
     if topology != *before {
-        let epoch = next_epoch(txn)?;
-        put_topology(txn, topology, epoch);
+        change_topology(txn, topology)?;
     }
     txn.put(Family::System, KEY.to_vec(), &record);
     Ok(())

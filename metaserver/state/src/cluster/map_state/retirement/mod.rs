@@ -9,7 +9,7 @@
 //! | `system` | `retirement/disk/` and the id, big-endian | `RemovedDiskRecord` |
 //! | `system` | `retirement/server/` and the id, big-endian | `Present` |
 
-use super::{next_epoch, put_topology};
+use super::change_topology;
 use crate::cluster::accounts;
 use crate::engine::txn::{Txn, load};
 use crate::format::data_records::Present;
@@ -284,8 +284,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         }
     }
     if topology != *before {
-        let epoch = next_epoch(txn)?;
-        put_topology(txn, topology, epoch);
+        change_topology(txn, topology)?;
     }
     plans.changes += 1;
     txn.put(Family::System, PLANS.to_vec(), &plans);
