@@ -181,11 +181,10 @@ pub const INVALIDATION_LEASE: Duration = Duration::from_millis(800);
 /// the client time to drop its cache.
 pub const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
-/// Inodes and names tracked per invalidation stream: as many as a machine with a lot of memory caches. Each
-/// costs the leader about 25 bytes.
+/// Inodes and names that one invalidation stream may register, or half of the leader's budget if that is more.
 pub const WATCHED_MAX: usize = 4 << 20;
 
-/// Inodes and names tracked for all invalidation streams together: 200 MB.
+/// Inodes and names tracked for all invalidation streams together, on a small machine.
 pub const WATCHED_IN_ALL_MAX: usize = 8 << 20;
 
 /// Inodes and names in one invalidation message.

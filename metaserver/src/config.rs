@@ -6,10 +6,12 @@ use quarry_common::ids::{ClusterId, PoolId, ServerId};
 use quarry_common::limits::{
     CHUNK_LEN_MAX, DELETE_GRACE, DOWN_AFTER, PG_COUNT_MAX, REPLICAS_MAX, SESSION_LEASE,
 };
+use quarry_common::machine::Machine;
 use quarry_common::map::{FailureDomain, Pool, Redundancy};
 use quarry_common::wire::meta::User;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::Timing;
+use quarry_metaserver_store::Sizes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -37,9 +39,15 @@ pub struct MetaserverConfig {
     /// addresses for members that do not answer at their recorded ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metaservers: Vec<(ServerId, String)>,
-    /// Memory for the state's block cache, in MiB.
+    /// Memory for the block cache of all shards together, in MiB.
     #[serde(default = "default_cache_mib")]
     pub cache_mib: u64,
+    /// Memory for each shard's unflushed changes, in MiB. The default follows the machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub write_buffer_mib: Option<u64>,
+    /// The threads that flush and compact the state of all shards. The default follows the machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compaction_threads: Option<u64>,
     /// Data that nothing refers to any more is deleted after so many seconds: readers that found it before have
     /// as long to finish.
     #[serde(default = "default_doom_grace_seconds")]
@@ -82,6 +90,9 @@ pub struct MetaserverConfig {
     /// The MiB of short writes per second that a shard accepts into its log. 0 turns staging off.
     #[serde(default = "default_staging_rate_mib")]
     pub staging_rate_mib: u32,
+    /// Memory for tracking the caches of clients, in MiB for all shards. By default it follows the machine's memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registrations_mib: Option<u64>,
     /// The commit protocol of the transactions that this server coordinates among three or more shards.
     #[serde(default)]
     pub commit_protocol: Protocol,
@@ -103,6 +114,8 @@ impl MetaserverConfig {
             dir,
             metaservers: Vec::new(),
             cache_mib: default_cache_mib(),
+            write_buffer_mib: None,
+            compaction_threads: None,
             doom_grace_seconds: default_doom_grace_seconds(),
             out_after_seconds: default_out_after_seconds(),
             session_lease_seconds: default_session_lease_seconds(),
@@ -115,6 +128,7 @@ impl MetaserverConfig {
             audit_log_keep: default_audit_log_keep(),
             archive_log: default_archive_log(),
             staging_rate_mib: default_staging_rate_mib(),
+            registrations_mib: None,
             commit_protocol: Protocol::default(),
             program: None,
             other_settings: BTreeMap::new(),
@@ -142,6 +156,11 @@ impl MetaserverConfig {
                 "cache_mib",
                 self.cache_mib,
                 "would read every record from disk each time: expected 1 or more, typically 256",
+            ),
+            (
+                "registrations_mib",
+                self.registrations_mib.unwrap_or(1),
+                "would let no mount cache anything: expected 1 or more, typically 1024",
             ),
             (
                 "doom_grace_seconds",
@@ -177,7 +196,32 @@ impl MetaserverConfig {
                 ));
             }
         }
+        for (key, value, min, max) in [
+            ("write_buffer_mib", self.write_buffer_mib, 16, 16_384),
+            ("compaction_threads", self.compaction_threads, 2, 256),
+        ] {
+            if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
+                return refuse(format!(
+                    "{key} = {value} is out of range: expected {min} to {max}"
+                ));
+            }
+        }
         self.timing().map(drop)
+    }
+
+    /// The memory and threads for the state.
+    pub(crate) fn store_sizes(&self) -> Sizes {
+        let default = Sizes::of(Machine::current());
+        let bytes = |mib: u64| (mib as usize).saturating_mul(1 << 20);
+        Sizes {
+            cache_len: bytes(self.cache_mib),
+            write_buffer_len: self
+                .write_buffer_mib
+                .map_or(default.write_buffer_len, bytes),
+            jobs: self
+                .compaction_threads
+                .map_or(default.jobs, |count| count as usize),
+        }
     }
 
     /// All settings, for the header of a checkpoint. Its entries hold numbers, so any other setting is stored as the name
@@ -187,6 +231,10 @@ impl MetaserverConfig {
             Ok(serde_json::Value::Object(own)) => own,
             _ => serde_json::Map::new(),
         };
+        // The machine of a restore may be smaller.
+        if self.cache_mib == default_cache_mib() {
+            all.remove("cache_mib");
+        }
         for (key, text) in &self.other_settings {
             all.insert(key.clone(), text.as_str().into());
         }
@@ -252,7 +300,7 @@ fn default_archive_log() -> bool {
 }
 
 fn default_cache_mib() -> u64 {
-    quarry_common::memory::share(256 << 20, 8) >> 20
+    Sizes::of(Machine::current()).cache_len as u64 >> 20
 }
 
 fn default_out_after_seconds() -> u64 {
@@ -418,5 +466,31 @@ mod tests {
             let text = seed.check().unwrap_err().text;
             assert!(text.starts_with(said), "{text}");
         }
+    }
+
+    #[test]
+    fn only_sizes_that_were_set_override_the_machine_and_reach_checkpoints() {
+        let stored = |config: &MetaserverConfig| {
+            let all = BTreeMap::from_iter(config.for_checkpoints());
+            ["cache_mib", "write_buffer_mib", "compaction_threads"].map(|key| all.get(key).copied())
+        };
+        let mut config = config();
+        assert_eq!(stored(&config), [None; 3]);
+        (
+            config.cache_mib,
+            config.write_buffer_mib,
+            config.compaction_threads,
+        ) = (7, Some(20), Some(3));
+        assert_eq!(stored(&config), [7, 20, 3].map(Some));
+        assert_eq!(
+            config.store_sizes(),
+            Sizes {
+                cache_len: 7 << 20,
+                write_buffer_len: 20 << 20,
+                jobs: 3
+            }
+        );
+        config.compaction_threads = Some(0);
+        assert_eq!(config.check().unwrap_err().code, Code::Configuration);
     }
 }

@@ -1,6 +1,7 @@
 //! Options of a connection: timeouts, memory limit, pool and caching.
 
 use quarry_common::ids::PoolId;
+use quarry_common::machine::Machine;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ pub struct Options {
     /// The failure domain of this machine. Reads prefer replicas in it. Default: the host name.
     pub host: Option<String>,
     /// Memory limit in bytes for uncommitted writes and reads in progress. At the limit, writers and readers wait.
-    /// Default: 256 MiB, or an eighth of the memory of the machine or cgroup if that is less.
+    /// Default: 256 MiB, or an eighth of the memory of the machine or cgroup if that is less. Up to 2 GiB on a large
+    /// machine.
     pub memory_max: u64,
     /// Whether to read chunks of dataservers on this host directly from their files, bypassing the network. Checksums
     /// are verified either way; turn this off to measure the network. Default: on.
@@ -36,7 +38,7 @@ impl Default for Options {
             data_deadline: Duration::from_secs(300),
             pool: None,
             host: None,
-            memory_max: quarry_common::memory::share(256 << 20, 8),
+            memory_max: Machine::current().buffers(256 << 20, 8),
             disk_cache: None,
             same_host_reads: true,
             access_times: true,

@@ -1,14 +1,20 @@
 //! The invalidation stream of one shard: its leader reports other clients' changes on it and renews the lease of the
 //! metadata cache. The stream is reopened after every failure and failover. An idle client can suspend it.
 
+mod pings;
+mod release;
+
+use self::pings::Pings;
 use super::MetaLink;
-use super::cache::{InvalidationHandler, Phase, SharedCache};
+use super::cache::{Capacity, InvalidationHandler, Phase, SharedCache};
 use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
+use quarry_common::machine::Machine;
+use quarry_common::retry::Backoff;
 use quarry_common::task::{self, BoxFuture};
+use quarry_common::test_hooks;
 use quarry_common::wire::meta::{Push, PushReply};
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,8 +25,12 @@ use tokio::task::JoinHandle;
 /// read barrier between distant sites.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Delay before reopening the stream.
-const REOPEN_AFTER: Duration = Duration::from_millis(50);
+/// The delay before reopening the stream. It grows while streams keep failing, as they do at an overloaded leader.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), REOPEN_AFTER_MAX);
+const REOPEN_AFTER_MAX: Duration = Duration::from_secs(1);
+
+/// A stream that has lasted this long resets that delay. It exceeds [`OPEN_TIMEOUT`].
+const STABLE_AFTER: Duration = Duration::from_secs(3);
 
 /// Delay before reopening the stream after the metaservers refused the client, for example because it was revoked.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
@@ -35,18 +45,28 @@ const IN_FLIGHT_MAX: usize = 1_024;
 pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
     let cache = &meta.cache;
     cache.handler.get_or_init(|| handler.clone());
+    let hook = test_hooks::value("CACHED_NAMES").map(|count| count.parse().expect("a number"));
+    cache.entries_mut().capacity = hook.map_or(Capacity::of(Machine::current()), Capacity);
     cache.is_enabled.store(true, Ordering::Relaxed);
+    let mut backoff = REOPEN_BACKOFF;
     loop {
+        cache.evicted.clear();
         until(cache, |phase| phase != Phase::Suspended).await;
-        let peer = meta.leader();
+        let (peer, begun) = (meta.leader(), Instant::now());
         // The leader stops waiting for this client once the stream is closed, so it outlives the caches.
         let mut stream = None;
         let ended = tokio::select! {
             ended = follow(&meta, &handler, &peer, &mut stream) => ended,
             () = meta.leader_changed(&peer) => Ok(()),
             () = cache.unknown.notified() => Ok(()),
-            () = suspension(cache) => continue,
+            () = suspension(cache) => {
+                backoff = REOPEN_BACKOFF;
+                continue;
+            }
         };
+        if ended.is_ok() || begun.elapsed() >= STABLE_AFTER {
+            backoff = REOPEN_BACKOFF;
+        }
         if let Err(error) = ended {
             tracing::debug!(server = %peer.server, %error, "the invalidation stream ended");
         }
@@ -59,7 +79,7 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
         }
         drop(stream);
         tokio::select! {
-            () = find_leader(&meta) => {}
+            () = find_leader(&meta, &mut backoff) => {}
             () = suspension(cache) => {}
         }
     }
@@ -67,8 +87,8 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
 
 /// Looks for the leader after the stream has ended. Only a request discovers it, and the client may otherwise send none
 /// for a long time.
-async fn find_leader(meta: &MetaLink) {
-    tokio::time::sleep(REOPEN_AFTER).await;
+async fn find_leader(meta: &MetaLink, backoff: &mut Backoff) {
+    backoff.wait(Instant::now() + REOPEN_AFTER_MAX).await;
     if let Err(error) = meta.find_leader().await {
         tracing::debug!(%error, "cannot find the leader");
         advance(&meta.cache, Phase::Resuming, Phase::Running);
@@ -182,20 +202,14 @@ async fn follow(
 
     let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
     let (ack, mut acks) = mpsc::channel(IN_FLIGHT_MAX);
-    let pings = std::sync::Mutex::new(VecDeque::from([(0, asked_at)]));
+    let pings = std::sync::Mutex::new(Pings::new(asked_at));
     let pings = || pings.lock().expect("no holder of this lock panics");
     let reading = async {
         loop {
             match source.next().await? {
                 Push::Pong(number) => {
-                    let mut pings = pings();
-                    while pings.front().is_some_and(|(ping, _)| *ping < number) {
-                        pings.pop_front();
-                    }
-                    if let Some((_, asked_at)) = pings.front().filter(|(ping, _)| *ping == number) {
-                        meta.cache
-                            .entries_mut()
-                            .handle_alive(*asked_at + INVALIDATION_LEASE);
+                    if let Some(until) = pings().handle_pong(number) {
+                        meta.cache.entries_mut().handle_alive(until);
                     }
                 }
                 Push::Changed { number, changes } => {
@@ -222,18 +236,19 @@ async fn follow(
     let writing = async {
         let mut due = tokio::time::interval(INVALIDATION_PING_INTERVAL);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for ping in 1.. {
-            loop {
-                tokio::select! {
-                    biased;
-                    Some(reply) = acks.recv() => sink.send(reply).await?,
-                    _ = due.tick() => break,
+        loop {
+            let reply = tokio::select! {
+                biased;
+                Some(reply) = acks.recv() => Some(reply),
+                _ = due.tick() => {
+                    let is_active = meta.cache.is_active.swap(false, Ordering::Relaxed);
+                    pings().handle_tick(is_active, Instant::now()).map(PushReply::Ping)
                 }
+            };
+            if let Some(reply) = reply {
+                sink.send(reply).await?;
             }
-            pings().push_back((ping, Instant::now()));
-            sink.send(PushReply::Ping(ping)).await?;
         }
-        Ok(())
     };
     let leased = async {
         loop {
@@ -251,5 +266,6 @@ async fn follow(
         ended = acknowledging => ended,
         ended = writing => ended,
         ended = leased => ended,
+        () = release::run(meta, &**handler) => Ok(()),
     }
 }

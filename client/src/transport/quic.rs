@@ -17,6 +17,7 @@ use quarry_common::ids::{ClusterId, ShardId};
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
+use quarry_common::task;
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::fragment::ReadHeader;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
@@ -26,13 +27,23 @@ use quarry_common::wire::data::{
 };
 use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply};
 use std::fs::File;
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
+
+/// Beyond this many connections to dataservers, unused ones end. Otherwise every dataserver would exchange keep-alives
+/// with every client that has ever used it.
+const CONNECTIONS_KEPT: usize = 32;
+
+/// A connection is unused after one to two of these intervals without a request.
+const UNUSED_AFTER: Duration = Duration::from_secs(60);
 
 /// A [`Transport`] over QUIC. It connects to each server of the cluster on first use.
 pub struct Quic {
     cluster: ClusterId,
-    dial: Dial,
-    reads: Reads,
+    dial: Arc<Dial>,
+    reads: Arc<Reads>,
+    sweeper: Once,
 }
 
 impl Quic {
@@ -50,22 +61,28 @@ impl Quic {
             );
             return Err(Error::new(Code::Configuration, text));
         }
-        let endpoint = Endpoint::client(origins::newest(identity))?;
+        Quic::on_endpoint(file, Endpoint::client(origins::newest(identity))?)
+    }
+
+    /// Like [`Quic::new`], with the socket and the identity of an existing endpoint.
+    #[doc(hidden)]
+    pub fn on_endpoint(file: &ClientFile, endpoint: Endpoint) -> Result<Quic> {
         let dial = Dial::new(endpoint.offering(Revision::LATEST));
         for server in &file.metaservers {
             dial.preresolve(&server.address);
         }
         Ok(Quic {
             cluster: file.cluster,
-            reads: Reads::new(ReadTransport::from_env()?, endpoint),
-            dial,
+            reads: Arc::new(Reads::new(ReadTransport::from_env()?, endpoint)),
+            dial: Arc::new(dial),
+            sweeper: Once::new(),
         })
     }
 
     /// Sets the transport for large reads, in place of `QUARRY_READ_TRANSPORT`.
     #[must_use]
     pub fn with_read_transport(mut self, transport: ReadTransport) -> Quic {
-        self.reads = Reads::new(transport, self.dial.endpoint().clone());
+        self.reads = Arc::new(Reads::new(transport, self.dial.endpoint().clone()));
         self
     }
 
@@ -81,6 +98,12 @@ impl Quic {
     }
 
     async fn peer(&self, role: Role, to: &Peer) -> Result<net::Peer> {
+        self.sweeper.call_once(|| {
+            task::spawn(drop_unused(
+                Arc::downgrade(&self.dial),
+                Arc::downgrade(&self.reads),
+            ));
+        });
         self.dial.get(&self.name(role, to), &to.address).await
     }
 
@@ -104,6 +127,17 @@ impl Quic {
             );
             Err(Error::new(Code::Disconnected, text))
         })
+    }
+}
+
+/// Ends unused connections for as long as the transport exists.
+async fn drop_unused(dial: Weak<Dial>, reads: Weak<Reads>) {
+    loop {
+        tokio::time::sleep(UNUSED_AFTER).await;
+        let (Some(dial), Some(reads)) = (dial.upgrade(), reads.upgrade()) else {
+            return;
+        };
+        dial.drop_unused(CONNECTIONS_KEPT, &|name| reads.release(name));
     }
 }
 
@@ -132,9 +166,12 @@ impl Transport for Quic {
             if shard != ShardId::FIRST {
                 writer.write_message(&shard).await?;
             }
+            let (pings, pinged) = watch::channel(None);
             Ok(InvalidationStream {
-                sink: Box::new(Acks(writer)),
+                sink: Box::new(Acks { writer, pings }),
                 source: Box::new(Pushes {
+                    pinged,
+                    answered: None,
                     reader: BulkReader::new(recv),
                     peer,
                 }),
@@ -264,38 +301,52 @@ pub(super) async fn read_over_quic(peer: net::Peer, header: ReadHeader) -> Resul
     })
 }
 
-struct Acks(BulkWriter);
+struct Acks {
+    writer: BulkWriter,
+    /// The number of the last ping.
+    pings: watch::Sender<Option<u64>>,
+}
 
 impl InvalidationSink for Acks {
     fn send(&mut self, reply: PushReply) -> Pending<'_, ()> {
-        Box::pin(async move { self.0.write_message(&reply).await })
+        if let PushReply::Ping(number) = reply {
+            self.pings.send_replace(Some(number));
+        }
+        Box::pin(async move { self.writer.write_message(&reply).await })
     }
 }
 
 struct Pushes {
+    pinged: watch::Receiver<Option<u64>>,
+    /// The number of the last ping that was answered.
+    answered: Option<u64>,
     reader: BulkReader,
     peer: net::Peer,
 }
 
-/// Every ping is answered, so a metaserver that is silent for longer than this may have stopped.
-const SILENT_AFTER: Duration =
-    Duration::from_millis(INVALIDATION_PING_INTERVAL.as_millis() as u64 + 100);
+/// A metaserver that stays silent for this long after a ping may have stopped.
+const SILENT_AFTER: Duration = Duration::from_millis(100);
 
 impl PushSource for Pushes {
     fn next(&mut self) -> Pending<'_, Push> {
         Box::pin(async {
             let address = self.peer.connection.remote_address();
             let reading = self.reader.read_message("an invalidation");
-            tokio::pin!(reading);
+            let stopped = async {
+                tokio::time::sleep(INVALIDATION_PING_INTERVAL).await;
+                // A quiet client skips pings. This fails only if the stream is being closed.
+                drop(self.pinged.wait_for(|ping| *ping > self.answered).await);
+                tokio::time::sleep(SILENT_AFTER).await;
+                net::nobody_there(address).await
+            };
             let read = tokio::select! {
                 biased;
-                read = &mut reading => read,
-                () = tokio::time::sleep(SILENT_AFTER) => tokio::select! {
-                    biased;
-                    read = &mut reading => read,
-                    error = net::nobody_there(address) => Err(error),
-                },
+                read = reading => read,
+                error = stopped => Err(error),
             };
+            if let Ok(Some(Push::Pong(number))) = read {
+                self.answered = self.answered.max(Some(number));
+            }
             read?.ok_or_else(|| {
                 Error::new(
                     Code::Disconnected,

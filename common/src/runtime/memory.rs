@@ -1,22 +1,22 @@
 //! Sizes caches and buffers by the memory that this process may use.
 
+use super::machine::Machine;
 use std::fs;
 use std::path::Path;
-use std::sync::LazyLock;
 
 /// The machine's memory or the limit of the process's cgroup, whichever is lower.
-static LIMIT: LazyLock<u64> = LazyLock::new(|| {
+pub(super) fn limit() -> u64 {
     let machine = rustix::system::sysinfo();
     let installed = u128::from(machine.totalram) * u128::from(machine.mem_unit);
     let installed = u64::try_from(installed).unwrap_or(u64::MAX);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)
         .map_or(installed, |limit| limit.min(installed))
-});
+}
 
-/// `wanted` bytes, or `1/parts` of the available memory if that is less. The result is at least an eighth of `wanted`.
+/// [`Machine::share`] of this machine.
 pub fn share(wanted: u64, parts: u64) -> u64 {
-    (*LIMIT / parts).clamp(wanted / 8, wanted)
+    Machine::current().share(wanted, parts)
 }
 
 /// The lowest limit of the cgroups that `groups` lists, and of their ancestors. In a container, `mount` may show only

@@ -2,6 +2,8 @@
 
 pub mod fair_queue;
 #[doc(hidden)]
+pub mod machine;
+#[doc(hidden)]
 pub mod memory;
 pub mod read_buffers;
 #[doc(hidden)]

@@ -3,6 +3,7 @@
 use crate::auth::Network;
 use crate::auth::kerberos::Principal;
 use crate::sasl::Protection;
+use quarry_common::machine::Machine;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -113,6 +114,8 @@ pub struct Simple {
 }
 
 /// Resource limits for one peer and for all together. Start from [`Limits::default`].
+///
+/// On a large machine, the defaults for all together are up to eight times those given here.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
@@ -140,22 +143,27 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
+        Limits::of(Machine::current())
+    }
+}
+
+impl Limits {
+    fn of(machine: Machine) -> Limits {
+        let scale = machine.scale();
         Limits {
-            connections: 4_096,
+            connections: 4_096 * scale,
             connections_per_address: 1_024,
-            calls: 512,
+            calls: 512 * scale,
             calls_per_connection: 32,
             request_len: 1 << 20,
-            request_memory: 32 << 20,
-            response_memory: 128 << 20,
+            request_memory: (32 << 20) * scale as u32,
+            response_memory: (128 << 20) * scale as u32,
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
         }
     }
-}
 
-impl Limits {
     pub(crate) fn check(&self) -> Result<()> {
         let counts = [
             ("connections", self.connections),
@@ -174,5 +182,21 @@ impl Limits {
             )),
             None => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limits_follow_the_machine() {
+        let of = |machine| {
+            let limits = Limits::of(machine);
+            limits.check().unwrap();
+            (limits.connections, limits.calls, limits.response_memory)
+        };
+        assert_eq!(of(Machine::SMALL), (4_096, 512, 128 << 20));
+        assert_eq!(of(Machine::LARGE), (32_768, 4_096, 1 << 30));
     }
 }

@@ -1,5 +1,6 @@
 //! The settings of a gateway.
 
+use quarry_common::machine::Machine;
 use quarry_common::wire::meta::account::SecretKey;
 use quarry_common::{Code, Error, Result};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -78,6 +79,8 @@ pub struct CertificateFiles {
 }
 
 /// Resource limits for one client and for all together. Start from [`Limits::default`].
+///
+/// On a large machine, the defaults for all together are up to eight times those given here.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {
@@ -106,17 +109,24 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
+        Limits::of(Machine::current())
+    }
+}
+
+impl Limits {
+    fn of(machine: Machine) -> Limits {
+        let scale = machine.scale();
         Limits {
-            connections: 8_192,
+            connections: 8_192 * scale,
             connections_per_address: 4_096,
-            requests: 256,
+            requests: 256 * scale,
             queue_timeout: Duration::from_secs(30),
             head_len: 64 << 10,
             xml_len: 4 << 20,
             handshake_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
-            transfer_memory: quarry_common::memory::share(256 << 20, 4),
+            transfer_memory: machine.buffers(256 << 20, 4),
         }
     }
 }
@@ -230,5 +240,16 @@ mod tests {
         assert!(!is_valid(|config| config.region = "eu west".into()));
         assert!(!is_valid(|config| config.umask = 0o1022));
         assert!(!is_valid(|config| config.limits.requests = 0));
+    }
+
+    #[test]
+    fn the_limits_follow_the_machine() {
+        let of = |machine| {
+            let limits = Limits::of(machine);
+            assert_eq!(limits.problem(), None);
+            (limits.connections, limits.requests, limits.transfer_memory)
+        };
+        assert_eq!(of(Machine::SMALL), (8_192, 256, 256 << 20));
+        assert_eq!(of(Machine::LARGE), (65_536, 2_048, 2 << 30));
     }
 }

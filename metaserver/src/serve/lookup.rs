@@ -22,6 +22,17 @@ pub fn orphans(
     held: &HashSet<InodeId>,
     max: usize,
 ) -> Result<Vec<InodeId>> {
+    orphans_except(state, from, until, &|inode| held.contains(&inode), max)
+}
+
+/// Like [`orphans`], for a caller that has no copy of the held inodes.
+pub fn orphans_except(
+    state: &dyn KvRead,
+    from: &mut Vec<u8>,
+    until: Version,
+    is_held: &dyn Fn(InodeId) -> bool,
+    max: usize,
+) -> Result<Vec<InodeId>> {
     let mut orphans = Vec::new();
     let mut first = None;
     try_scan(
@@ -35,7 +46,7 @@ pub fn orphans(
             if since >= until || orphans.len() == max {
                 return Ok(ControlFlow::Break(()));
             }
-            if !held.contains(&inode) {
+            if !is_held(inode) {
                 orphans.push(inode);
             }
             Ok(ControlFlow::Continue(()))

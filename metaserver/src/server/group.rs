@@ -20,7 +20,7 @@ use quarry_metaserver_state::cluster::map_state;
 use quarry_metaserver_state::engine::audit::Sink;
 use quarry_metaserver_state::engine::level;
 use quarry_metaserver_state::machine::apply::Machine;
-use quarry_metaserver_store::{Kv, Recent, Rocks, RocksOptions, Watched};
+use quarry_metaserver_store::{Kv, Recent, Rocks, Watched};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,11 +47,7 @@ pub(super) struct Replica {
 impl Replica {
     /// Opens the state, and refuses that of another cluster or of a newer release.
     pub(super) fn open_state(&self, setup: &Setup, alarm: &Arc<Alarm>) -> Result<Arc<dyn Kv>> {
-        let options = RocksOptions {
-            cache_len: (setup.config.cache_mib as usize) << 20,
-            ..RocksOptions::default()
-        };
-        let rocks = Rocks::open(&self.dir.join("state"), options)?;
+        let rocks = Rocks::open_with(&self.dir.join("state"), &setup.store)?;
         let alarm = Arc::clone(alarm);
         let read_failed = Arc::new(move |error: Error| alarm.read_failed(error));
         let store = Arc::new(Watched::new(rocks, read_failed));
@@ -96,7 +92,7 @@ impl Group {
             fatal: Arc::new(move |error| raised.raise(error)),
             ..RaftOptions::new(&replica.dir, setup.server, replica.shard)
         };
-        let invalidations = Arc::new(Invalidations::default());
+        let invalidations = Arc::new(Invalidations::new(setup.config.registrations_mib, first));
         let machine = Machine::heard_by(Arc::clone(&invalidations) as Arc<_>);
         let machine =
             Arc::new(machine.with_audit(audit.clone().map(|queue| queue as Arc<dyn Sink>)));

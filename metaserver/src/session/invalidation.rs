@@ -8,10 +8,14 @@
 //! A client trusts its cache until it learns that its stream has ended, or its lease expires. The leader therefore first
 //! *revokes* a stream that it wants to end: mutations still wait for it, but its lease is no longer extended.
 
+mod budget;
+mod reclaim;
+
+pub(crate) use budget::Budget;
+
+use self::reclaim::Offer;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
-use quarry_common::limits::{
-    INVALIDATION_LEASE, INVALIDATION_TIMEOUT, WATCHED_IN_ALL_MAX, WATCHED_MAX,
-};
+use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_TIMEOUT};
 use quarry_common::wire::meta::{Changes, FileKind, Push, PushReply, Shown, Watched};
 use quarry_metaserver_state::engine::txn::{AppliedCommand, Touched};
 use quarry_metaserver_state::format::keys;
@@ -33,9 +37,6 @@ const RECENT_MAX: usize = 1 << 14;
 /// A client that has received no cacheable item for this long is idle. Its cache is evicted before that of a busy
 /// client.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-
-/// An idle client with fewer interests than this keeps them: ending its stream would free next to nothing.
-const EVICTED_MIN: usize = 64;
 
 /// Identifies an invalidation stream. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,16 +62,6 @@ fn key_of_name(dentry: &[u8]) -> Key {
     xxh3_64(dentry)
 }
 
-/// The limit on the interests of all clients together.
-#[derive(Clone, Copy, Debug)]
-struct Budget(usize);
-
-impl Default for Budget {
-    fn default() -> Budget {
-        Budget(WATCHED_IN_ALL_MAX)
-    }
-}
-
 /// All invalidation streams, and the inodes and names that each client may have cached.
 #[derive(Debug, Default)]
 pub struct InvalidationTable {
@@ -86,6 +77,8 @@ pub struct InvalidationTable {
     /// The number of interests that revoked streams had. They do not count against the budget.
     revoked: usize,
     budget: Budget,
+    /// Where the sweep for the entries of ended streams continues.
+    sweep_from: Option<Interest>,
     /// The change counter. `recent` holds the keys of the latest changes.
     changed: u64,
     recent: VecDeque<Key>,
@@ -110,6 +103,7 @@ struct InvalidationStream {
     /// Whether the client has kept pinging for [`IDLE_AFTER`] since then.
     is_idle: bool,
     pong: Option<u64>,
+    offer: Option<Offer>,
     /// The unsent invalidations. `out_since` is when the oldest was queued, and `waiting` has their mutations' guards.
     out: Changes,
     out_since: Option<Instant>,
@@ -174,6 +168,10 @@ fn note(changes: &mut Changes, touched: &Touched) {
 }
 
 impl InvalidationTable {
+    pub(crate) fn stream_count(&self) -> usize {
+        self.watches.len()
+    }
+
     /// Opens an invalidation stream. `wake` is notified when there is a message to send.
     pub fn open(&mut self, wake: Arc<Notify>) -> InvalidationStreamId {
         self.last += 1;
@@ -184,6 +182,7 @@ impl InvalidationTable {
             quiet_since: None,
             is_idle: false,
             pong: None,
+            offer: None,
             out: Changes::default(),
             out_since: None,
             waiting: Vec::new(),
@@ -209,17 +208,12 @@ impl InvalidationTable {
         self.revoke(watch);
         if let Some(ended) = self.watches.remove(&watch) {
             self.revoked -= ended.interests;
-            // Most streams end with nothing in flight, and need no scan.
-            if !(ended.out.is_empty() && ended.unacked.is_empty()) {
-                self.unacked_keys.retain(|(_, of), _| *of != watch);
+            let sent = ended.unacked.into_iter().flat_map(|message| message.keys);
+            for key in sent.chain(keys_of(&ended.out)) {
+                self.unacked_keys.remove(&(key, watch));
             }
         }
-        // Removing dead interests scans the whole set, so wait until they outnumber the live ones.
-        if self.interests.len() > 2 * self.live + self.revoked + RECENT_MAX {
-            let watches = &self.watches;
-            self.interests
-                .retain(|(_, watch)| watches.contains_key(watch));
-        }
+        self.reclaim(0);
     }
 
     /// Ends all streams when this metaserver loses the leadership, and notes how long their leases may last.
@@ -241,7 +235,10 @@ impl InvalidationTable {
             watch.wake.notify_one();
         }
         let (last, changed) = (self.last, self.changed);
+        self.live = 0;
+        self.reclaim(0);
         *self = InvalidationTable {
+            budget: take(&mut self.budget),
             last,
             changed,
             untracked_until: self.untracked_until,
@@ -302,6 +299,9 @@ impl InvalidationTable {
                 } => Touched::Name(keys::dentry(*parent, name).into()),
             };
             let key = key_of(&touched);
+            if let Some(offer) = &mut known.offer {
+                offer.withdraw(key);
+            }
             if !all_known || is_ahead || fresh.contains(&key) {
                 note(&mut changes, &touched);
             } else if self.interests.insert((key, watch)) {
@@ -309,32 +309,11 @@ impl InvalidationTable {
                 self.live += 1;
             }
         }
-        if known.interests > WATCHED_MAX {
+        if known.interests > self.budget.per_stream() {
             self.revoke(watch);
-        } else if self.live > self.budget.0 {
-            self.evict();
         }
+        self.reclaim(shown.len());
         served(&mut self.watches, watch).map(|_| changes)
-    }
-
-    /// Revokes streams until the interests fit the budget with some headroom, so that the sort is rare. Idle clients go
-    /// first, and among equals those with the most interests.
-    fn evict(&mut self) {
-        let rank = |(id, stream): (&InvalidationStreamId, &InvalidationStream)| {
-            let is_spare = stream.is_idle && stream.interests >= EVICTED_MIN;
-            (is_spare, stream.interests, *id)
-        };
-        let mut streams: Vec<_> = self.watches.iter().map(rank).collect();
-        streams.sort_unstable();
-        let Budget(budget) = self.budget;
-        for (is_spare, _, id) in streams.into_iter().rev() {
-            // Headroom is not worth the cache of a busy client.
-            let headroom = if is_spare { budget / 256 } else { 0 };
-            if self.live <= budget - headroom {
-                return;
-            }
-            self.revoke(id);
-        }
     }
 
     /// Whether several attempts of this request are in flight.
@@ -505,13 +484,10 @@ impl InvalidationTable {
             true => (take(&mut watch.waiting), watch.out_since.take()),
             false => (Vec::new(), watch.out_since),
         };
-        let inodes = changes.inodes.iter().map(|inode| key_of_inode(*inode));
-        let names = changes.names.iter();
-        let names = names.map(|(parent, name)| key_of_name(&keys::dentry(*parent, name)));
         watch.unacked.push_back(UnackedMessage {
             number: watch.sent,
             sent_at: sent_at.unwrap_or(now),
-            keys: inodes.chain(names).collect(),
+            keys: keys_of(&changes).collect(),
             _waiting,
         });
         Some(Some(Push::Changed {
@@ -537,6 +513,7 @@ impl InvalidationTable {
         reply: PushReply,
         now: Instant,
     ) -> bool {
+        self.reclaim(0);
         let Some(watch) = self.watches.get_mut(&id) else {
             return false;
         };
@@ -580,6 +557,12 @@ fn remember(
     interested
         .chain(unacked_keys.range(all).map(|(of, _)| *of))
         .collect()
+}
+
+fn keys_of(changes: &Changes) -> impl Iterator<Item = Key> {
+    let inodes = changes.inodes.iter().map(|inode| key_of_inode(*inode));
+    let names = changes.names.iter();
+    inodes.chain(names.map(|(parent, name)| key_of_name(&keys::dentry(*parent, name))))
 }
 
 fn key_of(touched: &Touched) -> Key {

@@ -31,6 +31,8 @@ pub struct Leases {
     refused_since: HashMap<Certificate, Instant>,
     /// The number of open inodes, summed over all leases.
     open: usize,
+    /// The number of sessions that have each inode open.
+    openers: HashMap<InodeId, u32>,
 }
 
 #[derive(Debug)]
@@ -40,6 +42,20 @@ struct Lease {
     open: HashSet<InodeId>,
     /// Whether `open` comes from the latest renewal.
     is_reported: bool,
+}
+
+fn count_closed<'a>(
+    openers: &mut HashMap<InodeId, u32>,
+    inodes: impl Iterator<Item = &'a InodeId>,
+) {
+    for inode in inodes {
+        if let Entry::Occupied(mut count) = openers.entry(*inode) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
 }
 
 impl Leases {
@@ -64,6 +80,7 @@ impl Leases {
             counts: HashMap::new(),
             refused_since: HashMap::new(),
             open: 0,
+            openers: HashMap::new(),
         };
         for (session, certificate) in sessions {
             *leases.counts.entry(certificate).or_default() += 1;
@@ -193,7 +210,12 @@ impl Leases {
             );
             return Err(Error::new(Code::TooManyOpenFiles, text));
         }
-        lease.open = open.into_iter().collect();
+        let open: HashSet<InodeId> = open.into_iter().collect();
+        for inode in open.difference(&lease.open) {
+            *self.openers.entry(*inode).or_default() += 1;
+        }
+        count_closed(&mut self.openers, lease.open.difference(&open));
+        lease.open = open;
         self.open = others + lease.open.len();
         Ok(true)
     }
@@ -202,6 +224,7 @@ impl Leases {
     pub fn handle_ended(&mut self, session: SessionId) {
         if let Some(lease) = self.sessions.remove(&session) {
             self.open -= lease.open.len();
+            count_closed(&mut self.openers, lease.open.iter());
             self.handle_not_opened(lease.certificate);
         }
     }
@@ -225,16 +248,23 @@ impl Leases {
     /// The inodes that must not be purged because a session has them open. Open files are not replicated, so this is
     /// `None` until this metaserver has led for a whole lease, in which every live session reports them.
     pub fn held(&self, now: Instant) -> Option<HashSet<InodeId>> {
-        if now.saturating_duration_since(self.since) <= self.length {
-            return None;
-        }
-        Some(self.open_inodes())
+        self.has_led_for(self.length, now)
+            .then(|| self.open_inodes())
+    }
+
+    /// Whether sessions have had more than `time` to report their open files to this leader.
+    pub(crate) fn has_led_for(&self, time: Duration, now: Instant) -> bool {
+        now.saturating_duration_since(self.since) > time
+    }
+
+    /// Whether any session has reported an inode as open.
+    pub(crate) fn is_open(&self, inode: InodeId) -> bool {
+        self.openers.contains_key(&inode)
     }
 
     /// The inodes that sessions have reported as open.
     pub(crate) fn open_inodes(&self) -> HashSet<InodeId> {
-        let open = self.sessions.values().flat_map(|lease| &lease.open);
-        open.copied().collect()
+        self.openers.keys().copied().collect()
     }
 
     /// Whether every session has reported the files that it opened half a lease ago or earlier.
@@ -390,5 +420,19 @@ mod tests {
         assert_eq!(renew(&mut leases, 1, rest + 1), Err(Code::TooManyOpenFiles));
         leases.handle_ended(SessionId(2));
         assert_eq!(renew(&mut leases, 1, rest + 1), Ok(true));
+    }
+
+    #[test]
+    fn an_inode_is_open_until_its_last_session_closes_it_or_ends() {
+        let (now, inode) = (Instant::now(), InodeId(7));
+        let mut leases = Leases::new([1, 2].map(|id| (SessionId(id), ONE)), now);
+        for (id, times) in [(1, 2), (1, 1), (2, 1), (1, 0), (1, 0)] {
+            leases
+                .handle_renewal(SessionId(id), vec![inode; times], now)
+                .unwrap();
+            assert!(leases.is_open(inode));
+        }
+        leases.handle_ended(SessionId(2));
+        assert!(!leases.is_open(inode));
     }
 }

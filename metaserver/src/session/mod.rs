@@ -13,7 +13,7 @@ mod recalls;
 pub use crate::deprecated::session::*;
 pub use client_liveness::ClientLiveness;
 pub(crate) use evicted_locks::EvictedLocks;
-pub(crate) use invalidation::CACHE_DROPPED_AFTER;
+pub(crate) use invalidation::{Budget, CACHE_DROPPED_AFTER};
 pub use invalidation::{InvalidationStreamId, InvalidationTable, InvalidationsAcked};
 pub use leases::Leases;
 pub use lock_queues::{LockQueueId, LockQueues, LockRequest};

@@ -344,6 +344,11 @@ impl InodeTable {
         reported_at.is_some_and(|at| at.elapsed() < REPLY_GRACE)
     }
 
+    /// Whether the kernel has an inode.
+    pub fn contains(&self, inode: InodeId) -> bool {
+        inode == self.root || self.cached().get(&inode).is_some()
+    }
+
     /// All cached inodes.
     pub fn all(&self) -> Vec<InodeId> {
         self.cached().iter().map(|(inode, _)| inode).collect()

@@ -19,16 +19,18 @@ use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{BoxFuture, InvalidationHandler, Names as CachedNames, OwnChange};
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// How often to check again whether the kernel has instantiated an inode, or whether this mount
 /// holds the directory lock that an invalidation waits for.
@@ -66,6 +68,8 @@ fn dentries(state: &MountState, names: CachedNames) -> Names {
 pub enum DentryAction {
     /// They may still be valid: the kernel revalidates them on their next use.
     Expire,
+    /// Like `Expire`. The field lives until all have expired, including deferred ones.
+    Release { _pending: mpsc::Sender<()> },
     /// They are known to be wrong. The field lives until they are removed, and holds their
     /// directory's entry in `stale_dirs` if the removal was not awaited.
     Remove { _mark: Arc<OnceLock<DirRef>> },
@@ -129,6 +133,8 @@ pub struct Invalidator {
     state: Weak<MountState>,
     notifier: Notifier,
     runtime: Handle,
+    /// When the metadata cache last evicted names.
+    evicted_at: Arc<Mutex<Instant>>,
 }
 
 impl Invalidator {
@@ -138,6 +144,7 @@ impl Invalidator {
             state,
             notifier,
             runtime,
+            evicted_at: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
@@ -219,7 +226,9 @@ impl Invalidator {
                 let name = OsStr::from_bytes(&name);
                 let dropped = match &action {
                     DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
-                    DentryAction::Expire => expire(&notifier, parent, name),
+                    DentryAction::Expire | DentryAction::Release { .. } => {
+                        expire(&notifier, parent, name)
+                    }
                 };
                 if let Err(error) = dropped {
                     // Usually the parent is no longer a directory, or the mount has ended.
@@ -386,7 +395,32 @@ impl InvalidationHandler for Invalidator {
         }
     }
 
+    fn uses(&self, inode: InodeId) -> bool {
+        self.state.upgrade().is_some_and(|state| {
+            state.inodes.contains(inode) || state.client.shared_if_open(inode).is_some()
+        })
+    }
+
+    fn release(&self, mut names: Vec<(InodeId, Vec<u8>)>) -> BoxFuture<'_> {
+        Box::pin(async move {
+            // A reply from just before the eviction may undo the expiry that `forgotten` has started.
+            let settled_at = *lock(&self.evicted_at) + REPLY_GRACE;
+            sleep_until(settled_at.into()).await;
+            let (_pending, mut expired) = mpsc::channel(1);
+            let Some(state) = self.state.upgrade() else {
+                return;
+            };
+            names.retain(|(dir, _)| state.inodes.contains(*dir));
+            let names = names
+                .into_iter()
+                .map(|(dir, name)| (state.inodes.number(dir), name));
+            self.invalidate_dentries(names.collect(), DentryAction::Release { _pending });
+            expired.recv().await;
+        })
+    }
+
     fn forgotten(&self, names: CachedNames) {
+        *lock(&self.evicted_at) = Instant::now();
         let Some(state) = self.state.upgrade() else {
             return;
         };

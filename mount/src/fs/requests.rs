@@ -90,6 +90,7 @@ impl Filesystem for FileSystem {
         if self.state.inodes.forget(number, lookups) {
             let inode = self.state.inodes.inode(number);
             self.state.temporary.handle_forgotten(inode);
+            self.state.client.release_inode(inode);
         }
         self.state.snapshots.inodes.forget(number, lookups);
     }

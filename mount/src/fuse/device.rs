@@ -5,6 +5,7 @@ use crate::fs::FileSystem;
 use crate::restart::store::Buffer;
 use crate::state::MountState;
 use fuser::{Dispatcher, ReplyObserver};
+use quarry_common::machine::Machine;
 use quarry_common::sync::lock;
 use quarry_common::task::BoxFuture;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -23,8 +24,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// The number of threads that read requests from the kernel. They handle requests that need not wait, and spawn tasks
-/// for the rest.
-const THREADS: usize = 2;
+/// for the rest. Each has a buffer in the store, where the next process finds any number of them.
+fn reader_count(machine: Machine) -> usize {
+    2 * machine.scale()
+}
 
 /// How often a stop checks whether threads and tasks have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -136,7 +139,8 @@ impl AsFd for Device {
 impl Device {
     /// Creates a device that is stopped.
     pub fn new(dispatcher: Dispatcher<FileSystem>, state: Arc<MountState>) -> Device {
-        let buffers = (0..THREADS).map(|_| state.restart.store.add_buffer());
+        let buffers =
+            (0..reader_count(Machine::current())).map(|_| state.restart.store.add_buffer());
         Device(Arc::new(Shared {
             buffers: Mutex::new(buffers.collect()),
             dispatcher,
@@ -220,5 +224,15 @@ impl Device {
             Ok(Some(errno)) if errno != Errno::NODEV => Err(errno.into()),
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_machine_has_more_readers() {
+        assert_eq!([Machine::SMALL, Machine::LARGE].map(reader_count), [2, 16]);
     }
 }

@@ -5,6 +5,7 @@ pub mod source;
 
 use crate::coherence::ttl::Ttl;
 use quarry_common::duration::parse_seconds;
+use quarry_common::machine::Machine;
 use quarry_common::size::parse_size;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -118,7 +119,7 @@ impl CacheDir {
     }
 }
 
-/// The default memory for file data is an eighth of the machine's memory, up to this limit.
+/// The default memory for file data on a laptop.
 const MEMORY_MAX: u64 = 256 << 20;
 
 /// The inode cache limit with the smallest cache. `INODE_LEN` is the memory per inode, including
@@ -180,23 +181,32 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 impl MountOptions {
     /// Memory in bytes for uncommitted writes and reads in progress.
     pub fn memory_max(&self) -> u64 {
-        self.cache
-            .unwrap_or(quarry_common::memory::share(MEMORY_MAX, 8))
+        self.memory_on(Machine::current())
     }
 
-    /// The memory for inodes beyond [`INODES_LEAST`]: a quarter of the amount above the default.
-    fn inodes_len(&self) -> u64 {
-        self.memory_max().saturating_sub(MEMORY_MAX) / 4
+    fn memory_on(&self, machine: Machine) -> u64 {
+        self.cache.unwrap_or(machine.buffers(MEMORY_MAX, 8))
+    }
+
+    /// The memory for inodes beyond [`INODES_LEAST`]: a quarter of the amount above [`MEMORY_MAX`].
+    fn inodes_len(&self, machine: Machine) -> u64 {
+        let len = self.memory_on(machine).saturating_sub(MEMORY_MAX) / 4;
+        match self.cache {
+            Some(_) => len,
+            // A takeover and the loss of the cache lease take longer with every inode.
+            None => len.min(INODES_LEAST * INODE_LEN),
+        }
     }
 
     /// The memory for file data.
     pub(crate) fn bytes_max(&self) -> u64 {
-        self.memory_max() - self.inodes_len()
+        self.memory_max() - self.inodes_len(Machine::current())
     }
 
     /// The limit on inodes that the kernel caches.
     pub(crate) fn inodes_max(&self) -> usize {
-        usize::try_from(INODES_LEAST + self.inodes_len() / INODE_LEN).unwrap_or(usize::MAX)
+        usize::try_from(INODES_LEAST + self.inodes_len(Machine::current()) / INODE_LEN)
+            .unwrap_or(usize::MAX)
     }
 
     /// Applies an `-o` list, such as `ro,timeout=30`.
@@ -342,7 +352,6 @@ mod tests {
         let options = self::parsed("cache=64M,cache_dir=/var/q:1G").unwrap();
         assert_eq!(options.memory_max(), 64 << 20);
         assert_eq!(options.cache_dir.unwrap().size.unwrap(), 1 << 30);
-        assert!(MountOptions::default().memory_max() <= MEMORY_MAX);
         for (wrong, why) in [
             ("cache=much", "invalid size 'much'"),
             ("cache_dir=/var/q:10Q", "invalid size '10Q'"),
@@ -367,5 +376,15 @@ mod tests {
             let said = parsed(list).unwrap_err();
             assert!(said.contains(named), "{list}: {said}");
         }
+    }
+
+    #[test]
+    fn the_cache_follows_the_machine_unless_it_is_set() {
+        let mib = |options: MountOptions| {
+            [Machine::SMALL, Machine::LARGE]
+                .map(|on| (options.memory_on(on) >> 20, options.inodes_len(on) >> 20))
+        };
+        assert_eq!(mib(MountOptions::default()), [(256, 0), (2_048, 64)]);
+        assert_eq!(mib(parsed("cache=1G").unwrap()), [(1_024, 192); 2]);
     }
 }

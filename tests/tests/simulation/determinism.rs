@@ -4,6 +4,7 @@
 //! the two C functions behind them. On the simulation's thread they show Tokio's paused clock and the seed.
 
 use libc::{c_int, c_uint, c_void, clockid_t, size_t, ssize_t, timespec};
+use quarry_common::machine::Machine;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use std::cell::Cell;
@@ -82,6 +83,7 @@ where
     T: Send + 'static,
     F: Future<Output = T> + 'static,
 {
+    Machine::assume(Machine::SMALL);
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);

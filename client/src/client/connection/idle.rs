@@ -2,8 +2,16 @@
 
 use crate::client::Client;
 use crate::meta::invalidation;
+use quarry_common::ids::InodeId;
 
 impl Client {
+    /// Reports that the invalidation handler no longer uses an inode, so that its registration can be returned.
+    #[doc(hidden)]
+    pub fn release_inode(&self, inode: InodeId) {
+        let cache = self.context.shared.shards.cache_of(inode);
+        cache.evicted.handle_unused(inode);
+    }
+
     /// Closes the invalidation streams and empties the metadata caches, until [`Client::resume_invalidations`]. The client
     /// then sends no pings, and holds no registrations in the leader. Requests still work, uncached.
     ///

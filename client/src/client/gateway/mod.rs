@@ -95,7 +95,7 @@ impl Client {
         self.listed_gateways(GatewayOp::List).await
     }
 
-    /// Announces a gateway, and returns [all of them](Client::gateways).
+    /// Announces a gateway, and returns [all of them](Client::gateways). An S3 gateway gets only itself.
     ///
     /// # Errors
     /// `NotPermitted` unless the user is a gateway or an admin.

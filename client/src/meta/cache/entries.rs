@@ -13,6 +13,7 @@
 //! other shards. They are not cached, because their changes are not reported on this shard's stream.
 
 use quarry_common::ids::{InodeId, ShardId, Version};
+use quarry_common::machine::Machine;
 use quarry_common::wire::meta::{Attr, Changes, DirEntry, FileKind, Shown, Watched};
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
@@ -20,15 +21,32 @@ use std::hash::BuildHasher;
 use std::mem::take;
 use std::time::Instant;
 
-/// Attributes per generation: 20 MB in total.
-const ATTRS_MAX: usize = 1 << 16;
-
-/// Names per generation: 25 MB in total. Every dentry that a mount lets the kernel cache is among them, so that the
-/// mount can invalidate it.
+/// Names per generation on a laptop: 25 MB in total. Every dentry that a mount lets the kernel cache is among them, so
+/// that the mount can invalidate it. Half as many attributes take 20 MB.
 const NAMES_MAX: usize = 1 << 17;
 
 /// Number of recent invalidations remembered for replies that are in flight.
 const RECENT_MAX: usize = 1 << 13;
+
+/// Returned items per generation that are remembered for replies in flight: 0.3 s at the highest rate.
+const RELEASED_MAX: usize = 1 << 15;
+
+/// The names per generation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Capacity(pub usize);
+
+impl Default for Capacity {
+    fn default() -> Capacity {
+        Capacity(NAMES_MAX)
+    }
+}
+
+impl Capacity {
+    /// It grows little, because a mount that loses its lease must expire every name in the kernel.
+    pub fn of(machine: Machine) -> Capacity {
+        Capacity(NAMES_MAX * machine.scale().min(2))
+    }
+}
 
 /// A position in the sequence of invalidations. Take one before sending a request, to tell later whether the reply is
 /// still current.
@@ -97,6 +115,11 @@ pub struct MetadataCache {
     attrs: [HashMap<InodeId, Attr>; 2],
     names: [HashMap<InodeId, Dir>; 2],
     young_names: usize,
+    pub(crate) capacity: Capacity,
+    /// The inodes of the last generation that was evicted, until they are taken.
+    pub(super) evicted: Vec<InodeId>,
+    /// Like `recent`, for returned items, whose bursts would overflow it.
+    released: [HashMap<u64, u64>; 2],
     /// The number of unanswered requests that remove entries, by directory.
     removing: HashMap<InodeId, u32>,
 }
@@ -167,6 +190,7 @@ impl MetadataCache {
     pub fn handle_lost(&mut self) -> Names {
         self.until = None;
         self.attrs = Default::default();
+        self.released = Default::default();
         self.recent.clear();
         self.forgotten = self.changed;
         self.young_names = 0;
@@ -203,10 +227,10 @@ impl MetadataCache {
     fn is_fresh(&self, since: CacheGeneration, key: u64) -> bool {
         since.stream == self.stream
             && since.changed >= self.forgotten
-            && self
-                .recent
-                .get(&key)
-                .is_none_or(|changed| *changed <= since.changed)
+            && std::iter::once(&self.recent)
+                .chain(&self.released)
+                .filter_map(|changes| changes.get(&key))
+                .all(|changed| *changed <= since.changed)
     }
 
     /// Returns whether an inode is unchanged since a generation, or `None` if the stream did not cover the whole
@@ -296,8 +320,8 @@ impl MetadataCache {
             *known = attr.clone();
             return;
         }
-        if young.len() >= ATTRS_MAX && !young.contains_key(&attr.inode) {
-            *old = take(young);
+        if young.len() >= self.capacity.0 / 2 && !young.contains_key(&attr.inode) {
+            self.evicted = std::mem::replace(old, take(young)).into_keys().collect();
         }
         young.insert(attr.inode, attr.clone());
     }
@@ -314,7 +338,7 @@ impl MetadataCache {
         }
         self.forget_name(parent, name);
         let [young, old] = &mut self.names;
-        if self.young_names >= NAMES_MAX {
+        if self.young_names >= self.capacity.0 {
             gone = listed(std::mem::replace(old, take(young)).into_iter());
             self.young_names = 0;
         }
@@ -359,6 +383,34 @@ impl MetadataCache {
             self.recent.insert(key, self.changed);
             self.forget_name(*parent, name);
         }
+    }
+
+    /// Whether the cache has an inode's attributes or a name in it, even if the lease has expired.
+    pub(crate) fn holds(&self, inode: InodeId, name: Option<&[u8]>) -> bool {
+        match name {
+            None => self.attrs.iter().any(|attrs| attrs.contains_key(&inode)),
+            Some(name) => {
+                let mut known = self.names.iter().filter_map(|dirs| dirs.get(&inode));
+                known.any(|dir| dir.names.contains_key(name))
+            }
+        }
+    }
+
+    /// Stops relying on an item's registration: replies to earlier requests no longer count for it. Returns false instead
+    /// if the item is cached.
+    pub(crate) fn release(&mut self, inode: InodeId, name: Option<&[u8]>) -> bool {
+        if self.holds(inode, name) {
+            return false;
+        }
+        self.changed += 1;
+        let key = self.key(inode, name);
+        let [young, old] = &mut self.released;
+        if young.len() >= RELEASED_MAX {
+            let dropped = std::mem::replace(old, take(young));
+            self.forgotten = dropped.into_values().fold(self.forgotten, u64::max);
+        }
+        young.insert(key, self.changed);
+        true
     }
 
     /// Caches the contents of a reply. `sent_at` is the generation at which the request was sent, if the cache was

@@ -2,9 +2,13 @@
 //! [`InvalidationHandler`]. The `invalidation` module maintains the stream that keeps it valid.
 
 mod entries;
+mod evicted;
 
+pub(super) use entries::Capacity;
 pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
+pub(super) use evicted::Item;
 
+use self::evicted::Evicted;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{
     Attr, Changes, MetaAnswer, MetaBody, MetaReply, Watched, left_by_op, shown_by_op, shown_by_read,
@@ -36,6 +40,18 @@ pub trait InvalidationHandler: Send + Sync + 'static {
     /// Called when the invalidation stream of a shard has ended, so anything in that shard may have changed. `names` are
     /// its names that were cached.
     fn all_changed(&self, names: Names) -> BoxFuture<'_>;
+
+    /// Whether the handler needs the invalidations of an inode that the metadata cache has evicted.
+    #[doc(hidden)]
+    fn uses(&self, _inode: InodeId) -> bool {
+        true
+    }
+
+    /// Completes once the handler's cache is certain not to use these forgotten names. No other client waits for it.
+    #[doc(hidden)]
+    fn release(&self, _names: Vec<(InodeId, Vec<u8>)>) -> BoxFuture<'_> {
+        Box::pin(async {})
+    }
 }
 
 /// The steps of suspending and resuming the invalidation stream, in order.
@@ -63,6 +79,9 @@ pub struct SharedCache {
     pub(super) unknown: Notify,
     /// Whether the stream is suspended.
     pub(super) phase: watch::Sender<Phase>,
+    pub(crate) evicted: Evicted,
+    /// Set by each cacheable reply, and cleared by the stream, which pings less often without them.
+    pub(super) is_active: AtomicBool,
 }
 
 /// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables
@@ -182,7 +201,12 @@ impl SharedCache {
         if shown.is_empty() && *watched == Watched::default() {
             return;
         }
-        let (own, gone) = self.entries_mut().handle_reply(sent_at, &shown, watched);
+        self.is_active.store(true, Ordering::Relaxed);
+        let mut entries = self.entries_mut();
+        let (own, gone) = entries.handle_reply(sent_at, &shown, watched);
+        let inodes = std::mem::take(&mut entries.evicted);
+        drop(entries);
+        self.evicted.add_inodes(inodes);
         let Some(handler) = self.handler.get() else {
             return;
         };
@@ -190,7 +214,8 @@ impl SharedCache {
             handler.changed_here(&own);
         }
         if !gone.is_empty() {
-            handler.forgotten(gone);
+            handler.forgotten(gone.clone());
+            self.evicted.add_names(gone);
         }
     }
 }

@@ -160,6 +160,17 @@ impl Reads {
         link.map_or(0, |link| link.received())
     }
 
+    /// Drops the state for a dataserver, unless it has a TCP connection.
+    pub fn release(&self, name: &PeerName) {
+        let mut links = self.links();
+        if links
+            .get(name)
+            .is_some_and(|link| Arc::strong_count(link) == 1)
+        {
+            links.remove(name);
+        }
+    }
+
     /// Closes the idle connections.
     pub fn disconnect(&self) {
         self.links().clear();

@@ -77,6 +77,8 @@ struct Slot {
     attempts: HashMap<String, Attempt>,
     /// Further addresses at which the peer may be, the newest first.
     suggested: Vec<String>,
+    /// Whether no caller has asked for it since the last [`Peers::drop_unused`].
+    is_unused: bool,
 }
 
 impl Slot {
@@ -150,7 +152,7 @@ impl Peers {
     /// # Errors
     /// As [`Endpoint::connect`]; `Unreachable` also when the attempt takes longer than a second.
     pub async fn get(&self, name: &PeerName, address: SocketAddr) -> Result<Peer> {
-        match self.connected(name) {
+        match self.for_use(name) {
             Some(peer) => Ok(peer),
             None => self.get_at(name, &address.to_string()).await,
         }
@@ -158,7 +160,7 @@ impl Peers {
 
     /// Like [`Peers::get`], for `host:port`. The first lookup of a name does not count against the one-second wait.
     pub(in crate::net) async fn get_at(&self, name: &PeerName, address: &str) -> Result<Peer> {
-        if let Some(peer) = self.connected(name) {
+        if let Some(peer) = self.for_use(name) {
             return Ok(peer);
         }
         self.wait_for_attempt(name, address).await
@@ -194,6 +196,33 @@ impl Peers {
 
     pub(in crate::net) fn connected(&self, name: &PeerName) -> Option<Peer> {
         self.slots().get(name)?.connected()
+    }
+
+    fn for_use(&self, name: &PeerName) -> Option<Peer> {
+        let mut slots = self.slots();
+        let slot = slots.get_mut(name)?;
+        slot.is_unused = false;
+        slot.connected()
+    }
+
+    /// See [`Dial::drop_unused`](crate::net::Dial::drop_unused).
+    pub(in crate::net) fn drop_unused(&self, kept: usize, release: &dyn Fn(&PeerName)) {
+        let mut slots = self.slots();
+        let open: Vec<_> = slots
+            .iter_mut()
+            .filter(|(name, slot)| name.role == Role::Dataserver && slot.connected().is_some())
+            .collect();
+        let mut count = open.len();
+        for (name, slot) in open {
+            if std::mem::replace(&mut slot.is_unused, true) && count > kept {
+                release(name);
+                slot.attempts.clear();
+                let dropped = slot
+                    .peer
+                    .take_if(|peer| Arc::strong_count(&peer.asking) == 1);
+                count -= usize::from(dropped.is_some());
+            }
+        }
     }
 
     pub(in crate::net) fn last_address(&self, name: &PeerName) -> Option<SocketAddr> {

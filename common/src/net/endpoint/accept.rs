@@ -1,11 +1,13 @@
 //! The acceptor's side of a handshake, and the limits on unauthenticated peers.
 
 use super::CONNECT_TIMEOUT;
+use super::backlog::{Backlog, handshakes_max, is_of_server};
 use super::handshake::{WELCOME, peer_of, refused_by_peer, send_greeting};
 use super::settings::SharedSettings;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
 use crate::ids::ProcessNumber;
+use crate::machine::Machine;
 use crate::net::admission::Gate;
 use crate::net::connection::{Connection, EndCode, canonical, negotiated_revision};
 use crate::net::distance::{self, LargeWindows};
@@ -16,14 +18,17 @@ use crate::sync::lock;
 use crate::task;
 use crate::wire::Revision;
 use quinn::Incoming;
-use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::JoinHandle;
 
-/// The limit on handshakes in progress. One more aborts the oldest: an honest handshake takes milliseconds, so the
-/// oldest is usually one that its peer has abandoned.
-pub(super) const HANDSHAKES_MAX: usize = 1_024;
+/// One in this many places of the backlog has a turn. Other tasks wait behind the signatures of those handshakes only.
+const PLACES_PER_TURN: usize = 16;
+
+/// A slow or distant client gives up its turn after this long, and continues without. No client waits a second for one.
+const TURN: Duration = Duration::from_millis(50);
 
 /// With this many in progress, a dialer must first prove that it receives at its address (RFC 9000 §8.1.2), so that
 /// spoofed addresses cost no memory.
@@ -43,8 +48,8 @@ pub(super) struct Acceptor {
     gate: Arc<Gate>,
     finished: mpsc::Sender<Connection>,
     trusted: Arc<Semaphore>,
-    /// The latest handshakes, oldest first.
-    handshakes: Mutex<VecDeque<AbortHandle>>,
+    backlog: Mutex<Backlog>,
+    turns: Semaphore,
     large_windows: LargeWindows,
 }
 
@@ -56,6 +61,7 @@ impl Acceptor {
         gate: Arc<Gate>,
         finished: mpsc::Sender<Connection>,
     ) -> Acceptor {
+        let places = handshakes_max(Machine::current());
         Acceptor {
             process,
             settings,
@@ -63,7 +69,8 @@ impl Acceptor {
             gate,
             finished,
             trusted: Arc::new(Semaphore::new(HANDSHAKES_TRUSTED)),
-            handshakes: Mutex::default(),
+            backlog: Mutex::new(Backlog::new(places)),
+            turns: Semaphore::new(places / PLACES_PER_TURN),
             large_windows: LargeWindows::default(),
         }
     }
@@ -93,10 +100,18 @@ impl Acceptor {
             }
             return;
         }
+        let (remote, now) = (canonical(incoming.remote_address()), Instant::now());
+        let is_server = is_of_server(&incoming.orig_dst_cid());
+        let mut backlog = lock(&self.backlog);
+        if !backlog.admit(remote.ip(), is_server, now) {
+            drop(backlog);
+            // The client gets `Overloaded`, and backs off.
+            return incoming.refuse();
+        }
         let acceptor = Arc::clone(self);
         let task = task::spawn(async move {
-            let remote = canonical(incoming.remote_address());
-            let result = tokio::time::timeout(CONNECT_TIMEOUT, acceptor.welcome(incoming)).await;
+            let welcome = acceptor.welcome_in_turn(incoming, is_server);
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, welcome).await;
             drop(permit);
             match result {
                 Ok(Ok(connection)) => {
@@ -108,13 +123,19 @@ impl Acceptor {
                 Err(_) => tracing::debug!(%remote, "handshake timed out"),
             }
         });
-        let mut handshakes = lock(&self.handshakes);
-        if handshakes.len() >= HANDSHAKES_MAX
-            && let Some(oldest) = handshakes.pop_front()
-        {
-            oldest.abort();
+        backlog.push(task.abort_handle(), remote.ip(), now);
+    }
+
+    /// Runs a handshake. That of a client waits for a turn first.
+    async fn welcome_in_turn(&self, incoming: Incoming, is_server: bool) -> Result<Connection> {
+        let mut welcome = pin!(self.welcome(incoming));
+        if !is_server {
+            let _turn = self.turns.acquire().await;
+            if let Ok(ended) = tokio::time::timeout(TURN, &mut welcome).await {
+                return ended;
+            }
         }
-        handshakes.push_back(task.abort_handle());
+        welcome.await
     }
 
     async fn welcome(&self, incoming: Incoming) -> Result<Connection> {

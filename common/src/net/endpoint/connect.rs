@@ -1,7 +1,7 @@
 //! The dialer's side of a handshake.
 
 use super::handshake::{WELCOME, peer_of, refused_by_peer, refused_by_us, send_greeting};
-use super::{CONNECT_TIMEOUT, Endpoint};
+use super::{CONNECT_TIMEOUT, Endpoint, backlog};
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role, tls};
 use crate::ids::ProcessNumber;
@@ -24,7 +24,8 @@ impl Endpoint {
     /// # Errors
     /// `Unreachable`: no answer within five seconds. `OtherServer`: another member of the cluster, or another service,
     /// answers there. `Configuration`: one of the two certificates is refused. `WrongRole`: the peer does not admit
-    /// this endpoint, because of a revocation or its role. `Overloaded`: the peer has too many connections.
+    /// this endpoint, because of a revocation or its role. `Overloaded`: the peer has too many connections or
+    /// handshakes.
     pub async fn connect(&self, address: SocketAddr, peer: &PeerName) -> Result<Connection> {
         self.connect_boxed(address, peer).await
     }
@@ -66,7 +67,9 @@ impl Endpoint {
         })?;
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(Link::to(address, LinkProfile::of(address), peer.role).transport());
-        if peer.role == Role::Dataserver && self.is_distant_client() {
+        if self.inner.listening.is_some() {
+            config.initial_dst_cid_provider(Arc::new(backlog::id_of_server));
+        } else if peer.role == Role::Dataserver && self.is_distant_client() {
             config.initial_dst_cid_provider(Arc::new(distance::request_large_windows));
         }
         let connecting = self

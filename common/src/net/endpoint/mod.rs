@@ -1,6 +1,7 @@
 //! QUIC endpoints: the sockets and identity of one process, and the connections that it makes and accepts.
 
 mod accept;
+mod backlog;
 mod connect;
 mod handshake;
 mod settings;

@@ -21,9 +21,11 @@ use quinn::{EndpointConfig, ServerConfig};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The limit on a server's sockets. Each has its own kernel buffers. Decryption runs in the tasks of the connections,
+/// The number of a server's sockets. Each has its own kernel buffers. Decryption runs in the tasks of the connections,
 /// so a few sockets keep many cores busy.
-const SOCKETS_MAX: usize = 8;
+fn socket_count(threads: usize) -> usize {
+    threads.min((threads / 4).clamp(8, 16))
+}
 
 /// The quinn endpoints that share a server's port. Cheap to clone.
 #[derive(Clone)]
@@ -44,7 +46,7 @@ impl Sockets {
         server: &ServerConfig,
     ) -> Result<Sockets> {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
-        let group = bind::bind_group(address, threads.min(SOCKETS_MAX))?;
+        let group = bind::bind_group(address, socket_count(threads))?;
         let address = group[0].local_addr().map_err(socket_failed)?;
         let (seed, count) = (rand::random(), group.len());
         let open = |(index, socket)| {
@@ -102,4 +104,14 @@ fn endpoint(
 fn socket_failed(error: std::io::Error) -> Error {
     let text = format!("cannot use the UDP socket ({error})");
     Error::new(Code::Configuration, text).with_source(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_machine_has_more_sockets() {
+        assert_eq!([2, 16, 64, 256].map(socket_count), [2, 8, 16, 16]);
+    }
 }

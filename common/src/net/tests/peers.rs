@@ -127,3 +127,24 @@ async fn a_slow_handshake_continues_for_later_callers() {
     }
     assert_eq!(dialled.load(Ordering::SeqCst), 1);
 }
+
+#[tokio::test]
+async fn only_a_surplus_connection_that_nobody_uses_is_dropped() {
+    let name = PeerName::dataserver(CLUSTER, ServerId(1));
+    let (server, address) = server(&name);
+    let peers = Peers::new(client());
+    soon(async { while peers.get(&name, address).await.is_err() {} }).await;
+    let theirs = soon(server.accept()).await.unwrap();
+    let survives = |kept| {
+        peers.drop_unused(kept, &|_| {});
+        peers.connected(&name).is_some()
+    };
+    assert!(survives(0) && survives(1));
+    drop(peers.get(&name, address).await);
+    assert!(survives(0), "it was used again");
+    let held = peers.connected(&name);
+    assert!(survives(0));
+    drop(held);
+    assert!(!survives(0));
+    soon(theirs.closed()).await;
+}

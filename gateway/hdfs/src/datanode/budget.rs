@@ -3,6 +3,7 @@
 //! It has three parts, so that a slow client cannot hold what others must wait for. Apart from them, a stream has a
 //! few buffers of up to [`FREE_LEN`] bytes, with which it always makes progress.
 
+use quarry_common::machine::Machine;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -35,9 +36,10 @@ pub(crate) struct Budget {
 
 impl Default for Budget {
     fn default() -> Budget {
+        let scale = Machine::current().scale();
         Budget {
-            uncommitted: Arc::new(Semaphore::new(UNCOMMITTED_LEN)),
-            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_LEN)),
+            uncommitted: Arc::new(Semaphore::new(UNCOMMITTED_LEN * scale)),
+            read_ahead: Arc::new(Semaphore::new(READ_AHEAD_LEN * scale)),
             large_packets: Arc::new(Semaphore::new(LARGE_PACKETS_LEN)),
             uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
         }

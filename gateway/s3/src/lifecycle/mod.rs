@@ -1,8 +1,9 @@
 //! Applies the lifecycle rules of all buckets every hour, with the permissions of their owners.
 //!
-//! Every gateway does this. They need no coordination, because a file is deleted only if it is still the one that was due.
+//! The gateways take turns. An overlap is harmless, because a file is deleted only if it is still the one that was due.
 
 mod rules;
+mod turns;
 
 pub(crate) use rules::Rule;
 
@@ -21,20 +22,24 @@ use quarry_common::wire::meta::object::ObjectPath;
 use quarry_common::wire::meta::{Attr, Expected, FileKind, FileVersion};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The keys that are examined, and at most deleted, at a time.
 const PAGE_LEN: u32 = 256;
 
 /// Sweeps the buckets until the future is dropped.
 pub(crate) async fn run(gateway: Arc<Gateway>) {
+    let (started_at, interval) = (Instant::now(), rules::day() / 24);
     loop {
-        match sweep_all(&gateway).await {
+        let sweep = Box::pin(sweep_all(&gateway));
+        let swept = Box::pin(turns::in_turn(&gateway, started_at, interval, sweep)).await;
+        match swept.unwrap_or(Ok(())) {
             // Rules cannot be set through such a gateway.
             Err(error) if error.code == Code::AccessDenied => {}
             Err(error) => tracing::warn!(%error, "cannot search for lifecycle rules"),
             Ok(()) => {}
         }
-        tokio::time::sleep(rules::day() / 24).await;
+        tokio::time::sleep(interval).await;
     }
 }
 

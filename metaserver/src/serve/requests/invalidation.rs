@@ -2,18 +2,26 @@
 
 use super::caller::Peer;
 use crate::serve::ShardService;
-use crate::session::{CACHE_DROPPED_AFTER, InvalidationStreamId, InvalidationTable, Recalls};
+use crate::session::{
+    Budget, CACHE_DROPPED_AFTER, InvalidationStreamId, InvalidationTable, Recalls,
+};
 use quarry_common::limits::INVALIDATION_TIMEOUT;
+use quarry_common::machine::Machine;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::PushReply;
+use quarry_common::wire::meta::{MetaReply, PushReply, Release};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::engine::delegations::Table;
 use quarry_metaserver_state::engine::txn::AppliedCommand;
 use quarry_metaserver_state::machine::apply::Listener;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
+
+/// With more streams than [`GATHER_ABOVE`], the pings of this period share their read barriers. It is shorter than QUIC's
+/// delay of acknowledgements, so that the answer still carries the acknowledgement.
+const GATHER_FOR: Duration = Duration::from_millis(20);
+const GATHER_ABOVE: usize = 16;
 
 /// The invalidation table and the recalls, shared by the request handlers and the state machine, which reports changes.
 #[derive(Debug, Default)]
@@ -23,6 +31,18 @@ pub struct Invalidations {
 }
 
 impl Invalidations {
+    /// Creates those of one shard. Shard 0 gets a budget of `mib`, and the others share that of `first`.
+    pub(crate) fn new(mib: Option<u64>, first: Option<&Arc<ShardService>>) -> Invalidations {
+        let budget = match first {
+            Some(first) => first.invalidations.table().share_budget(),
+            None => Budget::of(Machine::current(), mib),
+        };
+        Invalidations {
+            table: Mutex::new(InvalidationTable::with_budget(budget)),
+            recalls: Recalls::default(),
+        }
+    }
+
     /// The table. Not to be held across an await.
     pub(in crate::serve) fn table(&self) -> MutexGuard<'_, InvalidationTable> {
         lock(&self.table)
@@ -55,6 +75,50 @@ fn ended(why: &str) -> Error {
 }
 
 impl ShardService {
+    /// Handles a step of returning registrations. It has no effect if the stream has ended.
+    pub(super) fn release_registrations(&self, peer: &Peer, step: &Release) -> Result<MetaReply> {
+        let (Release::Offer(items) | Release::Confirm { kept: items, .. }) = step;
+        if items.len() > Release::ITEMS_MAX {
+            let text = format!(
+                "cannot return {} cache registrations at once: the limit is {}",
+                items.len(),
+                Release::ITEMS_MAX
+            );
+            return Err(Error::new(Code::TooBig, text));
+        }
+        let Some(stream) = peer.watch() else {
+            return Err(Error::new(
+                Code::Stale,
+                "this connection has no invalidation stream",
+            ));
+        };
+        let mut table = self.invalidations.table();
+        Ok(match step {
+            Release::Offer(_) => {
+                let number = rand::random();
+                table.handle_offer(stream, number, items);
+                MetaReply::Offered(number)
+            }
+            Release::Confirm { offer, .. } => {
+                table.handle_confirmed(stream, *offer, items);
+                MetaReply::Noted
+            }
+        })
+    }
+
+    /// Waits for the pings of other clients, if there are many.
+    async fn gather_pings(&self) {
+        if self.invalidations.table().stream_count() > GATHER_ABOVE {
+            let due = self
+                .began_at
+                .elapsed()
+                .as_micros()
+                .next_multiple_of(GATHER_FOR.as_micros());
+            tokio::time::sleep_until((self.began_at + Duration::from_micros(due as u64)).into())
+                .await;
+        }
+    }
+
     /// Serves an invalidation stream until the client disconnects or times out, its rights change, or this metaserver
     /// loses the leadership. The stream covers the inodes and names in all later replies on the same connection.
     ///
@@ -131,6 +195,10 @@ impl ShardService {
                     asked.changed().await.ok();
                     *asked.borrow_and_update()
                 };
+                // A request may be waiting for the first answer.
+                if number > 0 {
+                    self.gather_pings().await;
+                }
                 // A leader without a quorum must not extend a lease.
                 if let Err(error) = self.consensus.read_barrier().await {
                     return Ending::Revoked(error);

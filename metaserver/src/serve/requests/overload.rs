@@ -5,6 +5,7 @@
 
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
+use quarry_common::machine::Machine;
 use quarry_common::wire::meta::border::{BorderRead, Goal};
 use quarry_common::wire::meta::files::FileRead;
 use quarry_common::wire::meta::gateway::Detail;
@@ -60,7 +61,7 @@ impl Default for RequestQueues {
                 &refusals,
             )
         };
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = Machine::current().cores;
         RequestQueues {
             reads: queue("reads", READ_SLOTS),
             scans: queue("listings", (threads - 1).max(1)),

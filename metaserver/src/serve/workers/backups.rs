@@ -1,5 +1,7 @@
 //! Runs scheduled backups on the leader, each in its own process and a few at a time.
 
+mod confinement;
+
 use crate::serve::ShardService;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{InodeId, Version};
@@ -26,7 +28,7 @@ const RETRY_FACTOR: u32 = 20;
 const RETRY_MIN: Duration = Duration::from_secs(30);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// The limit on concurrent backups. Each is a process that reads and compresses at full speed next to the metaserver.
+/// The limit on concurrent backups. Each is a process that reads and compresses next to the metaserver.
 /// The others take turns.
 const AT_ONCE: usize = 2;
 
@@ -301,7 +303,7 @@ async fn run(mut command: tokio::process::Command, file: &str) -> Result<Output>
     };
     command.stdin(in_memory(file).map_err(failed)?);
     command.stdout(Stdio::null()).stderr(Stdio::piped());
-    let child = command.kill_on_drop(true).spawn().map_err(failed)?;
+    let child = confinement::spawn(command.kill_on_drop(true)).map_err(failed)?;
     child.wait_with_output().await.map_err(failed)
 }
 

@@ -1,7 +1,9 @@
 //! Tests of which clients are notified of a change, and when the mutation is answered.
 
+use super::reclaim::SWEEP_STEP;
 use super::*;
 use quarry_common::ids::{Gid, Uid, Version};
+use quarry_common::limits::WATCHED_MAX;
 use quarry_common::time::Nanos;
 use quarry_metaserver_state::format::records::InodeRecord;
 use std::time::Duration;
@@ -224,7 +226,7 @@ fn interests_are_bounded_and_end_with_their_stream() {
     let told = world.run(None, 1, &[Touched::Inode(InodeId(7))]);
     assert!(told.is_some(), "its lease has not expired");
     world.watches.end(greedy);
-    assert_eq!((world.watches.live, world.watches.interests.len()), (1, 1));
+    assert_eq!(world.watches.live, 1);
     let shown = world.watches.handle_shown(greedy, point, &things[..1]);
     assert_eq!(shown, None);
 }
@@ -308,7 +310,7 @@ fn directory_attributes_are_not_cached_while_invalidations_are_outstanding() {
 /// A table with 5,000 clients that together fill a budget of 100 interests each.
 fn full_table() -> (World, Vec<InvalidationStreamId>) {
     let mut world = World::new();
-    world.watches.budget = Budget(5_000 * 100);
+    world.watches.budget = Budget::new(5_000 * 100);
     let things: Vec<Shown<'_>> = (0..100).map(inode).collect();
     let streams: Vec<_> = (0..5_000).map(|_| world.open()).collect();
     for stream in &streams {
@@ -326,7 +328,7 @@ fn cached_by_a_busy_client(world: &mut World, wanted: u64) -> u64 {
         if world.watches.handle_shown(busy, point, &page).is_none() {
             return first;
         }
-        assert!(world.watches.live <= world.watches.budget.0);
+        assert!(world.watches.live <= world.watches.budget.limit);
     }
     wanted
 }
@@ -373,7 +375,7 @@ fn among_busy_clients_the_largest_cache_is_evicted() {
 #[test]
 fn an_evicted_cache_gets_no_lease_and_delays_mutations_until_its_stream_ends() {
     let mut world = World::new();
-    world.watches.budget = Budget(3);
+    world.watches.budget = Budget::new(3);
     let [evicted, other] = [(); 2].map(|()| world.open());
     world.show(evicted, &[inode(1), inode(2), inode(3)]);
     let touched = |number| [Touched::Inode(InodeId(number))];
@@ -401,4 +403,116 @@ fn a_deposed_leader_delays_its_replies_until_its_cache_leases_expire() {
         assert!(watches.untracked_for(now) > Some(INVALIDATION_LEASE));
     }
     assert_eq!(watches.untracked_for(now + INVALIDATION_TIMEOUT), None);
+}
+
+#[test]
+fn the_entries_of_an_ended_stream_are_swept_in_bounded_steps() {
+    let mut world = World::new();
+    let [kept, ended] = [(); 2].map(|()| world.open());
+    world.show(kept, &[inode(1)]);
+    world.show(ended, &Vec::from_iter((0..50_000).map(inode)));
+    world.run(None, 1, &[Touched::Inode(InodeId(2))]);
+    changed(world.watches.next(ended, world.now));
+    world.run(None, 2, &[Touched::Inode(InodeId(3))]);
+    let mut before = world.watches.interests.len();
+    world.watches.end(ended);
+    assert!(world.watches.unacked_keys.is_empty());
+    while before > RECENT_MAX + 1 {
+        let left = world.watches.interests.len();
+        assert!((1..=SWEEP_STEP).contains(&(before - left)));
+        before = left;
+        world
+            .watches
+            .handle_reply(kept, PushReply::Ping(1), world.now);
+    }
+    assert!(world.run(None, 3, &[Touched::Inode(InodeId(1))]).is_some());
+}
+
+#[test]
+fn the_sweep_keeps_up_with_clients_that_come_and_go() {
+    let mut world = World::new();
+    let things = Vec::from_iter((0..1_000).map(inode));
+    let mut streams = VecDeque::new();
+    for _ in 0..400 {
+        let stream = world.open();
+        world.show(stream, &things);
+        streams.push_back(stream);
+        if streams.len() > 100 {
+            world.watches.end(streams.pop_front().unwrap());
+        }
+        assert!(world.watches.interests.len() < 115_000 + RECENT_MAX);
+    }
+}
+
+#[test]
+fn a_shard_gives_back_its_borrowed_budget_at_a_ping_or_with_the_leadership() {
+    let (mut one, mut two) = (World::new(), World::new());
+    one.watches.budget = Budget::new(4);
+    two.watches.budget = one.watches.share_budget();
+    let (large, small) = (one.open(), two.open());
+    one.show(large, &[1, 2, 3, 4].map(inode));
+    two.show(small, &[inode(5)]);
+    one.watches.handle_reply(large, PushReply::Ping(1), one.now);
+    assert_eq!((one.watches.live, two.watches.live), (0, 1));
+    two.watches.end_all();
+    assert_eq!([one, two].map(|of| of.watches.budget.allowance()), [4, 4]);
+}
+
+fn names(texts: &[&str]) -> Changes {
+    let names = texts.iter().map(|text| (DIR, text.as_bytes().to_vec()));
+    Changes {
+        inodes: Vec::new(),
+        names: names.collect(),
+    }
+}
+
+#[test]
+fn a_return_spares_items_that_were_kept_or_shown_again() {
+    let mut world = World::new();
+    let (stream, all) = (world.open(), ["returned", "kept", "crossed", "changed"]);
+    world.show(stream, &all.map(shown));
+    world.watches.handle_offer(stream, 7, &names(&all));
+    world.show(stream, &[shown("crossed")]);
+    assert!(world.run(None, 1, &[name("changed")]).is_some());
+    world.watches.handle_confirmed(stream, 7, &names(&["kept"]));
+    assert_eq!(world.watches.live, 2);
+    let waits = all.map(|text| world.run(None, 2, &[name(text)]).is_some());
+    assert_eq!(waits, [false, true, true, true]);
+}
+
+#[test]
+fn a_late_or_repeated_step_of_a_return_ends_no_interest() {
+    let mut world = World::new();
+    let [stream, next] = [(); 2].map(|()| world.open());
+    world.watches.handle_offer(stream, 7, &names(&["a"]));
+    world.show(stream, &[shown("a")]);
+    world.show(next, &[shown("a")]);
+    world.watches.handle_offer(stream, 8, &names(&["a"]));
+    world.watches.handle_confirmed(stream, 7, &names(&[]));
+    world.watches.handle_confirmed(next, 8, &names(&[]));
+    assert_eq!(world.watches.live, 2);
+}
+
+#[test]
+#[ignore = "a measurement, which needs a process of its own"]
+fn bytes_per_registration() {
+    let resident = || {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "RssAnon:");
+        words.nth(1).unwrap().parse::<usize>().unwrap() << 10
+    };
+    let (mut world, before) = (World::new(), resident());
+    for mount in 0..300 {
+        let stream = world.open();
+        for file in mount * 3_000..(mount + 1) * 3_000 {
+            world.show(stream, &[inode(file), shown(&file.to_string())]);
+        }
+    }
+    let count = world.watches.live;
+    println!(
+        "{count} registrations of {} bytes",
+        (resident() - before) / count
+    );
 }

@@ -54,7 +54,7 @@ pub struct Mount {
     /// admin's client file)
     #[arg(long)]
     allow_other: bool,
-    /// Memory for write-back and read buffers [default: 1/8 of RAM, at most 256M]
+    /// Memory for write-back and read buffers [default: 32M to 2G, by machine size]
     ///
     /// The mount uses up to 200M more, which lets the kernel cache 260,000
     /// inodes. Each additional gigabyte raises that limit by a million.

@@ -66,7 +66,7 @@ pub struct S3 {
     /// Number of requests that run at once; further ones wait
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..))]
     max_requests: u16,
-    /// Memory that all uploads and downloads share, besides a small buffer for each [default: 1/4 of RAM, at most 256M]
+    /// Memory that all uploads and downloads share, besides a small buffer for each [default: 32M to 2G, by machine size]
     #[arg(long, value_name = "SIZE", value_parser = value::size)]
     transfer_memory: Option<u64>,
     /// Also accept the key in $QUARRY_ACCESS_KEY and $QUARRY_SECRET_KEY, for this user

@@ -50,9 +50,15 @@ pub struct Run {
     /// State directory
     #[arg(long, value_name = "DIR", env = "QUARRY_DIR")]
     dir: Option<PathBuf>,
-    /// Size of the metadata block cache, in MiB
+    /// Size of the metadata block cache of all shards, in MiB [default: follows the memory]
     #[arg(long, value_name = "MIB", env = "QUARRY_CACHE_MIB", value_parser = setting(Unit::Mebibytes))]
     cache_mib: Option<i64>,
+    /// Memory for each shard's unflushed changes, in MiB [default: follows the memory]
+    #[arg(long, value_name = "MIB", env = "QUARRY_WRITE_BUFFER_MIB", value_parser = setting(Unit::Mebibytes))]
+    write_buffer_mib: Option<i64>,
+    /// Threads that flush and compact the metadata [default: a quarter of the cores, from 2 to 16]
+    #[arg(long, value_name = "COUNT", env = "QUARRY_COMPACTION_THREADS")]
+    compaction_threads: Option<u32>,
     /// Delete unreferenced data after this many seconds
     #[arg(long, value_name = "SECONDS", env = "QUARRY_DOOM_GRACE_SECONDS", value_parser = setting(Unit::Seconds))]
     doom_grace_seconds: Option<i64>,
@@ -94,6 +100,9 @@ pub struct Run {
     /// Accept this much of short synced writes per second into each shard's log; 0 turns that off [default: 16]
     #[arg(long, value_name = "MIB", env = "QUARRY_STAGING_RATE_MIB", value_parser = setting(Unit::Mebibytes))]
     staging_rate_mib: Option<i64>,
+    /// Memory for tracking the caches of mounts, in MiB [default: 1/32 of RAM, more on a small machine]
+    #[arg(long, value_name = "MIB", env = "QUARRY_REGISTRATIONS_MIB", value_parser = setting(Unit::Mebibytes))]
+    registrations_mib: Option<i64>,
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9410 [default: off]
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
     metrics_listen: Option<String>,
@@ -209,6 +218,8 @@ impl Run {
         file.set("listen", self.listen.clone());
         file.set("advertise", self.advertise.clone());
         file.set("cache_mib", self.cache_mib);
+        file.set("write_buffer_mib", self.write_buffer_mib);
+        file.set("compaction_threads", self.compaction_threads);
         server::set_metaservers(&mut file, &self.metaservers);
         file.set("doom_grace_seconds", self.doom_grace_seconds);
         file.set("out_after_seconds", self.out_after_seconds);
@@ -221,6 +232,7 @@ impl Run {
         file.set("audit_log_max_mib", self.audit_log_max_mib);
         file.set("archive_log", self.archive_log);
         file.set("staging_rate_mib", self.staging_rate_mib);
+        file.set("registrations_mib", self.registrations_mib);
         file.set("audit_log_keep", self.audit_log_keep);
         if let Some(log) = server::path(&mut file, "audit_log", &self.audit_log)? {
             let log = std::path::absolute(log).context("invalid path for 'audit_log'")?;

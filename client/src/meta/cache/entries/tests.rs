@@ -396,3 +396,34 @@ fn a_directory_from_which_a_name_is_being_taken_is_not_whole() {
     world.known.end_removal(&[DIR]);
     assert!(world.known.is_complete(DIR, world.now));
 }
+
+#[test]
+fn a_reply_that_crosses_a_return_is_not_cached() {
+    for others in [0, RELEASED_MAX, 3 * RELEASED_MAX] {
+        let (mut world, attr) = (World::new(), attr(1));
+        let shown = [
+            Shown::Inode(FILE, Some(&attr)),
+            Shown::Name(DIR, b"a", None),
+        ];
+        let before = world.generation();
+        assert!(world.known.release(FILE, None) && world.known.release(DIR, Some(b"a")));
+        for other in 0..others as u64 {
+            world.known.release(InodeId(100 + other), None);
+        }
+        world.answer(before, &shown, &Watched::default());
+        assert_eq!((world.version(), world.leads_to("a")), (None, None));
+        let is_unchanged = |inode| world.known.is_unchanged(before, inode, world.now);
+        assert_eq!(
+            [FILE, DIR].map(is_unchanged),
+            [false, others <= RELEASED_MAX].map(Some)
+        );
+        world.answer(world.generation(), &shown, &Watched::default());
+        assert!(!world.known.release(FILE, None) && !world.known.release(DIR, Some(b"a")));
+    }
+}
+
+#[test]
+fn a_large_machine_caches_more_names() {
+    let names = [Machine::SMALL, Machine::LARGE].map(|machine| Capacity::of(machine).0);
+    assert_eq!(names, [1 << 17, 1 << 18]);
+}

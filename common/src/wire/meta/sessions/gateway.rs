@@ -266,6 +266,23 @@ pub enum GatewayOp {
     /// The published settings of the running gateways; for every user. → `Published`
     #[doc(hidden)]
     Published,
+    /// Takes, extends or ends a turn at work that only one gateway should do. → `Turn`
+    #[doc(hidden)]
+    Turn(Turn),
+}
+
+/// A request for a turn. Turns only save work: a new leader forgets them.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    /// Identifies the work among the gateways of one user.
+    pub work: Vec<u8>,
+    /// A random number for this turn.
+    pub holder: u64,
+    /// It is refused if another turn has begun within this time.
+    pub spacing_ms: u32,
+    /// How long it lasts from now on. 0 ends it.
+    pub lease_ms: u32,
 }
 
 /// The security settings of an HDFS gateway, and the URL of its WebHDFS. Those that it lacks are empty.
@@ -322,4 +339,7 @@ pub enum GatewayReply {
     Expiry(Option<u64>),
     #[doc(hidden)]
     Published(Vec<(GatewayInfo, ClientSettings)>),
+    /// Whether the caller has the turn.
+    #[doc(hidden)]
+    Turn(bool),
 }

@@ -53,6 +53,24 @@ impl Changes {
     }
 }
 
+/// Returns the registrations of items that a client has evicted, in two steps.
+///
+/// A reply that shows an offered item again withdraws it from the offer. The client takes care of earlier replies between
+/// the steps. So either step may be lost, delayed or repeated.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Release {
+    /// Replaces the stream's offer. The items stay registered. Reply: `Offered`.
+    Offer(Changes),
+    /// Ends the registrations that are left in an offer, except for `kept`. Reply: `Noted`.
+    Confirm { offer: u64, kept: Changes },
+}
+
+impl Release {
+    /// The limit on the items of one step, which hold the leader's table for about a millisecond.
+    pub const ITEMS_MAX: usize = 2_048;
+}
+
 /// From the leader to a client, on a `Push` stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Push {

@@ -10,7 +10,8 @@ use quarry_common::ids::{KeyNumber, Uid};
 use quarry_common::sync::lock;
 use quarry_common::token::Key;
 use quarry_common::version::Feature;
-use quarry_common::wire::meta::gateway::ClientSettings;
+use quarry_common::wire::meta::gateway::{ClientSettings, Turn};
+use quarry_common::wire::meta::object::S3_PROTOCOL;
 use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
 use quarry_metaserver_state::cluster::{accounts, tokens};
@@ -19,6 +20,7 @@ use quarry_metaserver_state::machine::command::Action;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A gateway is listed for this long after its last announcement.
 const LISTED_FOR: Duration = Duration::from_secs(10);
@@ -41,15 +43,69 @@ pub(in crate::serve::cluster) struct Gateways {
     renewed: HashMap<(Uid, String), Instant>,
     /// When the silent holders are next removed.
     prune_at: Option<Instant>,
+    /// The latest turns, by the user and the hash of the work.
+    turns: HashMap<(String, u64), LatestTurn>,
+}
+
+#[derive(Debug)]
+struct LatestTurn {
+    holder: u64,
+    begun: Instant,
+    until: Instant,
 }
 
 impl Gateways {
-    fn list(&mut self, now: Instant) -> GatewayReply {
+    fn drop_silent(&mut self, now: Instant) {
         self.announced
             .retain(|_, at| now.duration_since(*at) < LISTED_FOR);
         self.published
             .retain(|gateway, _| self.announced.contains_key(gateway));
+    }
+
+    fn list(&mut self, now: Instant) -> GatewayReply {
+        self.drop_silent(now);
         GatewayReply::Gateways(self.announced.keys().cloned().collect())
+    }
+
+    fn announce(&mut self, gateway: GatewayInfo, now: Instant) -> GatewayReply {
+        let is_known = self.announced.contains_key(&gateway);
+        if !is_known {
+            self.drop_silent(now);
+        }
+        if is_known || self.announced.len() < GATEWAYS_MAX {
+            self.announced.insert(gateway.clone(), now);
+        }
+        // S3 gateways have no use for each other's addresses.
+        match gateway.protocol == S3_PROTOCOL {
+            true => GatewayReply::Gateways(vec![gateway]),
+            false => self.list(now),
+        }
+    }
+
+    /// Returns whether the caller has the turn. Each user has its own, because users differ in whom they may act as.
+    fn take_turn(&mut self, user: &str, turn: &Turn, now: Instant) -> bool {
+        let millis = |count: u32| Duration::from_millis(count.into());
+        let key = (user.to_owned(), xxh3_64(&turn.work));
+        let begun = match self.turns.get(&key) {
+            Some(last) if last.holder == turn.holder => last.begun,
+            Some(last) if now < last.until.max(last.begun + millis(turn.spacing_ms)) => {
+                return false;
+            }
+            _ => now,
+        };
+        if self.turns.len() >= GATEWAYS_MAX {
+            self.turns.clear();
+        }
+        let (holder, until) = (turn.holder, now + millis(turn.lease_ms));
+        self.turns.insert(
+            key,
+            LatestTurn {
+                holder,
+                begun,
+                until,
+            },
+        );
+        true
     }
 
     /// How long a holder is known to have been silent. Its renewals before this term went to another leader.
@@ -102,13 +158,11 @@ impl ClusterService {
         match op {
             GatewayOp::Announce(gateway) => {
                 check_labels(&[&gateway.protocol, &gateway.address, &gateway.host])?;
-                let mut gateways = self.gateways();
-                if gateways.announced.len() < GATEWAYS_MAX
-                    || gateways.announced.contains_key(&gateway)
-                {
-                    gateways.announced.insert(gateway, now);
-                }
-                Ok(gateways.list(now))
+                Ok(self.gateways().announce(gateway, now))
+            }
+            GatewayOp::Turn(turn) => {
+                let has_turn = self.gateways().take_turn(peer.user()?, &turn, now);
+                Ok(GatewayReply::Turn(has_turn))
             }
             GatewayOp::Withdraw(gateway) => {
                 let mut gateways = self.gateways();
@@ -139,9 +193,13 @@ impl ClusterService {
                 }
                 Ok(GatewayReply::Done)
             }
-            GatewayOp::Published => Ok(GatewayReply::Published(Vec::from_iter(
-                self.gateways().published.clone(),
-            ))),
+            GatewayOp::Published => {
+                let mut gateways = self.gateways();
+                gateways.drop_silent(now);
+                Ok(GatewayReply::Published(Vec::from_iter(
+                    gateways.published.clone(),
+                )))
+            }
             GatewayOp::Token(id, change) => {
                 self.require(Feature::RenewableTokens, "a renewable delegation token")?;
                 if let Some(change) = change {
@@ -210,5 +268,49 @@ mod tests {
         gateways.renew(holder.clone(), start).unwrap();
         assert_eq!(gateways.silence(&holder, secs(2), now), secs(2));
         assert_eq!(gateways.silence(&holder, secs(900), now), secs(600));
+    }
+
+    #[test]
+    fn the_reply_to_an_s3_gateway_does_not_grow_with_their_number() {
+        let (mut gateways, now) = (Gateways::default(), Instant::now());
+        for number in 0..100 {
+            let own = GatewayInfo {
+                protocol: S3_PROTOCOL.to_owned(),
+                address: String::new(),
+                host: format!("host-{number}"),
+            };
+            assert_eq!(
+                gateways.announce(own.clone(), now),
+                GatewayReply::Gateways(vec![own])
+            );
+        }
+        assert!(matches!(gateways.list(now), GatewayReply::Gateways(all) if all.len() == 100));
+    }
+
+    #[test]
+    fn turns_do_not_overlap_and_keep_their_spacing() {
+        let (mut gateways, start) = (Gateways::default(), Instant::now());
+        for (at, user, work, holder, spacing_ms, lease_ms, expected) in [
+            (0, "a", "/", 1, 0, 10, true),
+            (1, "a", "/", 2, 0, 10, false),
+            (1, "b", "/", 2, 0, 10, true),
+            (1, "a", "/other", 2, 0, 10, true),
+            (9, "a", "/", 1, 99, 10, true),
+            (15, "a", "/", 2, 0, 10, false),
+            (16, "a", "/", 1, 99, 0, true),
+            (17, "a", "/", 2, 99, 10, false),
+            (17, "a", "/", 2, 16, 10, true),
+            // The holder has died.
+            (27, "a", "/", 3, 0, 10, true),
+        ] {
+            let turn = Turn {
+                work: work.into(),
+                holder,
+                spacing_ms,
+                lease_ms,
+            };
+            let now = start + Duration::from_millis(at);
+            assert_eq!(gateways.take_turn(user, &turn, now), expected, "at {at}");
+        }
     }
 }

@@ -5,3 +5,4 @@ pub(super) mod listings;
 pub(super) mod old_kernel;
 pub(super) mod pages;
 pub(super) mod races;
+pub(super) mod returns;

@@ -1,0 +1,83 @@
+//! The cores and the memory that this process may use, from which default limits are derived.
+
+use super::memory;
+use std::sync::OnceLock;
+
+static CURRENT: OnceLock<Machine> = OnceLock::new();
+
+/// The resources of a process. The state machine's rules must not depend on them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// At least 1.
+    pub cores: usize,
+    /// In bytes.
+    pub memory: u64,
+}
+
+impl Machine {
+    /// The small machine of tests.
+    pub const SMALL: Machine = Machine {
+        cores: 2,
+        memory: 4 << 30,
+    };
+
+    /// The large machine of tests.
+    pub const LARGE: Machine = Machine {
+        cores: 64,
+        memory: 512 << 30,
+    };
+
+    /// This machine, within the process's cgroup limits and CPU affinity. It is measured once.
+    pub fn current() -> Machine {
+        *CURRENT.get_or_init(|| Machine {
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            memory: memory::limit(),
+        })
+    }
+
+    /// Fixes [`Machine::current`] unless it has been called, so that a simulation runs alike everywhere.
+    pub fn assume(machine: Machine) {
+        CURRENT.get_or_init(|| machine);
+    }
+
+    /// The factor for a limit that suits a laptop: one for every 8 cores with 16 GB, from 1 to 8.
+    pub fn scale(self) -> usize {
+        // Decimal, because the kernel reports a little less than the installed memory.
+        let by_memory = (self.memory / 16_000_000_000) as usize;
+        (self.cores / 8).min(by_memory).clamp(1, 8)
+    }
+
+    /// `wanted` bytes, or `1/parts` of the memory if that is less. The result is at least an eighth of `wanted`.
+    pub fn share(self, wanted: u64, parts: u64) -> u64 {
+        (self.memory / parts).clamp(wanted / 8, wanted)
+    }
+
+    /// Like [`Machine::share`], for transfer buffers, of which a larger machine fills more.
+    pub fn buffers(self, wanted: u64, parts: u64) -> u64 {
+        self.share(wanted, parts) * self.scale() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_grow_only_with_both_cores_and_memory() {
+        for (cores, gib, scale, mib) in [
+            (2, 4, 1, 256),
+            (2, 512, 1, 256),
+            (64, 1, 1, 128),
+            (16, 31, 2, 512),
+            (64, 512, 8, 2_048),
+            (512, 8_192, 8, 2_048),
+        ] {
+            let machine = Machine {
+                cores,
+                memory: gib << 30,
+            };
+            assert_eq!(machine.scale(), scale);
+            assert_eq!(machine.buffers(256 << 20, 8), mib << 20);
+        }
+    }
+}
