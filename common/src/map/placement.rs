@@ -1,87 +1,54 @@
 //! Computes the target members of a placement group by weighted rendezvous hashing (Thaler and Ravishankar
 //! 1998; weights as in Schindelhauer and Schomaker 2005) across failure domains.
 
-use super::fixed_log::neg_log2;
+mod ranking;
+#[cfg(test)]
+mod reference;
+
 use super::rules::{Domain, Rules};
-use super::topology::{DiskState, Pool, Server, Topology};
+use super::topology::{DiskState, Pool, Redundancy, Server, Topology};
 use crate::ids::{DiskId, PgId, PoolId};
-use std::cmp::Ordering;
+use ranking::{Rack, Ranking};
+use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-/// A disk that may be chosen, with its failure domains.
-#[derive(Clone, Copy)]
-struct Candidate<'a> {
-    disk: DiskId,
-    state: DiskState,
-    weight: u32,
-    server: &'a Server,
+/// A pool has as many groups as put each disk in at most this many, and so in more than half as many.
+const GROUPS_PER_DISK: u64 = 100;
+
+/// The bytes of the topology that the targets of the replicated pool may take, and those of each erasure pool.
+const TARGETS_LEN_MAX: usize = 1_536 << 10;
+const ERASURE_TARGETS_LEN_MAX: usize = 256 << 10;
+
+/// No split goes beyond this many groups, because one command writes all their rows.
+#[doc(hidden)]
+pub const SPLIT_PG_COUNT_MAX: u32 = 1 << 16;
+
+/// The most groups for which the topology can hold a target each. The state machine limits splits to it.
+#[doc(hidden)]
+pub fn pg_count_max(redundancy: Redundancy) -> u32 {
+    // The group's number, the length of the list, and the disks.
+    let target_len = 3 + 1 + 3 * redundancy.members();
+    let len_max = match redundancy.scheme() {
+        Some(_) => ERASURE_TARGETS_LEN_MAX,
+        None => TARGETS_LEN_MAX,
+    };
+    SPLIT_PG_COUNT_MAX.min(1 << (len_max / target_len).ilog2())
 }
 
-impl Candidate<'_> {
-    fn of(topology: &Topology, id: DiskId) -> Option<Candidate<'_>> {
-        let disk = topology.disks.get(&id)?;
-        let server = topology.servers.get(&disk.server)?;
-        Some(Candidate {
-            disk: id,
-            state: disk.state,
-            weight: disk.weight.max(1),
-            server,
-        })
-    }
+/// The groups that a pool on this many disks should have, whether it is new or has grown.
+#[doc(hidden)]
+pub fn pg_count_for(disks: usize, redundancy: Redundancy) -> u32 {
+    let wanted = disks as u64 * GROUPS_PER_DISK / redundancy.members().max(1) as u64;
+    1 << wanted.clamp(1, pg_count_max(redundancy).into()).ilog2()
 }
 
-/// A disk's claim on a group: the disk with the greatest `weight / -log(uniform)` comes first.
-struct Claim<'a> {
-    candidate: Candidate<'a>,
-    neg_log: u64,
-}
-
-impl Claim<'_> {
-    fn order(&self, other: &Claim) -> Ordering {
-        // weight / neg_log, greatest first, without division.
-        let ours = u128::from(self.candidate.weight) * u128::from(other.neg_log);
-        let theirs = u128::from(other.candidate.weight) * u128::from(self.neg_log);
-        let by_id = self.candidate.disk.cmp(&other.candidate.disk);
-        theirs.cmp(&ours).then(by_id)
-    }
-}
-
-/// The members that have been chosen so far.
-struct Chosen<'a> {
-    members: Vec<Candidate<'a>>,
-    replicas: usize,
-}
-
-impl<'a> Chosen<'a> {
-    /// Takes the candidates in `state` that `allowed` accepts, in order, while positions are free.
-    fn take(
-        &mut self,
-        candidates: &[Candidate<'a>],
-        state: DiskState,
-        allowed: impl Fn(&[Candidate], &Candidate) -> bool,
-    ) {
-        for candidate in candidates {
-            if self.members.len() >= self.replicas {
-                return;
-            }
-            if candidate.state == state && allowed(&self.members, candidate) {
-                self.members.push(*candidate);
-            }
-        }
-    }
-}
-
-fn is_new_disk(members: &[Candidate], candidate: &Candidate) -> bool {
-    members.iter().all(|member| member.disk != candidate.disk)
-}
-
-/// A number per (pool, group, disk), uniform over 64 bits, pinned for ever.
-fn draw(pool: PoolId, pg: PgId, disk: DiskId) -> u64 {
-    let mut bytes = [0; 10];
-    bytes[..2].copy_from_slice(&pool.0.to_be_bytes());
-    bytes[2..6].copy_from_slice(&pg.0.to_be_bytes());
-    bytes[6..].copy_from_slice(&disk.0.to_be_bytes());
-    xxhash_rust::xxh3::xxh3_64(&bytes)
+/// Whether the dataservers are in more than one rack.
+#[doc(hidden)]
+pub fn has_racks(topology: &Topology) -> bool {
+    let mut racks = topology.servers.values().map(|server| &server.rack);
+    racks
+        .next()
+        .is_some_and(|first| racks.any(|rack| rack != first))
 }
 
 /// The target members of one group, one position per replica, head first.
@@ -107,7 +74,7 @@ pub fn target_among(
     pg: PgId,
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    choose(topology, (id, pool), pg, &[], &[], usable, 0)
+    Placer::new(topology, (id, pool), usable).target(pg)
 }
 
 /// Like [`target_among`] for the positions that the disks in `kept` leave free. It considers `preferred` first.
@@ -122,73 +89,198 @@ pub fn fill_positions(
     preferred: &[DiskId],
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    let needed = pool.redundancy.min_members();
-    choose(topology, (id, pool), pg, kept, preferred, usable, needed)
+    let preferred: Vec<DiskId> = preferred
+        .iter()
+        .copied()
+        .filter(|disk| usable(*disk))
+        .collect();
+    Placer::new(topology, (id, pool), usable).fill(pg, kept, &preferred)
 }
 
-/// Chooses the members of a group. Replicas are crowded as far as the rules allow, or until there are `needed` of them.
-fn choose(
-    topology: &Topology,
-    (id, pool): (PoolId, &Pool),
-    pg: PgId,
-    kept: &[DiskId],
-    preferred: &[DiskId],
-    usable: &dyn Fn(DiskId) -> bool,
-    needed: usize,
-) -> Vec<Option<DiskId>> {
-    let (replicas, rules) = (pool.redundancy.members(), Rules::of(pool));
-    let known = |disk: &DiskId| Candidate::of(topology, *disk);
-    let eligible = |disk: &DiskId| known(disk).filter(|_| rules.allows(*disk) && usable(*disk));
-    let has_other_rack = |rack: &str| {
-        let elsewhere =
-            |other: Candidate| other.state == DiskState::In && other.server.rack != rack;
-        // Servers are fewer, and decide the common case of a single rack.
-        topology.servers.values().any(|server| server.rack != rack)
-            && topology.disks.keys().filter_map(eligible).any(elsewhere)
-    };
-    let is_apart = |members: &[Candidate], candidate: &Candidate| {
-        rules.spreads(members.iter().map(|member| member.server), candidate.server)
-    };
-    let spreads = |members: &[Candidate], candidate: &Candidate| {
-        let rack = candidate.server.rack.as_str();
-        let is_last = !members.is_empty() && members.len() + 1 == replicas;
-        let one_rack = is_last && members.iter().all(|member| member.server.rack == rack);
-        is_apart(members, candidate)
-            && !(one_rack && rules.domain == Domain::Host && has_other_rack(rack))
-    };
-    let mut chosen = Chosen {
-        members: kept.iter().filter_map(known).collect(),
-        replicas,
-    };
-    let named = pool.exceptions.get(&pg.0).into_iter().flatten();
-    let mut order: Vec<Candidate> = preferred.iter().chain(named).filter_map(eligible).collect();
-    chosen.take(&order, DiskState::In, spreads);
-    if chosen.members.len() < replicas {
-        let all = topology.disks.keys().filter_map(eligible);
-        let mut claims: Vec<Claim> = all
-            .map(|candidate| Claim {
-                candidate,
-                neg_log: neg_log2(draw(id, pg, candidate.disk)),
-            })
-            .collect();
-        claims.sort_by(Claim::order);
-        let ranked_from = order.len();
-        order.extend(claims.iter().map(|claim| claim.candidate));
-        chosen.take(&order[ranked_from..], DiskState::In, spreads);
-        // Without this a group could shrink, count as clean, and lose the replica on the draining disk.
-        chosen.take(&order, DiskState::Draining, is_apart);
-        if pool.redundancy.scheme().is_none() {
-            if !rules.may_crowd {
-                chosen.replicas = needed;
-            }
-            chosen.take(&order, DiskState::In, is_new_disk);
-            chosen.take(&order, DiskState::Draining, is_new_disk);
+/// A disk that may be chosen, with its failure domains.
+#[derive(Clone, Copy)]
+struct Candidate<'a> {
+    disk: DiskId,
+    state: DiskState,
+    server: &'a Server,
+}
+
+/// One pass over a group's order of preference.
+#[derive(Clone, Copy)]
+struct Pass {
+    /// The state of the disks that it takes.
+    state: DiskState,
+    /// Whether it ignores the failure domains.
+    crowds: bool,
+    /// The number of members at which it stops.
+    until: usize,
+}
+
+/// Places any number of groups of one pool on the disks that are `usable`. It indexes those when it first needs to.
+#[doc(hidden)]
+pub struct Placer<'a> {
+    topology: &'a Topology,
+    id: PoolId,
+    pool: &'a Pool,
+    rules: Rules<'a>,
+    usable: &'a dyn Fn(DiskId) -> bool,
+    has_racks: OnceCell<bool>,
+    racks: OnceCell<Vec<Rack>>,
+    searches: Cell<u64>,
+}
+
+impl<'a> Placer<'a> {
+    /// A placer for one pool. Takes constant time.
+    pub fn new(
+        topology: &'a Topology,
+        (id, pool): (PoolId, &'a Pool),
+        usable: &'a dyn Fn(DiskId) -> bool,
+    ) -> Placer<'a> {
+        Placer {
+            topology,
+            id,
+            pool,
+            rules: Rules::of(pool),
+            usable,
+            has_racks: OnceCell::new(),
+            racks: OnceCell::new(),
+            searches: Cell::new(0),
         }
     }
-    let members = chosen.members.iter().map(|member| Some(member.disk));
-    let mut members: Vec<_> = members.collect();
-    members.resize(replicas, None);
-    members
+
+    /// See [`target_among`].
+    pub fn target(&self, pg: PgId) -> Vec<Option<DiskId>> {
+        self.choose(pg, &[], &[], 0)
+    }
+
+    /// See [`fill_positions`]. The `preferred` disks count as usable.
+    pub fn fill(&self, pg: PgId, kept: &[DiskId], preferred: &[DiskId]) -> Vec<Option<DiskId>> {
+        self.choose(pg, kept, preferred, self.pool.redundancy.min_members())
+    }
+
+    /// How often it has searched the disks. A result without a search depends only on [`has_racks`], and on the disks
+    /// that the call and the group's exception name.
+    pub fn searches(&self) -> u64 {
+        self.searches.get()
+    }
+
+    fn search(&self) -> impl Iterator<Item = &Rack> {
+        self.searches.set(self.searches.get() + 1);
+        let index = || ranking::racks(self.topology, &self.rules, self.usable);
+        self.racks.get_or_init(index).iter()
+    }
+
+    fn candidate(&self, id: DiskId) -> Option<Candidate<'a>> {
+        let disk = self.topology.disks.get(&id)?;
+        Some(Candidate {
+            disk: id,
+            state: disk.state,
+            server: self.topology.servers.get(&disk.server)?,
+        })
+    }
+
+    /// Chooses the members of a group. Replicas are crowded as far as the rules allow, or until there are `needed`.
+    fn choose(
+        &self,
+        pg: PgId,
+        kept: &[DiskId],
+        preferred: &[DiskId],
+        needed: usize,
+    ) -> Vec<Option<DiskId>> {
+        let replicas = self.pool.redundancy.members();
+        let crowded = match self.pool.redundancy.scheme() {
+            Some(_) => 0,
+            None if self.rules.may_crowd => replicas,
+            None => needed,
+        };
+        let mut members: Vec<_> = kept
+            .iter()
+            .filter_map(|disk| self.candidate(*disk))
+            .collect();
+        let named = self.pool.exceptions.get(&pg.0).into_iter().flatten();
+        let first = preferred
+            .iter()
+            .chain(named.filter(|disk| (self.usable)(**disk)));
+        let first = first.copied().filter(|disk| self.rules.allows(*disk));
+        for (state, crowds, until) in [
+            (DiskState::In, false, replicas),
+            // Without this a group could shrink, count as clean, and lose the replica on the draining disk.
+            (DiskState::Draining, false, replicas),
+            (DiskState::In, true, crowded),
+            (DiskState::Draining, true, crowded),
+        ] {
+            let pass = Pass {
+                state,
+                crowds,
+                until,
+            };
+            self.take(&mut members, first.clone(), pass);
+            let mut ranking = Ranking::new(self.id, pg);
+            while members.len() < until {
+                let is_open = |rack: &&Rack| {
+                    rack.state == state && (crowds || self.has_position(&members, rack))
+                };
+                let open: Vec<&Rack> = self.search().filter(is_open).collect();
+                let Some(band) = ranking.next_band(&open, until - members.len()) else {
+                    break;
+                };
+                self.take(&mut members, band.into_iter(), pass);
+            }
+        }
+        (0..replicas)
+            .map(|at| Some(members.get(at)?.disk))
+            .collect()
+    }
+
+    /// Whether the failure domain of a rack can take a further member.
+    fn has_position(&self, members: &[Candidate], rack: &Rack) -> bool {
+        rack.domain.as_deref().is_none_or(|domain| {
+            let labels = members
+                .iter()
+                .map(|member| self.rules.domain.label(member.server));
+            labels.filter(|label| *label == domain).count() < self.rules.per_domain
+        })
+    }
+
+    /// Takes those of `disks` that a pass accepts, in order.
+    fn take(
+        &self,
+        members: &mut Vec<Candidate<'a>>,
+        mut disks: impl Iterator<Item = DiskId>,
+        pass: Pass,
+    ) {
+        while members.len() < pass.until
+            && let Some(disk) = disks.next()
+        {
+            if members.iter().all(|member| member.disk != disk)
+                && let Some(candidate) = self.candidate(disk)
+                && candidate.state == pass.state
+                && (pass.crowds || self.spreads(members, candidate))
+            {
+                members.push(candidate);
+            }
+        }
+    }
+
+    /// Whether a disk can join `members` under the rules for hosts, racks and zones.
+    fn spreads(&self, members: &[Candidate], Candidate { state, server, .. }: Candidate) -> bool {
+        let needs_other_rack = || {
+            state == DiskState::In
+                && self.rules.domain == Domain::Host
+                && !members.is_empty()
+                && members.len() + 1 == self.pool.redundancy.members()
+                && members
+                    .iter()
+                    .all(|member| member.server.rack == server.rack)
+                && *self.has_racks.get_or_init(|| has_racks(self.topology))
+                && self
+                    .search()
+                    .any(|rack| rack.state == DiskState::In && rack.name != server.rack)
+        };
+        self.rules
+            .spreads(members.iter().map(|member| member.server), server)
+            && !needs_other_rack()
+    }
 }
 
 /// The exceptions of `pool` after its `pg_count` doubled. Each new group gets the target of its parent, so no data moves.
@@ -198,10 +290,11 @@ pub fn exceptions_after_split(
     pool: &Pool,
 ) -> BTreeMap<u32, Vec<DiskId>> {
     let mut exceptions = pool.exceptions.clone();
+    let placer = Placer::new(topology, (id, pool), &|_| true);
     for pg in 0..pool.pg_count {
         let mut disks = pool.exceptions.get(&pg).cloned().unwrap_or_default();
         // Hashing would fill the gaps of the exception differently for the child.
-        for disk in target(topology, id, pool, PgId(pg)).into_iter().flatten() {
+        for disk in placer.target(PgId(pg)).into_iter().flatten() {
             if !disks.contains(&disk) {
                 disks.push(disk);
             }
@@ -217,7 +310,7 @@ mod tests {
     use crate::ids::{OpenNumber, ServerId};
     use crate::map::{Disk, FailureDomain, Redundancy, Server};
 
-    fn cluster(hosts: u32, disks_per_host: u32, racks: u32) -> (Topology, Pool) {
+    pub(super) fn cluster(hosts: u32, disks_per_host: u32, racks: u32) -> (Topology, Pool) {
         let mut topology = Topology::default();
         for host in 0..hosts {
             let server = Server {

@@ -6,18 +6,19 @@ use quarry_client::{ClientFile, MetaAddress};
 use quarry_common::durable;
 use quarry_common::identity::{Authority, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ClusterId, ServerId};
-use quarry_common::limits::{PG_COUNT_MAX, REPLICAS_MAX};
+use quarry_common::limits::REPLICAS_MAX;
+use quarry_common::map::Redundancy;
+use quarry_common::map::placement::pg_count_for;
 use std::path::Path;
 use std::time::SystemTime;
 
-/// The target for placement groups per disk is between half of this and this.
-const GROUPS_PER_DISK: u64 = 100;
-
-/// The PG count of a new pool: a power of two that gives each disk 50 to 100 PGs.
+/// The PG count of a new pool, which is the one that the balancer wants.
 pub fn pg_count(disks: u32, replicas: u8) -> u32 {
-    let wanted = u64::from(disks) * GROUPS_PER_DISK / u64::from(replicas.max(1));
-    let wanted = wanted.clamp(1, u64::from(PG_COUNT_MAX));
-    1 << wanted.ilog2()
+    let redundancy = Redundancy::Replicated {
+        replicas,
+        min_members: 1,
+    };
+    pg_count_for(disks as usize, redundancy)
 }
 
 /// The default number of replicas for a cluster of this size.
@@ -97,6 +98,13 @@ mod tests {
                 "{disks}: {each}"
             );
         }
+    }
+
+    #[test]
+    fn a_large_cluster_gets_no_more_groups_than_the_balancer_handles() {
+        let counts =
+            [(3_933, 3), (6_000, 1), (6_000, 8)].map(|(disks, replicas)| pg_count(disks, replicas));
+        assert_eq!(counts, [65_536, 65_536, 32_768]);
     }
 
     #[test]

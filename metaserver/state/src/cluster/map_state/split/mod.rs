@@ -9,20 +9,13 @@ use crate::engine::txn::Txn;
 use crate::format::op_error::OpResult;
 use crate::format::reply::Reply;
 use quarry_common::ids::{Epoch, PgId, PoolId};
-use quarry_common::map::placement::exceptions_after_split;
-use quarry_common::map::{ClusterMap, Pool, Row, TOPOLOGY_LEN_MAX, Topology};
+use quarry_common::map::placement::{self, exceptions_after_split};
+use quarry_common::map::{ClusterMap, Pool, Row, Topology};
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// No split goes beyond this many groups, because one command writes all their rows. It gives 4,000 disks about 50
-/// groups each.
-pub const SPLIT_PG_COUNT_MAX: u32 = 1 << 16;
-
-/// The part of the topology that the targets of a pool's groups may take, in bytes. The rest holds thousands of disks.
-const TARGETS_LEN_MAX: usize = TOPOLOGY_LEN_MAX / 4 * 3;
-
-/// The same for each erasure pool. All of them fit beside a pool of three replicas that has the most groups.
-const ERASURE_TARGETS_LEN_MAX: usize = TOPOLOGY_LEN_MAX / 8;
+/// No split goes beyond this many groups, because one command writes all their rows.
+pub const SPLIT_PG_COUNT_MAX: u32 = placement::SPLIT_PG_COUNT_MAX;
 
 /// A command to double the groups of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,13 +28,7 @@ pub struct Split {
 
 /// The most groups that a split may give a pool. Its topology then fits into a message with a target for every group.
 pub fn pg_count_max(pool: &Pool) -> u32 {
-    // The group's number, the length of the list, and the disks.
-    let target_len = 3 + 1 + 3 * pool.redundancy.members();
-    let len_max = match pool.redundancy.scheme() {
-        Some(_) => ERASURE_TARGETS_LEN_MAX,
-        None => TARGETS_LEN_MAX,
-    };
-    SPLIT_PG_COUNT_MAX.min(1 << (len_max / target_len).ilog2())
+    placement::pg_count_max(pool.redundancy)
 }
 
 /// Checks that a pool may double its groups.

@@ -174,7 +174,10 @@ fn the_largest_topology_that_splits_produce_fits_into_a_message() {
         assert_eq!(refusal(check(pool)), Code::TooBig);
         let target = vec![DiskId(DISKS); usize::from(replicas)];
         pool.exceptions = (0..max).map(|pg| (pg, target.clone())).collect();
-        assert!(encode(&topology).len() <= TOPOLOGY_LEN_MAX, "{replicas}");
+        assert!(
+            encode(&topology).len() <= quarry_common::map::TOPOLOGY_LEN_MAX,
+            "{replicas}"
+        );
     }
 }
 
