@@ -3,10 +3,11 @@
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::backfill::{covers, may_backfill, predecessor};
+use quarry_common::map::placement::Placer;
 use quarry_common::map::rules::Rules;
 use quarry_common::map::{ClusterMap, DiskState, EpochRange, MemberState, Pool, Redundancy, Row};
 use quarry_common::wire::meta::admin::PgCounts;
-use quarry_metaserver_state::cluster::map_state::place::is_clean;
+use quarry_metaserver_state::cluster::map_state::place::are_whole;
 use std::collections::{BTreeSet, HashMap};
 
 /// The row of a group that has not been placed.
@@ -32,34 +33,70 @@ pub(super) fn has_old_chunks(row: &Row, disk: DiskId) -> bool {
         || ranges.any(|range| range.first == Epoch::ZERO)
 }
 
-/// The properties of a group that depend on the topology, as [`PgCounts`] defines them. They are expensive to compute.
+/// Adds `times` to a count if a group `has` its property.
+pub(super) fn shift(count: &mut u32, has: bool, times: i32) {
+    *count = count.saturating_add_signed(i32::from(has) * times);
+}
+
+/// The properties of a group, as [`PgCounts`] defines them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PlacementFlags {
+pub(super) struct GroupHealth {
     clean: bool,
     crowded: bool,
     rebuilding: bool,
     degraded: bool,
+    filling: bool,
+    unwritable: bool,
+    copies: usize,
 }
 
-impl PlacementFlags {
-    pub(super) fn of(map: &ClusterMap, id: PoolId, pool: &Pool, pg: PgId) -> PlacementFlags {
+impl GroupHealth {
+    pub(super) fn of(
+        map: &ClusterMap,
+        (id, pool): (PoolId, &Pool),
+        pg: PgId,
+        target: &[Option<DiskId>],
+        up: impl Fn(DiskId) -> bool,
+    ) -> GroupHealth {
         let row = row_of(map, id, pg);
         let rules = Rules::of(pool);
-        let servers = || row.chain().filter_map(|disk| Some(map.disk(disk).ok()?.1));
+        let servers: Vec<_> = row
+            .chain()
+            .filter_map(|disk| Some(map.disk(disk).ok()?.1))
+            .collect();
         // In an erasure pool, a disk that is out keeps its position while no other can take it.
         let is_vacant = |disk: DiskId| {
             let found = map.topology.disks.get(&disk);
             pool.redundancy.scheme().is_some()
                 && found.is_some_and(|disk| disk.state == DiskState::Out)
         };
-        PlacementFlags {
+        let mut members = row.members.iter().flatten();
+        let filling = members.any(|member| member.state == MemberState::Filling);
+        // Every member of the chain must take a write, and there must be enough of them.
+        let writable = row.present() >= pool.redundancy.min_members() && row.chain().all(&up);
+        GroupHealth {
             degraded: row.present() < pool.redundancy.members() || row.chain().any(is_vacant),
-            clean: is_clean(&map.topology, id, pool, pg, row),
-            crowded: servers()
-                .enumerate()
-                .any(|(at, server)| !rules.spreads(servers().take(at), server)),
-            rebuilding: row.chain().any(|disk| may_backfill(map, id, pg, disk)),
+            clean: are_whole(row, target),
+            crowded: (0..servers.len())
+                .any(|at| !rules.spreads(servers[..at].iter().copied(), servers[at])),
+            rebuilding: filling && row.chain().any(|disk| may_backfill(map, id, pg, disk)),
+            filling,
+            // No client writes to an erasure pool, and conversion chooses groups that are whole.
+            unwritable: !writable && pool.redundancy.scheme().is_none(),
+            copies: copies(pool.redundancy, row, up),
         }
+    }
+
+    /// Counts the group `times` times: -1 takes it out.
+    pub(super) fn add_to(self, counts: &mut PgCounts, times: i32) {
+        shift(&mut counts.clean, self.clean, times);
+        shift(&mut counts.crowded, self.crowded, times);
+        shift(&mut counts.rebuilding, self.rebuilding, times);
+        shift(&mut counts.degraded, self.degraded, times);
+        shift(&mut counts.filling, self.filling, times);
+        shift(&mut counts.unwritable, self.unwritable, times);
+        let copies = self.copies.min(counts.copies.len() - 1);
+        shift(&mut counts.copies[copies], true, times);
     }
 }
 
@@ -74,35 +111,10 @@ pub(super) fn groups_per_disk(map: &ClusterMap) -> HashMap<DiskId, u32> {
 
 /// Counts the groups of a pool; `up` says whether a disk serves.
 pub fn count(map: &ClusterMap, id: PoolId, pool: &Pool, up: impl Fn(DiskId) -> bool) -> PgCounts {
-    let flags = (0..pool.pg_count).map(|pg| PlacementFlags::of(map, id, pool, PgId(pg)));
-    tally(map, id, pool, &flags.collect::<Vec<_>>(), up)
-}
-
-/// [`count`], given the flags of every group.
-pub(super) fn tally(
-    map: &ClusterMap,
-    id: PoolId,
-    pool: &Pool,
-    flags: &[PlacementFlags],
-    up: impl Fn(DiskId) -> bool,
-) -> PgCounts {
+    let placer = Placer::new(&map.topology, (id, pool), &|_| true);
     let mut counts = PgCounts::default();
-    for (pg, flags) in (0..).map(PgId).zip(flags) {
-        let row = row_of(map, id, pg);
-        let disks: Vec<DiskId> = row.chain().collect();
-        counts.clean += u32::from(flags.clean);
-        counts.crowded += u32::from(flags.crowded);
-        counts.rebuilding += u32::from(flags.rebuilding);
-        counts.degraded += u32::from(flags.degraded);
-        let mut members = row.members.iter().flatten();
-        counts.filling += u32::from(members.any(|member| member.state == MemberState::Filling));
-        // Every member of the chain must take a write, and there must be enough of them.
-        let writable =
-            disks.len() >= pool.redundancy.min_members() && disks.iter().all(|disk| up(*disk));
-        // No client writes to an erasure pool, and conversion chooses groups that are whole.
-        counts.unwritable += u32::from(!writable && pool.redundancy.scheme().is_none());
-        let copies = copies(pool.redundancy, row, &up).min(counts.copies.len() - 1);
-        counts.copies[copies] += 1;
+    for pg in (0..pool.pg_count).map(PgId) {
+        GroupHealth::of(map, (id, pool), pg, &placer.target(pg), &up).add_to(&mut counts, 1);
     }
     counts
 }
@@ -141,6 +153,10 @@ fn fragment_copies(scheme: Scheme, row: &Row, up: impl Fn(DiskId) -> bool) -> us
 
 /// The fewest replicas that a chunk of a group has on disks that are up: the minimum over all epochs of the disks that cover it.
 fn replicas(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
+    let mut members = row.members.iter().flatten();
+    if row.holders.is_empty() && members.all(|member| member.state == MemberState::Complete) {
+        return row.chain().filter(|disk| up(*disk)).count();
+    }
     let holders = row.holders.iter().map(|holder| holder.disk);
     let disks: BTreeSet<DiskId> = row
         .chain()
@@ -224,6 +240,19 @@ pub(crate) mod tests {
         map.rows.insert(PoolId(1), rows);
         map.topology.pools.insert(PoolId(1), pool);
         map
+    }
+
+    /// Makes the members of each group its exception. Returns two members of the first group, and a disk that shares
+    /// no group with the first of them.
+    pub(crate) fn pin_targets(map: &mut ClusterMap) -> [DiskId; 3] {
+        let rows = map.rows[&PoolId(1)].iter();
+        let rows: Vec<Vec<DiskId>> = rows.map(|row| row.chain().collect()).collect();
+        let (first, peer) = (rows[0][0], rows[0][1]);
+        let own = rows.iter().filter(|row| row.contains(&first));
+        let mut all = rows.iter().flatten().copied();
+        let stranger = all.rfind(|disk| own.clone().all(|row| !row.contains(disk)));
+        map.topology.pools.get_mut(&PoolId(1)).unwrap().exceptions = (0..).zip(rows).collect();
+        [first, peer, stranger.unwrap()]
     }
 
     #[test]

@@ -3,17 +3,21 @@
 mod planned;
 mod settling;
 mod speed;
+mod status;
+mod timeouts;
+
+pub(crate) use timeouts::named;
 
 use self::planned::Planned;
 use self::speed::Speeds;
-use super::counts::groups_per_disk;
 use super::liveness::{DiskLiveness, Event};
-use quarry_common::ids::{DiskId, ServerId};
+use quarry_common::ids::{DiskId, Epoch, ServerId};
 use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
 use quarry_common::map::rules::Rules;
-use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
+use quarry_common::map::{ClusterMap, Disk, DiskState};
 use quarry_common::retry::Backoff;
-use quarry_common::wire::meta::{DiskReport, DiskStatus, Liveness, ServerStatus};
+use quarry_common::wire::meta::{DiskReport, Liveness};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
@@ -73,6 +77,10 @@ pub struct Health {
     changed: bool,
     /// The time of the first change of liveness that the placement groups do not reflect yet.
     unplaced_since: Option<Instant>,
+    /// The topology for which no timeout expires before a certain time. Any change of the disks clears this.
+    quiet: Option<(Epoch, Instant)>,
+    /// The disks whose liveness has changed since the last log lines, by their old and new liveness.
+    unlogged: Vec<((DiskLiveness, DiskLiveness), Vec<DiskId>)>,
     planned: Planned,
     speeds: Speeds,
 }
@@ -188,6 +196,8 @@ impl Health {
             refused: BTreeMap::new(),
             changed: true,
             unplaced_since: None,
+            quiet: None,
+            unlogged: Vec::new(),
             planned: Planned::default(),
             speeds: Speeds::default(),
         }
@@ -241,7 +251,11 @@ impl Health {
                 self.handle(disk, event, now);
             }
         }
-        let heard = LastHeartbeat::now(self.heard.get(&server), disks, now);
+        let (before, id) = (self.heard.get(&server), |report: &DiskReport| report.disk);
+        if before.is_none_or(|before| before.disks.iter().map(id).ne(disks.iter().map(id))) {
+            self.quiet = None;
+        }
+        let heard = LastHeartbeat::now(before, disks, now);
         self.heard.insert(server, heard);
     }
 
@@ -301,45 +315,18 @@ impl Health {
         }
     }
 
-    /// Applies the timeouts. Returns whether any disk's liveness has changed since the last call.
-    pub fn advance(&mut self, map: &ClusterMap, now: Instant) -> bool {
-        self.lives
-            .retain(|disk, _| map.topology.disks.contains_key(disk));
-        for (disk, in_map) in &map.topology.disks {
-            let named = self.heard.get(&in_map.server).map(|heard| {
-                let reports = heard.disks.iter();
-                reports
-                    .filter_map(|report| report.disk)
-                    .any(|id| id == *disk)
-            });
-            let history = self.lives.get(disk);
-            let waited = history.is_some_and(|history| {
-                history.liveness == DiskLiveness::Returning
-                    && now.saturating_duration_since(history.since)
-                        >= history.wait(self.timeouts.flap_wait)
-            });
-            if self.silence(in_map.server, now) >= self.timeouts.down_after {
-                self.handle(*disk, Event::Silent, now);
-            } else if named == Some(false) {
-                self.handle(*disk, Event::Failed, now);
-            } else if waited {
-                self.handle(*disk, Event::Steady, now);
-            }
-        }
-        std::mem::take(&mut self.changed)
-    }
-
     fn handle(&mut self, disk: DiskId, event: Event, now: Instant) {
         let began_at = self.began_at;
         let history = self.lives.entry(disk);
         let history = history.or_insert_with(|| DiskHistory::new(began_at));
         let before = history.liveness;
         if history.handle(event, self.timeouts.flap_wait, now) {
-            tracing::info!("disk {disk} is {}, was {before}", history.liveness);
-            if history.liveness != DiskLiveness::Down {
+            let after = history.liveness;
+            self.log_change(disk, (before, after));
+            if after != DiskLiveness::Down {
                 self.down_before.remove(&disk);
             }
-            self.changed = true;
+            (self.changed, self.quiet) = (true, None);
             self.unplaced_since.get_or_insert(now);
         }
     }
@@ -353,13 +340,13 @@ impl Health {
 
     /// All disks that should now be marked out or back in, with their new states.
     pub fn states(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, DiskState)> {
-        let many = self.many_are_down(map);
+        let many = LazyCell::new(|| self.many_are_down(map));
         let state = |(id, disk): (&DiskId, &Disk)| {
             let history = self.lives.get(id)?;
             let down_for = self.down_for(*id, now);
             let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
-            let is_held = many || self.planned.maintenance.contains_key(&disk.server);
-            Some((*id, history.liveness.state(disk.state, long && !is_held)?))
+            let is_held = || *many || self.planned.maintenance.contains_key(&disk.server);
+            Some((*id, history.liveness.state(disk.state, long && !is_held())?))
         };
         map.topology.disks.iter().filter_map(state).collect()
     }
@@ -381,17 +368,16 @@ impl Health {
         self.liveness(id) == DiskLiveness::Returning || self.serves(id, disk) != Liveness::Down
     }
 
-    /// The liveness of a dataserver.
-    fn answers(&self, server: ServerId, disks: &[DiskStatus], now: Instant) -> Liveness {
-        let is_gone =
-            self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
-        let was_down = |disk: &DiskStatus| disk.serves == Liveness::Down;
-        match (is_gone, self.heard.contains_key(&server)) {
-            (true, _) => Liveness::Down,
-            (false, true) => Liveness::Up,
-            (false, false) if !disks.is_empty() && disks.iter().all(was_down) => Liveness::Down,
-            (false, false) => Liveness::Unknown,
-        }
+    /// The disks that serve no reads, in ascending order.
+    pub(crate) fn unreadable_disks(&self, map: &ClusterMap) -> Vec<DiskId> {
+        let disks = map.topology.disks.iter();
+        let down = disks.filter(|(id, disk)| !self.is_read(**id, disk));
+        down.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether this leader has received a heartbeat from a dataserver.
+    pub(crate) fn has_heard(&self, server: ServerId) -> bool {
+        self.heard.contains_key(&server)
     }
 
     /// How long this leader has been able to receive heartbeats.
@@ -515,100 +501,11 @@ impl Health {
         reports.find(|report| report.disk == Some(disk))
     }
 
-    /// All servers of the map and their disks, for status pages.
-    pub fn servers(&self, map: &ClusterMap, now: Instant) -> Vec<ServerStatus> {
-        self.servers_with(map, &groups_per_disk(map), now)
-    }
-
-    /// [`Health::servers`], given the number of groups of each disk. Takes time in proportion to the disks.
-    pub(crate) fn servers_with(
-        &self,
-        map: &ClusterMap,
-        groups: &HashMap<DiskId, u32>,
-        now: Instant,
-    ) -> Vec<ServerStatus> {
-        let disk_status = |server: ServerId, disk: DiskId, known: &Disk| DiskStatus {
-            disk,
-            serves: self.serves(disk, known),
-            groups: groups.get(&disk).copied().unwrap_or_default(),
-            report: self.report(server, disk).cloned().unwrap_or(DiskReport {
-                disk: Some(disk),
-                path: known.path.clone(),
-                replaces_lost: false,
-                previous_open: known.open_number,
-                open_number: known.open_number,
-                total: 0,
-                free: 0,
-                chunks: 0,
-                failed: None,
-                trash: 0,
-                lost: 0,
-                copied: 0,
-            }),
-            state: known.state,
-            returns_in_ms: self.returns_in(disk, now),
-            out_in_ms: self.out_in(disk, known, now),
-            copies_per_second: self.copies_per_second(server, disk),
-        };
-        let mut disks: HashMap<ServerId, Vec<DiskStatus>> = HashMap::new();
-        for (id, disk) in &map.topology.disks {
-            disks
-                .entry(disk.server)
-                .or_default()
-                .push(disk_status(disk.server, *id, disk));
-        }
-        let status = |(id, server): (&ServerId, &Server)| {
-            let disks = disks.remove(id).unwrap_or_default();
-            ServerStatus {
-                server: *id,
-                address: server.address.clone(),
-                host: server.host.clone(),
-                serves: self.answers(*id, &disks, now),
-                heard_ms_ago: self
-                    .heard
-                    .get(id)
-                    .map(|heard| now.saturating_duration_since(heard.at).as_millis() as u64),
-                disks,
-            }
-        };
-        map.topology.servers.iter().map(status).collect()
-    }
-
-    /// The bytes per second that repair copies to all disks that are up.
-    pub(crate) fn copy_rate(&self, map: &ClusterMap) -> u64 {
-        let disks = map.topology.disks.iter();
-        let up = disks.filter(|(id, disk)| self.is_read(**id, disk));
-        up.map(|(id, disk)| self.copies_per_second(disk.server, *id))
-            .fold(0, u64::saturating_add)
-    }
-
-    fn copies_per_second(&self, server: ServerId, disk: DiskId) -> u64 {
-        let heard = self.heard.get(&server);
-        let rate = heard.and_then(|heard| heard.copying.get(&disk));
-        rate.copied().unwrap_or_default()
-    }
-
-    fn out_in(&self, id: DiskId, disk: &Disk, now: Instant) -> Option<u64> {
-        let down_for = match self.liveness(id) {
-            DiskLiveness::Down => self.down_for(id, now)?,
-            // The countdown resumes once this leader also marks the disk down.
-            DiskLiveness::Unheard => *self.down_before.get(&id)?,
-            DiskLiveness::Up | DiskLiveness::Returning => return None,
-        };
-        let left = self.timeouts.out_after.saturating_sub(down_for);
-        let window = self.planned.maintenance.get(&disk.server);
-        let left = left.max(window.copied().unwrap_or_default());
-        (disk.state != DiskState::Out).then_some(left.as_millis() as u64)
-    }
-
-    fn returns_in(&self, disk: DiskId, now: Instant) -> Option<u64> {
+    fn returns_in(&self, disk: DiskId, now: Instant) -> Option<Duration> {
         let history = self.lives.get(&disk)?;
-        let waited = now.saturating_duration_since(history.since);
         (history.liveness == DiskLiveness::Returning).then(|| {
-            history
-                .wait(self.timeouts.flap_wait)
-                .saturating_sub(waited)
-                .as_millis() as u64
+            let waited = now.saturating_duration_since(history.since);
+            history.wait(self.timeouts.flap_wait).saturating_sub(waited)
         })
     }
 }

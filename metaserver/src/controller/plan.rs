@@ -4,15 +4,16 @@ mod erasure;
 mod pace;
 
 use super::balance::Space;
+use super::changes::{ChangeTracker, differing};
 use super::counts::row_of;
 use super::liveness::DiskLiveness;
 use pace::Pace;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::placement::{fill_positions, target};
+use quarry_common::map::placement::Placer;
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row, Topology};
 use quarry_common::wire::meta::balance::Delay;
 use quarry_metaserver_state::cluster::map_state::place::are_whole;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// New members for some groups of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,18 +27,54 @@ pub struct Placement {
 }
 
 /// Rows per command, about 100 KiB. This exceeds the number of groups that one server's disks belong to.
-const ROWS_PER_COMMAND: usize = 4_096;
+pub(crate) const ROWS_PER_COMMAND: usize = 4_096;
 
-/// Compares the members of each group with its targets. The targets can be expensive to compute, so they are cached
-/// until the topology changes.
+/// Compares the members of each group with its targets. It examines a group again only if its row, its target or
+/// one of its disks has changed.
 #[derive(Debug, Default)]
 pub struct Planner {
-    computed_at: Epoch,
-    targets: BTreeMap<PoolId, Vec<Vec<Option<DiskId>>>>,
+    tracker: ChangeTracker,
+    /// The disks that were not up for the last plan.
+    not_up: BTreeMap<DiskId, DiskLiveness>,
+    pools: BTreeMap<PoolId, PoolPlan>,
     space: Space,
     /// Whether only drains may start moves.
     is_held: bool,
     delay: Option<Delay>,
+    /// How many groups were examined, and for how many of them the disks were searched.
+    #[cfg(test)]
+    pub(super) work: (usize, usize),
+}
+
+/// The groups of a pool that are not known to be clean.
+#[derive(Debug, Default)]
+struct PoolPlan {
+    /// Those that have to be examined.
+    stale: BTreeSet<PgId>,
+    waiting: BTreeMap<PgId, Waiting>,
+}
+
+/// A group that waits for a disk, a backfill or its turn to move.
+#[derive(Debug)]
+struct Waiting {
+    target: Vec<Option<DiskId>>,
+    /// The members after its next move, and whether that is part of a drain.
+    step: Option<(Vec<Option<DiskId>>, bool)>,
+    /// Whether it has searched the disks, so that a change of any of them concerns it.
+    has_searched: bool,
+}
+
+/// The sources of a pool's substitutes.
+struct Substitutes<'a> {
+    up: Placer<'a>,
+    /// Also uses the disks that are on probation.
+    last_resort: Placer<'a>,
+}
+
+impl Substitutes<'_> {
+    fn searches(&self) -> u64 {
+        self.up.searches() + self.last_resort.searches()
+    }
 }
 
 impl Planner {
@@ -52,70 +89,143 @@ impl Planner {
         map: &ClusterMap,
         liveness: &dyn Fn(DiskId) -> DiskLiveness,
     ) -> Option<Placement> {
-        let topology = &map.topology;
-        if self.computed_at != topology.changed_at {
-            self.targets.clear();
-            self.computed_at = topology.changed_at;
-        }
+        self.follow(map, liveness);
         self.delay = None;
-        for (id, pool) in &topology.pools {
-            self.targets.entry(*id).or_insert_with(|| {
-                let groups = (0..pool.pg_count).map(PgId);
-                groups.map(|pg| target(topology, *id, pool, pg)).collect()
-            });
+        let urgent = map.topology.pools.iter().find_map(|(id, pool)| {
+            let rows = self.examine(map, (*id, pool), liveness);
+            (!rows.is_empty()).then_some((*id, rows))
+        });
+        // Moves are planned on a map that shows the rebuilds, which come first.
+        let (pool, rows) = urgent.or_else(|| self.start_moves(map, liveness))?;
+        let epoch = map.epoch;
+        Some(Placement { epoch, pool, rows })
+    }
+
+    /// Marks the groups as stale that the changes since the last plan concern.
+    fn follow(&mut self, map: &ClusterMap, liveness: &dyn Fn(DiskId) -> DiskLiveness) {
+        let lives = map
+            .topology
+            .disks
+            .keys()
+            .map(|disk| (*disk, liveness(*disk)));
+        let not_up = lives
+            .filter(|(_, life)| *life != DiskLiveness::Up)
+            .collect();
+        let changes = self.tracker.follow(map, differing(&self.not_up, &not_up));
+        self.not_up = not_up;
+        self.pools.retain(|id, _| changes.groups.contains_key(id));
+        for (id, groups) in changes.groups {
+            let plan = self.pools.entry(id).or_default();
+            if groups.len() == map.topology.pools[&id].pg_count as usize {
+                // The pool can have fewer groups than before, after a restore.
+                *plan = PoolPlan::default();
+            }
+            plan.stale.extend(groups);
+            if !changes.disks.is_empty() {
+                let concerned = plan.waiting.iter().filter(|(_, group)| {
+                    let mut target = group.target.iter().flatten();
+                    group.has_searched || target.any(|disk| changes.disks.contains(disk))
+                });
+                plan.stale.extend(concerned.map(|(pg, _)| *pg));
+            }
+        }
+    }
+
+    /// Examines the stale groups of a pool, until the changes that cannot wait fill a command.
+    fn examine(
+        &mut self,
+        map: &ClusterMap,
+        pool: (PoolId, &Pool),
+        liveness: &dyn Fn(DiskId) -> DiskLiveness,
+    ) -> Rows {
+        let is_up = |disk| liveness(disk) == DiskLiveness::Up;
+        let answers = |disk| matches!(liveness(disk), DiskLiveness::Up | DiskLiveness::Returning);
+        let targets = Placer::new(&map.topology, pool, &|_| true);
+        let substitutes = Substitutes {
+            up: Placer::new(&map.topology, pool, &is_up),
+            last_resort: Placer::new(&map.topology, pool, &answers),
+        };
+        let (plan, mut rows) = (self.pools.entry(pool.0).or_default(), Vec::new());
+        while rows.len() < ROWS_PER_COMMAND
+            && let Some(pg) = plan.stale.pop_first()
+        {
+            plan.waiting.remove(&pg);
+            let target = self.tracker.target(&targets, pool.0, pg);
+            let group = Group::new(map, pool, pg, &target, liveness);
+            let searches = substitutes.searches();
+            let change = group.change(&substitutes);
+            let has_searched = substitutes.searches() > searches;
+            #[cfg(test)]
+            {
+                self.work.0 += 1;
+                self.work.1 += usize::from(has_searched);
+            }
+            let step = match change {
+                Some(Change::Now(members)) => {
+                    rows.push((pg, members));
+                    continue;
+                }
+                Some(Change::Move(members)) => Some((members, group.is_drain())),
+                None if !group.is_filling() && group.is_placed() => continue,
+                None => None,
+            };
+            plan.waiting.insert(
+                pg,
+                Waiting {
+                    target,
+                    step,
+                    has_searched,
+                },
+            );
+        }
+        // The command may be refused.
+        plan.stale.extend(rows.iter().map(|(pg, _)| *pg));
+        rows
+    }
+
+    /// The moves of one pool that may start now, drains first.
+    fn start_moves(
+        &mut self,
+        map: &ClusterMap,
+        liveness: &dyn Fn(DiskId) -> DiskLiveness,
+    ) -> Option<(PoolId, Rows)> {
+        let waiting = self.pools.iter().flat_map(|(id, plan)| {
+            let pool = (*id, &map.topology.pools[id]);
+            plan.waiting
+                .iter()
+                .map(move |(pg, group)| (pool, *pg, group))
+        });
+        let moves = waiting.clone().filter_map(|(pool, pg, group)| {
+            let (members, is_drain) = group.step.as_ref()?;
+            (*is_drain || !self.is_held).then_some((*is_drain, pool, pg, members))
+        });
+        let mut moves: Vec<_> = moves.collect();
+        if moves.is_empty() {
+            return None;
         }
         // The pools share the disks, and therefore the pace.
-        let mut pace = Pace::new(topology, &self.space, liveness);
-        let placement = |pool, mut rows: Rows| {
-            rows.truncate(ROWS_PER_COMMAND);
-            let epoch = map.epoch;
-            (!rows.is_empty()).then_some(Placement { epoch, pool, rows })
-        };
-        let mut moves = Vec::new();
-        for (id, pool) in &topology.pools {
-            let groups = (0..).map(PgId).zip(&self.targets[id]);
-            let groups = groups.map(|(pg, target)| Group {
-                topology,
-                pool: (*id, pool),
-                pg,
-                row: row_of(map, *id, pg),
-                target,
-                liveness,
-            });
-            let mut rows = Vec::new();
-            for group in groups {
+        let mut pace = Pace::new(&map.topology, &self.space, liveness);
+        for (pool, pg, group) in waiting {
+            let group = Group::new(map, pool, pg, &group.target, liveness);
+            if group.is_filling() {
                 pace.count(&group);
-                match group.change() {
-                    Some(Change::Now(members)) => rows.push((group.pg, members)),
-                    Some(Change::Move(members)) => moves.push((group.is_drain(), group, members)),
-                    None => {}
-                }
-            }
-            if !rows.is_empty() {
-                return placement(*id, rows);
             }
         }
-        // Moves are planned on a map that shows the rebuilds, which come first.
         moves.sort_by_key(|(is_drain, ..)| !is_drain);
-        let (mut pool, mut rows) = (None, Vec::new());
-        for (is_drain, group, members) in moves {
-            let is_other_pool = pool.is_some_and(|pool| pool != group.pool.0);
-            if is_other_pool || (self.is_held && !is_drain) {
+        let (mut chosen, mut rows) = (None, Vec::new());
+        for (is_drain, pool, pg, members) in moves {
+            if rows.len() == ROWS_PER_COMMAND || chosen.is_some_and(|id| id != pool.0) {
                 break;
             }
-            let step = Group {
-                target: &members,
-                ..group
-            };
-            match pace.admit(&step, is_drain) {
+            match pace.admit(&Group::new(map, pool, pg, members, liveness), is_drain) {
                 Ok(()) => {
-                    pool = Some(group.pool.0);
-                    rows.push((group.pg, members));
+                    chosen = Some(pool.0);
+                    rows.push((pg, members.clone()));
                 }
                 Err(refusal) => self.delay = self.delay.or(refusal),
             }
         }
-        placement(pool?, rows)
+        Some((chosen?, rows))
     }
 
     /// Sets the space on the disks, and whether balancing moves are held back. Returns whether either has changed.
@@ -153,18 +263,41 @@ struct Group<'a> {
     liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
 }
 
-impl Group<'_> {
-    fn change(&self) -> Option<Change> {
+impl<'a> Group<'a> {
+    fn new(
+        map: &'a ClusterMap,
+        pool: (PoolId, &'a Pool),
+        pg: PgId,
+        target: &'a [Option<DiskId>],
+        liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
+    ) -> Group<'a> {
+        let (topology, row) = (&map.topology, row_of(map, pool.0, pg));
+        Group {
+            topology,
+            pool,
+            pg,
+            row,
+            target,
+            liveness,
+        }
+    }
+
+    fn is_filling(&self) -> bool {
+        let mut members = self.row.members.iter().flatten();
+        members.any(|member| member.state == MemberState::Filling)
+    }
+
+    fn change(&self, substitutes: &Substitutes<'_>) -> Option<Change> {
         if self.is_placed() {
             let has_holders = !self.row.holders.is_empty() && are_whole(self.row, self.target);
             return has_holders.then(|| Change::Now(self.members()));
         }
         let pool = self.pool.1;
         if let Some(scheme) = pool.redundancy.scheme().filter(|_| pool.in_use) {
-            return self.erasure_change(scheme);
+            return self.erasure_change(scheme, &substitutes.up);
         }
         let kept = self.kept();
-        let wanted = self.wanted(&kept);
+        let wanted = self.wanted(&kept, substitutes);
         if wanted != self.members() {
             return Some(Change::Now(wanted));
         }
@@ -231,21 +364,27 @@ impl Group<'_> {
     }
 
     /// The members that the group should have now: `kept`, then disks of the target, then substitutes.
-    fn wanted(&self, kept: &[DiskId]) -> Vec<Option<DiskId>> {
+    fn wanted(&self, kept: &[DiskId], substitutes: &Substitutes<'_>) -> Vec<Option<DiskId>> {
         let redundancy = self.pool.1.redundancy;
         if kept.len() == redundancy.members() && kept.len() == self.row.members.len() {
             return self.members();
         }
         let mut preferred: Vec<DiskId> = self.target.iter().flatten().copied().collect();
         preferred.sort_by_key(|disk| !self.is_member(*disk));
-        let among = |usable: &dyn Fn(DiskId) -> bool| {
-            fill_positions(self.topology, self.pool, self.pg, kept, &preferred, usable)
+        preferred.extend(self.pool.1.exceptions.get(&self.pg.0).into_iter().flatten());
+        // A substitute stays while it serves. Replacing it would cost a search, an epoch and a further holder.
+        preferred.extend(self.row.chain());
+        let among = |placer: &Placer<'_>, usable: &dyn Fn(DiskId) -> bool| {
+            let preferred = preferred.iter().copied().filter(|disk| usable(*disk));
+            placer.fill(self.pg, kept, &preferred.collect::<Vec<_>>())
         };
-        let mut members = among(&|disk| self.serves(disk));
+        let mut members = among(&substitutes.up, &|disk| self.serves(disk));
         if present(&members) < redundancy.members() {
             // A disk that was down a moment ago is better than none.
             let is_returning = |disk| (self.liveness)(disk) == DiskLiveness::Returning;
-            members = among(&|disk| self.serves(disk) || is_returning(disk));
+            members = among(&substitutes.last_resort, &|disk| {
+                self.serves(disk) || is_returning(disk)
+            });
         }
         let too_few = self.row.present() > 0 && present(&members) < redundancy.min_members();
         if too_few || present(&members) == 0 {

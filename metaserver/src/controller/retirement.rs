@@ -1,5 +1,6 @@
 //! Decides whether disks can be taken out of service or a pool changed, and what the loss of disks would do. Pure.
 
+mod departures;
 mod progress;
 mod space;
 #[cfg(test)]
@@ -14,6 +15,7 @@ use quarry_common::map::{ClusterMap, Disk, DiskState, Pool, Row, Topology};
 use quarry_common::wire::meta::retirement::Impact;
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus};
 use quarry_common::{Code, Error, Result};
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The estimated bytes of a placement group.
@@ -49,6 +51,19 @@ pub(crate) struct Outlook<'a> {
     disks: BTreeMap<DiskId, DiskStatus>,
     /// The replicas that each disk knows to be bad or missing, if it has reported that lately.
     bad: BTreeMap<DiskId, u64>,
+    memo: Memo,
+}
+
+/// The results that all drains share, each computed when it is first needed.
+#[derive(Default)]
+struct Memo {
+    departures: OnceCell<departures::Departures>,
+    /// Whether all groups are readable.
+    readable: OnceCell<Result<()>>,
+    /// Whether the disks that are in and up have enough failure domains for every pool.
+    has_hosts: OnceCell<bool>,
+    /// Whether the data of all drains fits: within the limit for moves, and within that for rebuilds.
+    fits: [OnceCell<Result<()>>; 2],
 }
 
 impl<'a> Outlook<'a> {
@@ -63,6 +78,7 @@ impl<'a> Outlook<'a> {
             map,
             disks: disks.map(|disk| (disk.disk, disk)).collect(),
             bad,
+            memo: Memo::default(),
         }
     }
 
@@ -117,9 +133,10 @@ impl<'a> Outlook<'a> {
     /// `Busy` if some of it cannot be read or too few hosts would remain; `ClusterFull`.
     pub(crate) fn check_drain(&self, leaving: &BTreeSet<DiskId>, sizes: Sizes<'_>) -> Result<()> {
         self.check_readable(self.groups().filter(|group| group.uses(leaving)))?;
-        check_hosts(&self.map.topology, leaving, &|disk| self.is_up(disk))?;
+        self.check_hosts_without(leaving)?;
         let is_rebuild = !leaving.iter().any(|disk| self.is_up(*disk));
-        self.place(leaving, sizes, is_rebuild).check()
+        self.place(self.groups(), leaving, sizes, is_rebuild)
+            .check()
     }
 
     /// Checks that the data of a pool, which has new settings in this map, can be copied to where they put it.
@@ -133,7 +150,7 @@ impl<'a> Outlook<'a> {
         check_hosts_of(&self.map.topology, self.map.pool(id)?, &none, &|disk| {
             self.is_up(disk)
         })?;
-        self.place(&none, sizes, false).check()
+        self.place(self.groups(), &none, sizes, false).check()
     }
 
     /// Checks that disks which may still have chunks can be given up: the others have everything, on enough hosts.
@@ -141,7 +158,10 @@ impl<'a> Outlook<'a> {
     /// # Errors
     /// `Busy`.
     pub(crate) fn check_dispensable(&self, leaving: &BTreeSet<DiskId>) -> Result<()> {
-        self.check_readable(self.groups())?;
+        self.memo
+            .readable
+            .get_or_init(|| self.check_readable(self.groups()))
+            .clone()?;
         let mut others = self.disks.values().filter(|disk| self.is_up(disk.disk));
         if let Some(disk) =
             others.find(|disk| disk.report.lost > 0 && !leaving.contains(&disk.disk))
@@ -153,7 +173,26 @@ impl<'a> Outlook<'a> {
             );
             return Err(Error::new(Code::Busy, text));
         }
-        check_hosts(&self.map.topology, leaving, &|disk| self.is_up(disk))
+        self.check_hosts_without(leaving)
+    }
+
+    /// Applies [`check_hosts`] to the disks that are up.
+    fn check_hosts_without(&self, leaving: &BTreeSet<DiskId>) -> Result<()> {
+        let topology = &self.map.topology;
+        let has_hosts = || {
+            let usable = |id, disk: &Disk| disk.state == DiskState::In && self.is_up(id);
+            let mut pools = topology.pools.values();
+            pools.all(|pool| {
+                Rules::of(pool).positions(topology, usable) >= pool.redundancy.members()
+            })
+        };
+        let mut disks = leaving.iter().filter_map(|disk| topology.disks.get(disk));
+        if disks.all(|disk| disk.state != DiskState::In)
+            && *self.memo.has_hosts.get_or_init(has_hosts)
+        {
+            return Ok(());
+        }
+        check_hosts(topology, leaving, &|disk| self.is_up(disk))
     }
 
     fn check_readable(&self, groups: impl Iterator<Item = Group<'a>>) -> Result<()> {
@@ -201,8 +240,9 @@ impl<'a> Outlook<'a> {
         let mut replicated = pools.filter(|pool| pool.redundancy.scheme().is_none());
         replicated.all(|pool| {
             let rules = Rules::of(pool);
-            usable.clone().filter(|(id, _)| rules.allows(**id)).count()
-                >= pool.redundancy.min_members()
+            let own = usable.clone().filter(|(id, _)| rules.allows(**id));
+            let needed = pool.redundancy.min_members();
+            own.take(needed).count() == needed
         })
     }
 
@@ -218,7 +258,7 @@ impl<'a> Outlook<'a> {
                 Some(_) | None => 0,
             });
         }
-        let placed = self.place(failing, sizes, true);
+        let placed = self.place(self.groups(), failing, sizes, true);
         let fits = check_hosts(&self.map.topology, failing, &up).and_then(|()| placed.check());
         Impact {
             disks: failing.iter().copied().collect(),

@@ -1,136 +1,161 @@
-//! Caches the counts of placement groups for status requests, which every `df` on a mount sends.
+//! Keeps the counts of placement groups that the status, the metrics and the balancer's reports show.
 //!
-//! Computing a group's target hashes every disk, which takes seconds for all groups of a large cluster. So it is done only for
-//! the groups whose row changed, or for all when the topology changed.
+//! Each group's part of the sums is remembered, so a change costs only the groups that it concerns.
 
-use super::counts::{PlacementFlags, groups_per_disk, tally};
-use quarry_common::ids::{DiskId, PgId, PoolId};
+use super::changes::ChangeTracker;
+use super::counts::{GroupHealth, has_old_chunks, row_of, shift};
+use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::map::placement::Placer;
 use quarry_common::map::rules::without_targets;
-use quarry_common::map::{ClusterMap, Pool};
+use quarry_common::map::{ClusterMap, MemberState, Pool, Row};
 use quarry_common::wire::meta::admin::PgCounts;
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// What status requests derive from the cluster map.
+/// The sums over the groups of all pools.
 #[derive(Debug, Default)]
 pub struct MapSummary {
-    map: Arc<ClusterMap>,
-    flags: BTreeMap<PoolId, Vec<PlacementFlags>>,
-    groups: HashMap<DiskId, u32>,
-    /// The readable disks for which `pools` was counted; `None` after the map changed.
-    counted_for: Option<HashSet<DiskId>>,
-    pools: Vec<(PoolId, Pool, PgCounts)>,
-    /// How many groups were placed, and how many were counted.
-    #[cfg(test)]
-    work: (u32, u32),
+    tracker: ChangeTracker,
+    unreadable: BTreeSet<DiskId>,
+    pools: BTreeMap<PoolId, (PoolSums, Vec<Option<Part>>)>,
+}
+
+/// The sums over the groups of one pool.
+#[derive(Debug, Default)]
+pub(super) struct PoolSums {
+    counts: PgCounts,
+    /// Groups with a target disk that is backfilling.
+    pub moving: u32,
+    /// Other groups with a target disk that lacks their data.
+    pub waiting: u32,
+    pub disks: HashMap<DiskId, Roles<u32>>,
+}
+
+/// The roles of a disk in one group, or the number of groups in which it has each.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Roles<T> {
+    member: T,
+    pub stores: T,
+    pub target: T,
+}
+
+/// One group's part of the sums.
+#[derive(Debug)]
+struct Part {
+    health: GroupHealth,
+    is_moving: bool,
+    is_waiting: bool,
+    disks: Vec<(DiskId, Roles<bool>)>,
+}
+
+impl Part {
+    fn new(health: GroupHealth, row: &Row, target: &[Option<DiskId>]) -> Part {
+        let is_target = |disk| target.contains(&Some(disk));
+        let targets = || target.iter().flatten().copied();
+        let mut disks: Vec<(DiskId, Roles<bool>)> = Vec::with_capacity(row.members.len());
+        let holders = row.holders.iter().map(|holder| holder.disk);
+        for disk in row.chain().chain(holders).chain(targets()) {
+            if disks.iter().all(|(other, _)| *other != disk) {
+                let roles = Roles {
+                    member: row.chain().any(|member| member == disk),
+                    stores: has_old_chunks(row, disk),
+                    target: is_target(disk),
+                };
+                disks.push((disk, roles));
+            }
+        }
+        let mut members = row.members.iter().flatten();
+        let is_moving =
+            members.any(|member| member.state == MemberState::Filling && is_target(member.disk));
+        // A disk that is merely down has its data, and no move waits for it.
+        let is_waiting = !is_moving && disks.iter().any(|(_, roles)| roles.target && !roles.stores);
+        Part {
+            health,
+            is_moving,
+            is_waiting,
+            disks,
+        }
+    }
+
+    /// Adds the group to the sums `times` times: -1 takes it out.
+    fn add_to(&self, sums: &mut PoolSums, times: i32) {
+        self.health.add_to(&mut sums.counts, times);
+        shift(&mut sums.moving, self.is_moving, times);
+        shift(&mut sums.waiting, self.is_waiting, times);
+        for (disk, roles) in &self.disks {
+            let sum = sums.disks.entry(*disk).or_default();
+            shift(&mut sum.member, roles.member, times);
+            shift(&mut sum.stores, roles.stores, times);
+            shift(&mut sum.target, roles.target, times);
+        }
+    }
 }
 
 impl MapSummary {
-    /// Takes over `map`. Does nothing if its epoch is the same as before.
-    pub fn update(&mut self, map: &Arc<ClusterMap>) {
-        if map.epoch == self.map.epoch {
-            return;
-        }
-        let mut known = std::mem::take(&mut self.flags);
-        if map.topology != self.map.topology {
-            known.clear();
-        }
-        for (id, pool) in &map.topology.pools {
-            let flags = (0..pool.pg_count).map(|pg| {
-                let at = pg as usize;
-                let [before, now] = [&self.map, map].map(|map| map.rows.get(id)?.get(at));
-                match known.get(id) {
-                    Some(known) if before == now => known[at],
-                    _ => {
-                        #[cfg(test)]
-                        {
-                            self.work.0 += 1;
-                        }
-                        PlacementFlags::of(map, *id, pool, PgId(pg))
-                    }
+    /// Takes over `map` and the disks that serve no reads. Returns the number of groups that it counted again.
+    pub fn update(&mut self, map: &ClusterMap, unreadable: BTreeSet<DiskId>) -> usize {
+        let disks = unreadable.symmetric_difference(&self.unreadable);
+        let changes = self.tracker.follow(map, disks.copied().collect());
+        self.unreadable = unreadable;
+        let pools = &map.topology.pools;
+        self.pools.retain(|id, (_, parts)| {
+            pools
+                .get(id)
+                .is_some_and(|pool| pool.pg_count as usize == parts.len())
+        });
+        for (id, pool) in pools {
+            let placer = Placer::new(&map.topology, (*id, pool), &|_| true);
+            let (sums, parts) = self.pools.entry(*id).or_default();
+            parts.resize_with(pool.pg_count as usize, || None);
+            for pg in &changes.groups[id] {
+                let row = row_of(map, *id, *pg);
+                // Hashing would have to be repeated for each dataserver that joins a new cluster.
+                let target = match row.members.is_empty() && !pool.exceptions.contains_key(&pg.0) {
+                    true => Vec::new(),
+                    false => self.tracker.target(&placer, *id, *pg),
+                };
+                let up = |disk| !self.unreadable.contains(&disk);
+                let part = Part::new(
+                    GroupHealth::of(map, (*id, pool), *pg, &target, up),
+                    row,
+                    &target,
+                );
+                part.add_to(sums, 1);
+                if let Some(before) = parts[pg.0 as usize].replace(part) {
+                    before.add_to(sums, -1);
                 }
-            });
-            let flags = flags.collect();
-            self.flags.insert(*id, flags);
+            }
         }
-        self.groups = groups_per_disk(map);
-        (self.map, self.counted_for) = (Arc::clone(map), None);
+        changes.groups.values().map(Vec::len).sum()
+    }
+
+    /// The sums of a pool of the latest map.
+    pub(super) fn sums(&self, id: PoolId) -> &PoolSums {
+        &self.pools[&id].0
+    }
+
+    /// The groups that are moving or waiting to move.
+    pub fn groups_to_move(&self) -> u64 {
+        let pools = self.pools.values();
+        pools
+            .map(|(sums, _)| u64::from(sums.moving + sums.waiting))
+            .sum()
     }
 
     /// The number of groups of which each disk is a member.
-    pub fn groups_per_disk(&self) -> &HashMap<DiskId, u32> {
-        &self.groups
-    }
-
-    /// The pools with their counts while the disks in `up` are readable. Their targets, which can be large, are left out.
-    pub fn pools(&mut self, up: HashSet<DiskId>) -> Vec<(PoolId, Pool, PgCounts)> {
-        if self.counted_for.as_ref() != Some(&up) {
-            self.pools.clear();
-            for (id, flags) in &self.flags {
-                let pool = &self.map.topology.pools[id];
-                let counts = tally(&self.map, *id, pool, flags, |disk| up.contains(&disk));
-                self.pools.push((*id, without_targets(pool), counts));
-                #[cfg(test)]
-                {
-                    self.work.1 += pool.pg_count;
-                }
-            }
-            self.counted_for = Some(up);
+    pub fn groups_per_disk(&self) -> HashMap<DiskId, u32> {
+        let mut groups = HashMap::new();
+        let disks = self.pools.values().flat_map(|(sums, _)| &sums.disks);
+        for (disk, roles) in disks.filter(|(_, roles)| roles.member > 0) {
+            *groups.entry(*disk).or_default() += roles.member;
         }
-        self.pools.clone()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::controller::count;
-    use crate::controller::counts::tests::cluster;
-    use quarry_common::map::{DiskState, MemberState};
-
-    const POOL: PoolId = PoolId(1);
-
-    /// Answers one request, checks it against a full count, and returns the groups that were placed and counted for it.
-    fn work(summary: &mut MapSummary, map: &ClusterMap, down: Option<DiskId>) -> (u32, u32) {
-        let disks = map.topology.disks.keys().copied();
-        let up: HashSet<DiskId> = disks.filter(|disk| Some(*disk) != down).collect();
-        let pool = map.pool(POOL).unwrap();
-        let counts = count(map, POOL, pool, |disk| up.contains(&disk));
-        summary.update(&Arc::new(map.clone()));
-        assert_eq!(summary.pools(up), [(POOL, pool.clone(), counts)]);
-        assert_eq!(*summary.groups_per_disk(), groups_per_disk(map));
-        std::mem::take(&mut summary.work)
+        groups
     }
 
-    fn warm() -> (MapSummary, ClusterMap) {
-        let (mut summary, map) = (MapSummary::default(), cluster(5));
-        assert_eq!(work(&mut summary, &map, None), (16, 16));
-        (summary, map)
-    }
-
-    #[test]
-    fn a_repeated_request_visits_no_group() {
-        let (mut summary, map) = warm();
-        assert_eq!(work(&mut summary, &map, None), (0, 0));
-    }
-
-    #[test]
-    fn a_disk_that_goes_down_shows_at_once_without_placing_any_group() {
-        let (mut summary, map) = warm();
-        assert_eq!(work(&mut summary, &map, Some(DiskId(2))), (0, 16));
-        assert_eq!(work(&mut summary, &map, Some(DiskId(2))), (0, 0));
-        assert_eq!(work(&mut summary, &map, None), (0, 16));
-    }
-
-    #[test]
-    fn a_changed_row_places_one_group_and_a_changed_topology_all() {
-        let (mut summary, mut map) = warm();
-        map.epoch = map.epoch.next();
-        let member = map.rows.get_mut(&POOL).unwrap()[3].members[0].as_mut();
-        member.unwrap().state = MemberState::Filling;
-        assert_eq!(work(&mut summary, &map, None), (1, 16));
-        map.epoch = map.epoch.next();
-        map.topology.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Out;
-        assert_eq!(work(&mut summary, &map, None), (16, 16));
+    /// The pools of the latest map with their counts. Their targets, which can be large, are left out.
+    pub fn pools(&self, map: &ClusterMap) -> Vec<(PoolId, Pool, PgCounts)> {
+        let pools = map.topology.pools.iter();
+        pools
+            .map(|(id, pool)| (*id, without_targets(pool), self.sums(*id).counts))
+            .collect()
     }
 }

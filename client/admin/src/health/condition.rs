@@ -388,6 +388,10 @@ impl Condition {
             Condition::BalancingPaused => {
                 "balancing is paused: 'quarry balance resume' continues it".to_owned()
             }
+            Condition::Uneven {
+                pool,
+                limit: limit @ BalanceLimit::TooManyGroups,
+            } => format!("balancing is off for pool {pool}: {}", limit_text(limit)),
             Condition::Uneven { limit, .. } => {
                 format!("the disks cannot fill evenly: {}", limit_text(limit))
             }

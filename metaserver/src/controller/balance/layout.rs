@@ -6,7 +6,7 @@
 use super::space::Space;
 use crate::controller::counts::{has_old_chunks, row_of};
 use quarry_common::ids::{DiskId, PgId, PoolId};
-use quarry_common::map::placement::target;
+use quarry_common::map::placement::Placer;
 use quarry_common::map::rules::{Domain, Rules};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const TOLERANCE_PERCENT: u128 = 5;
 
 /// The disks that are out or draining and stay in a group's exception, so that they get the group back if they return.
-const ABSENT_MAX: usize = 2;
+pub(crate) const ABSENT_MAX: usize = 2;
 
 /// Groups per capacity, as a fixed-point number.
 type Load = u128;
@@ -78,7 +78,7 @@ pub(super) struct Layout<'a> {
     index: BTreeMap<DiskId, usize>,
     hosts: usize,
     racks: usize,
-    /// The disks that are not full, by their load with one more group.
+    /// The disks that may take groups, by their load with one more group.
     receivers: BTreeSet<(Load, usize)>,
     members: Vec<Vec<usize>>,
     /// The targets in the map.
@@ -106,12 +106,13 @@ impl<'a> Layout<'a> {
             }
             layout.extend(pg, settled, Layout::spreads);
         }
+        let (apart, crowded) = (layout.positions(), layout.replicas());
         // After all that stays has been counted, so that the emptiest disks are known.
         for (pg, settled) in settled.iter().enumerate() {
-            layout.fill(pg, Layout::spreads);
+            layout.fill(pg, apart, Layout::spreads);
             if layout.rules.may_crowd {
                 layout.extend(pg, settled, Layout::is_new);
-                layout.fill(pg, Layout::is_new);
+                layout.fill(pg, crowded, Layout::is_new);
             }
         }
         Some(layout)
@@ -151,10 +152,9 @@ impl<'a> Layout<'a> {
         let receivers = open
             .map(|(at, bin)| (bin.load_with_one_more(), at))
             .collect();
+        let placer = Placer::new(&map.topology, (id, pool), &|_| true);
         let target_of = |pg| -> Vec<usize> {
-            let disks = target(&map.topology, id, pool, PgId(pg))
-                .into_iter()
-                .flatten();
+            let disks = placer.target(PgId(pg)).into_iter().flatten();
             disks.filter_map(|disk| index.get(&disk).copied()).collect()
         };
         let targets = (0..pool.pg_count).map(target_of).collect();
@@ -220,6 +220,16 @@ impl<'a> Layout<'a> {
         }
     }
 
+    /// The most members that the host and rack rules allow a group. A search for more would try every disk in vain.
+    fn positions(&self) -> usize {
+        let mut racks = vec![BTreeSet::new(); self.racks];
+        for bin in &self.bins {
+            racks[bin.rack].insert(bin.host);
+        }
+        let positions = racks.iter().map(|hosts| hosts.len().min(self.per_rack()));
+        self.replicas().min(positions.sum())
+    }
+
     /// Whether a disk can join a group under the host and rack rules.
     fn spreads(&self, pg: usize, at: usize) -> bool {
         let (members, bin) = (&self.members[pg], &self.bins[at]);
@@ -241,11 +251,11 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Fills the free positions of a group with the emptiest disks that `allowed` accepts.
+    /// Fills a group up to `positions` with the emptiest disks that `allowed` accepts.
     ///
     /// A full disk is the last resort. The planner then moves the group there only to rebuild it.
-    fn fill(&mut self, pg: usize, allowed: fn(&Self, usize, usize) -> bool) {
-        while self.members[pg].len() < self.replicas() {
+    fn fill(&mut self, pg: usize, positions: usize, allowed: fn(&Self, usize, usize) -> bool) {
+        while self.members[pg].len() < positions {
             let open = self.receivers.iter().map(|(_, at)| *at);
             let any = self.targets[pg].iter().copied().chain(0..self.bins.len());
             let found = open.chain(any).find(|at| allowed(self, pg, *at));
@@ -293,12 +303,22 @@ impl<'a> Layout<'a> {
         let others = self.members[pg].iter().filter(|member| **member != from);
         let others = || others.clone().map(|member| &self.bins[*member]);
         let adds_host = |bin: &Bin| others().all(|other| other.host != bin.host);
-        let fits_rack =
-            |bin: &Bin| others().filter(|other| other.rack == bin.rack).count() < self.per_rack();
         let (old, new) = (&self.bins[from], &self.bins[to]);
         self.is_new(pg, to)
             && (adds_host(new) || !adds_host(old))
-            && (fits_rack(new) || !fits_rack(old))
+            && self.can_enter_rack(pg, from, new.rack)
+    }
+
+    /// Whether a group stays spread over racks if a disk of `rack` replaces `from`.
+    fn can_enter_rack(&self, pg: usize, from: usize, rack: usize) -> bool {
+        let fits = |rack: usize| {
+            let others = self.members[pg].iter().filter(|member| **member != from);
+            others
+                .filter(|other| self.bins[**other].rack == rack)
+                .count()
+                < self.per_rack()
+        };
+        fits(rack) || !fits(self.bins[from].rack)
     }
 
     /// Plans the moves that bring the disks close to the mean.
@@ -328,7 +348,7 @@ impl<'a> Layout<'a> {
     fn shed(&mut self) {
         for from in 0..self.bins.len() {
             while self.bins[from].sheds
-                && let Some((pg, to)) = self.find_move(from, Load::MAX, |_| true)
+                && let Some((pg, to)) = self.find_move(from, Load::MAX)
             {
                 self.transfer(pg, from, to);
             }
@@ -358,15 +378,18 @@ impl<'a> Layout<'a> {
 
     /// Moves groups from the fullest disks to the emptiest of those that `may_receive`, while that helps.
     fn level(&mut self, may_receive: &[bool]) {
+        let bins = self.bins.iter().enumerate();
+        let open = bins.filter(|(at, bin)| !bin.is_full && may_receive[*at]);
+        self.receivers = open
+            .map(|(at, bin)| (bin.load_with_one_more(), at))
+            .collect();
         let mut has_moved = true;
         // A disk that could give nothing away may be able to after others have.
         while std::mem::take(&mut has_moved) {
             let bins = self.bins.iter().enumerate();
             let mut donors: BTreeSet<_> = bins.map(|(at, bin)| (bin.load(), at)).collect();
             while let Some((_, from)) = donors.pop_last() {
-                let Some((pg, to)) =
-                    self.find_move(from, self.bins[from].load(), |to| may_receive[to])
-                else {
+                let Some((pg, to)) = self.find_move(from, self.bins[from].load()) else {
                     continue;
                 };
                 donors.remove(&(self.bins[to].load(), to));
@@ -378,23 +401,19 @@ impl<'a> Layout<'a> {
     }
 
     /// A group of `from`, and the emptiest disk that can take it and stay `below` a load.
-    fn find_move(
-        &self,
-        from: usize,
-        below: Load,
-        may_receive: impl Fn(usize) -> bool,
-    ) -> Option<(usize, usize)> {
+    fn find_move(&self, from: usize, below: Load) -> Option<(usize, usize)> {
         let donor = &self.bins[from];
-        let mut refused = BTreeSet::new();
+        let (mut refused, mut refused_racks) = (BTreeSet::new(), vec![false; self.racks]);
         for (_, to) in self.receivers.range(..(below, 0)) {
             let domain = (self.bins[*to].host, self.bins[*to].rack);
-            if !may_receive(*to) || refused.contains(&domain) {
+            if refused_racks[domain.1] || refused.contains(&domain) {
                 continue;
             }
             let mut groups = donor.groups.iter().map(|(_, _, pg)| *pg);
-            if let Some(pg) = groups.find(|pg| self.can_transfer(*pg, from, *to)) {
+            if let Some(pg) = groups.clone().find(|pg| self.can_transfer(*pg, from, *to)) {
                 return Some((pg, *to));
             }
+            refused_racks[domain.1] = !groups.any(|pg| self.can_enter_rack(pg, from, domain.1));
             // Unless groups are crowded, the other disks of that host can take none of these groups either.
             if self.hosts >= self.replicas() {
                 refused.insert(domain);

@@ -10,21 +10,23 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
+pub(super) use layout::ABSENT_MAX;
 pub(crate) use space::critical_free;
 pub use space::{FULL_PERCENT, Space};
+#[cfg(test)]
 pub(crate) use survey::survey;
+pub(crate) use survey::survey_with;
 
+use super::changes::{DiskTraits, disk_traits};
 use layout::Layout;
 use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::map::placement::pg_count_for;
 use quarry_common::map::rules::{Rules, without_targets};
 use quarry_common::map::{ClusterMap, DiskState, Pool, Topology};
 use quarry_metaserver_state::cluster::map_state::balance::Change;
 use quarry_metaserver_state::cluster::map_state::split::{Split, pg_count_max};
 use quarry_metaserver_state::machine::command::Action;
-use std::collections::BTreeSet;
-
-/// A pool splits when its disks would be in at most this many groups afterwards, so each is in half as many or more.
-const GROUPS_PER_DISK: u64 = 100;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The groups that a pool should have: the count with which a cluster of this size is created.
 pub fn wanted_pg_count(topology: &Topology, pool: &Pool) -> u32 {
@@ -32,8 +34,7 @@ pub fn wanted_pg_count(topology: &Topology, pool: &Pool) -> u32 {
     let disks = disks
         .filter(|(id, disk)| disk.state == DiskState::In && rules.allows(**id))
         .count();
-    let wanted = disks as u64 * GROUPS_PER_DISK / pool.redundancy.members().max(1) as u64;
-    1 << wanted.clamp(1, u64::from(pg_count_max(pool))).ilog2()
+    pg_count_for(disks, pool.redundancy)
 }
 
 /// Whether the topology can hold a target for each group of a pool.
@@ -69,8 +70,7 @@ pub fn next_command(map: &ClusterMap, id: PoolId, space: &Space, paused: bool) -
 /// The conditions under which targets were chosen. The balancer runs again only when they change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conditions {
-    /// The state, weight, host, rack and zone of each disk.
-    disks: Vec<(DiskId, DiskState, u32, [String; 3])>,
+    disks: BTreeMap<DiskId, DiskTraits>,
     /// The size, redundancy and rules of each pool.
     pools: Vec<(PoolId, Pool)>,
     full: BTreeSet<DiskId>,
@@ -82,11 +82,6 @@ pub struct Conditions {
 impl Conditions {
     /// The present conditions.
     pub fn of(map: &ClusterMap, space: &Space, paused: bool) -> Conditions {
-        let describe = |id: &DiskId| {
-            let (disk, server) = map.disk(*id).ok()?;
-            let labels = [&server.host, &server.rack, &server.zone].map(String::clone);
-            Some((*id, disk.state, disk.weight, labels))
-        };
         // The first write to a pool is no reason to choose its targets again.
         let settings = |pool: &Pool| Pool {
             in_use: true,
@@ -94,7 +89,7 @@ impl Conditions {
         };
         let pools = map.topology.pools.iter();
         Conditions {
-            disks: map.topology.disks.keys().filter_map(describe).collect(),
+            disks: disk_traits(&map.topology),
             pools: pools.map(|(id, pool)| (*id, settings(pool))).collect(),
             full: space.full.clone(),
             shedding: space.shedding.clone(),

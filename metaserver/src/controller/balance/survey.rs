@@ -2,63 +2,56 @@
 
 use super::can_balance;
 use super::space::Space;
-use crate::controller::counts::{has_old_chunks, row_of};
-use quarry_common::ids::{DiskId, PgId, PoolId};
-use quarry_common::map::placement::target;
+use crate::controller::summary::{MapSummary, PoolSums};
+use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::map::rules::{Domain, Rules};
-use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool};
+use quarry_common::map::{ClusterMap, DiskState, Pool};
 use quarry_common::wire::meta::balance::{BalanceLimit, DiskBalance, PoolBalance};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-/// The distribution of every pool.
-pub(crate) fn survey(map: &ClusterMap, space: &Space) -> Vec<PoolBalance> {
+/// The distribution of every pool, given the summary of that map.
+pub(crate) fn survey_with(
+    map: &ClusterMap,
+    summary: &MapSummary,
+    space: &Space,
+) -> Vec<PoolBalance> {
     let pools = map.topology.pools.iter();
     pools
-        .map(|(id, pool)| survey_pool(map, (*id, pool), space))
+        .map(|(id, pool)| survey_pool(map, (*id, pool), summary.sums(*id), space))
         .collect()
 }
 
-fn survey_pool(map: &ClusterMap, (id, pool): (PoolId, &Pool), space: &Space) -> PoolBalance {
+/// The distribution of every pool, counted afresh.
+#[cfg(test)]
+pub(crate) fn survey(map: &ClusterMap, space: &Space) -> Vec<PoolBalance> {
+    let mut summary = MapSummary::default();
+    summary.update(map, [].into());
+    survey_with(map, &summary, space)
+}
+
+fn survey_pool(
+    map: &ClusterMap,
+    (id, pool): (PoolId, &Pool),
+    sums: &PoolSums,
+    space: &Space,
+) -> PoolBalance {
     let rules = Rules::of(pool);
-    let blank = |id: &DiskId| {
+    let describe = |id: &DiskId| {
         let (disk, server) = map.disk(*id).ok()?;
-        let blank = DiskBalance {
+        let roles = sums.disks.get(id).copied().unwrap_or_default();
+        let part = DiskBalance {
             disk: *id,
             host: server.host.clone(),
             state: disk.state,
             weight: disk.weight.max(1),
-            groups: 0,
-            target: 0,
+            groups: roles.stores,
+            target: roles.target,
             fill: 0,
             target_fill: 0,
         };
-        (disk.state != DiskState::Out && rules.allows(*id)).then_some((*id, blank))
+        (disk.state != DiskState::Out && rules.allows(*id)).then_some(part)
     };
-    let mut disks: BTreeMap<_, _> = map.topology.disks.keys().filter_map(blank).collect();
-    let (mut moving, mut waiting) = (0, 0);
-    for pg in (0..pool.pg_count).map(PgId) {
-        let row = row_of(map, id, pg);
-        let target = target(&map.topology, id, pool, pg);
-        let is_target = |disk: DiskId| target.contains(&Some(disk));
-        let holders = row.holders.iter().map(|holder| holder.disk);
-        for disk in row.chain().chain(holders).collect::<BTreeSet<_>>() {
-            if let Some(found) = disks.get_mut(&disk) {
-                found.groups += u32::from(has_old_chunks(row, disk));
-            }
-        }
-        for disk in target.iter().flatten() {
-            disks.entry(*disk).and_modify(|found| found.target += 1);
-        }
-        let mut members = row.members.iter().flatten();
-        if members.any(|member| member.state == MemberState::Filling && is_target(member.disk)) {
-            moving += 1;
-        } else {
-            // A disk that is merely down has its data, and no move waits for it.
-            let mut target = target.iter().flatten();
-            waiting += u32::from(target.any(|disk| !has_old_chunks(row, *disk)));
-        }
-    }
-    let mut disks: Vec<DiskBalance> = disks.into_values().collect();
+    let mut disks: Vec<DiskBalance> = map.topology.disks.keys().filter_map(describe).collect();
     let replicas: u128 = disks.iter().map(|disk| u128::from(disk.target)).sum();
     let taking_part = disks.iter().filter(|disk| disk.state == DiskState::In);
     let capacity: u128 = taking_part.map(|disk| u128::from(disk.weight)).sum();
@@ -72,26 +65,26 @@ fn survey_pool(map: &ClusterMap, (id, pool): (PoolId, &Pool), space: &Space) -> 
         pool: id,
         name: pool.name.clone(),
         pg_count: pool.pg_count,
-        moving,
-        waiting,
+        moving: sums.moving,
+        waiting: sums.waiting,
         limit: limit(map, pool, &disks, space),
         disks,
     }
 }
 
-/// What keeps the balancer's targets uneven, if they are.
+/// The reason why the pool has no targets, or uneven ones.
 fn limit(
     map: &ClusterMap,
     pool: &Pool,
     disks: &[DiskBalance],
     space: &Space,
 ) -> Option<BalanceLimit> {
+    if !can_balance(pool) {
+        return Some(BalanceLimit::TooManyGroups);
+    }
     let disks = || disks.iter().filter(|disk| disk.state == DiskState::In);
     if disks().all(|disk| disk.target_fill <= PoolBalance::FILL_MAX) {
         return None;
-    }
-    if !can_balance(pool) {
-        return Some(BalanceLimit::TooManyGroups);
     }
     if let Some(disk) =
         disks().find(|disk| space.full.contains(&disk.disk) && disk.target_fill < 1_000)

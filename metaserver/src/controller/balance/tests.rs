@@ -4,6 +4,7 @@ use super::*;
 use crate::controller::counts::tests::cluster;
 use crate::testing::data::{POOL, new_disk};
 use quarry_common::wire::meta::DiskReport;
+use quarry_common::wire::meta::balance::BalanceLimit;
 
 #[test]
 fn a_pool_wants_50_to_100_groups_per_disk() {
@@ -15,10 +16,13 @@ fn a_pool_wants_50_to_100_groups_per_disk() {
 }
 
 #[test]
-fn a_pool_with_too_many_groups_for_the_topology_is_left_to_hashing() {
+fn a_pool_with_too_many_groups_for_the_topology_is_left_to_hashing_and_reported() {
     let mut map = cluster(4);
-    map.topology.pools.get_mut(&POOL).unwrap().pg_count = 1 << 20;
+    map.topology.pools.get_mut(&POOL).unwrap().pg_count = 1 << 17;
     assert_eq!(next_command(&map, POOL, &Space::default(), false), None);
+    map.rows.clear();
+    let limit = survey(&map, &Space::default()).remove(0).limit;
+    assert_eq!(limit, Some(BalanceLimit::TooManyGroups));
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Finds disks that are much slower than the others, and keeps new data off one of them.
 
 use super::Health;
+use crate::controller::counts::row_of;
 use crate::controller::liveness::DiskLiveness;
-use quarry_common::ids::{DiskId, Epoch, ServerId};
-use quarry_common::map::{ClusterMap, DiskState, MemberState};
+use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
+use quarry_common::map::{ClusterMap, DiskState, MemberState, Row};
 use quarry_common::wire::meta::workers::{SlowDisk, SyncTime};
 use std::collections::BTreeMap;
 
@@ -15,10 +16,13 @@ const SLOW_FACTOR: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Speeds {
-    times: BTreeMap<DiskId, SyncTime>,
+    times: BTreeMap<ServerId, Vec<SyncTime>>,
     slow: Vec<SlowDisk>,
     /// The disk that has substitutes, and the topology for which that was decided.
     avoided: Option<(DiskId, Epoch)>,
+    /// The groups of the latest candidate for that, and the disk and the topology for which they were listed.
+    groups: Vec<(PoolId, PgId)>,
+    groups_for: Option<(DiskId, Epoch)>,
 }
 
 impl Health {
@@ -29,18 +33,25 @@ impl Health {
         server: ServerId,
         times: &[SyncTime],
     ) {
-        for (disk, _) in map.disks_of(server) {
-            match times.iter().find(|time| time.disk == disk) {
-                Some(time) => self.speeds.times.insert(disk, *time),
-                None => self.speeds.times.remove(&disk),
-            };
-        }
+        let is_own = |time: &&SyncTime| {
+            let disk = map.topology.disks.get(&time.disk);
+            disk.is_some_and(|disk| disk.server == server)
+        };
+        let own = times.iter().filter(is_own).copied().collect();
+        self.speeds.times.insert(server, own);
     }
 
     /// Decides which disks are slow, and which one is avoided.
     pub(crate) fn compare_speeds(&mut self, map: &ClusterMap) {
-        let mut times = std::mem::take(&mut self.speeds.times);
-        times.retain(|disk, _| self.liveness(*disk) == DiskLiveness::Up);
+        let mut reported = std::mem::take(&mut self.speeds.times);
+        for times in reported.values_mut() {
+            times.retain(|time| self.liveness(time.disk) == DiskLiveness::Up);
+        }
+        let times = reported
+            .values()
+            .flatten()
+            .map(|time| (time.disk, *time))
+            .collect();
         let mut slow = find_slow(&times, &self.speeds.slow);
         let avoided = self.choose_avoided(map, &slow);
         for found in &mut slow {
@@ -48,37 +59,41 @@ impl Health {
         }
         let avoided = avoided.map(|disk| (disk, map.topology.changed_at));
         self.changed |= avoided != self.speeds.avoided;
-        self.speeds = Speeds {
-            times,
-            slow,
-            avoided,
-        };
+        (self.speeds.times, self.speeds.slow, self.speeds.avoided) = (reported, slow, avoided);
     }
 
-    /// Substitutes do not backfill, so a slow disk keeps its positions whenever a rebuild or a drain may need it.
-    fn choose_avoided(&self, map: &ClusterMap, slow: &[SlowDisk]) -> Option<DiskId> {
-        let is_calm = map
-            .topology
-            .disks
-            .iter()
-            .all(|(id, disk)| match disk.state {
-                DiskState::In => self.liveness(*id) == DiskLiveness::Up,
-                DiskState::Draining => false,
-                DiskState::Out => true,
-            });
-        let slowest = slow
-            .iter()
-            .max_by_key(|found| found.sync_ms)
-            .filter(|_| is_calm)?;
-        if let Some((disk, decided_for)) = self.speeds.avoided {
-            let is_slow = slow.iter().any(|found| found.disk == disk);
-            return (is_slow && decided_for == map.topology.changed_at).then_some(disk);
+    /// Substitutes do not backfill, so a slow disk keeps its positions whenever a rebuild or a drain of one of its groups
+    /// may need it.
+    fn choose_avoided(&mut self, map: &ClusterMap, slow: &[SlowDisk]) -> Option<DiskId> {
+        let topology = &map.topology;
+        let slowest = slow.iter().max_by_key(|found| found.sync_ms)?.disk;
+        let key @ (disk, decided_for) = self
+            .speeds
+            .avoided
+            .unwrap_or((slowest, topology.changed_at));
+        if decided_for != topology.changed_at || slow.iter().all(|found| found.disk != disk) {
+            return None;
         }
-        let rows = map.rows.values().flat_map(|rows| rows.iter());
-        let mut members = rows.flat_map(|row| row.members.iter().flatten());
-        members
-            .all(|member| member.state == MemberState::Complete)
-            .then_some(slowest.disk)
+        if self.speeds.groups_for.replace(key) != Some(key) {
+            self.speeds.groups = groups_of(map, disk);
+        }
+        let is_calm = |id: DiskId| match topology.disks.get(&id).map(|disk| disk.state) {
+            Some(DiskState::In) => self.liveness(id) == DiskLiveness::Up,
+            Some(DiskState::Draining) => false,
+            Some(DiskState::Out) | None => true,
+        };
+        let can_spare = |row: &Row| {
+            let mut members = row.members.iter().flatten();
+            row.chain()
+                .chain(row.holders.iter().map(|holder| holder.disk))
+                .all(is_calm)
+                && (self.speeds.avoided.is_some()
+                    || members.all(|member| member.state == MemberState::Complete))
+        };
+        let mut groups = self.speeds.groups.iter();
+        groups
+            .all(|(pool, pg)| can_spare(row_of(map, *pool, *pg)))
+            .then_some(disk)
     }
 
     /// The disks that are much slower than the others.
@@ -86,13 +101,39 @@ impl Health {
         self.speeds.slow.clone()
     }
 
-    /// [`Health::liveness`] for the planner. An avoided disk counts as on probation: it is used only if no other fits.
-    pub(crate) fn liveness_for_placement(&self, disk: DiskId) -> DiskLiveness {
-        match (self.liveness(disk), self.speeds.avoided) {
-            (DiskLiveness::Up, Some((avoided, _))) if avoided == disk => DiskLiveness::Returning,
-            (liveness, _) => liveness,
+    /// The disks that are not up for the planner. An avoided disk counts as on probation: it is used only if no other fits.
+    pub(crate) fn not_up_for_placement(&self, map: &ClusterMap) -> BTreeMap<DiskId, DiskLiveness> {
+        let avoided = self.speeds.avoided.map(|(disk, _)| disk);
+        let disks = map
+            .topology
+            .disks
+            .keys()
+            .filter_map(|disk| match self.liveness(*disk) {
+                DiskLiveness::Up => {
+                    (avoided == Some(*disk)).then_some((*disk, DiskLiveness::Returning))
+                }
+                liveness => Some((*disk, liveness)),
+            });
+        disks.collect()
+    }
+}
+
+/// The groups of which a disk is a member, or may be a target.
+fn groups_of(map: &ClusterMap, disk: DiskId) -> Vec<(PoolId, PgId)> {
+    let mut groups = Vec::new();
+    for (id, pool) in &map.topology.pools {
+        for pg in (0..pool.pg_count).map(PgId) {
+            if pool
+                .exceptions
+                .get(&pg.0)
+                .is_none_or(|named| named.contains(&disk))
+                || row_of(map, *id, pg).chain().any(|member| member == disk)
+            {
+                groups.push((*id, pg));
+            }
         }
     }
+    groups
 }
 
 fn find_slow(times: &BTreeMap<DiskId, SyncTime>, before: &[SlowDisk]) -> Vec<SlowDisk> {

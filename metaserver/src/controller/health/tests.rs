@@ -1,8 +1,10 @@
 //! Tests how the leader reacts to heartbeats, shutdown notices, failure reports and silence.
 
 use super::*;
-use crate::controller::counts::tests::cluster;
+use crate::controller::counts::tests::{cluster, pin_targets};
 use quarry_common::ids::OpenNumber;
+use quarry_common::wire::meta::ServerStatus;
+use quarry_common::wire::meta::workers::SyncTime;
 
 const OUT_AFTER: Duration = Duration::from_secs(600);
 
@@ -513,4 +515,57 @@ fn the_view_settles_once_all_disks_have_reported_and_are_placed() {
     assert!(is_settling(&leader), "that plan began before the change");
     leader.now += Health::SETTLES_WITHIN;
     assert!(!is_settling(&leader), "the wait is bounded");
+}
+
+#[test]
+fn regular_heartbeats_cause_one_pass_over_the_disks_per_timeout() {
+    let mut leader = Leader::new(10);
+    leader.second(1..=10);
+    let Leader { map, health, now } = &mut leader;
+    let mut passes = 0;
+    for server in (1..=10).cycle().take(600) {
+        *now += secs(1) / 10;
+        health.handle_heartbeat(map, ServerId(server), vec![report(server, None)], *now);
+        passes += u32::from(health.apply_timeouts(map, *now));
+    }
+    assert!(
+        passes <= 15 && !health.has_changed(),
+        "{passes} in a minute"
+    );
+}
+
+#[test]
+fn a_log_line_names_disks_in_ranges() {
+    assert_eq!(named(vec![DiskId(3)]), "disk 3");
+    assert_eq!(named([40, 1, 2, 3].map(DiskId).into()), "disks 1-3, 40");
+}
+
+#[test]
+fn a_slow_disk_is_avoided_unless_a_disk_of_its_own_groups_is_down() {
+    let mut leader = Leader::new(40);
+    leader.second(1..=40);
+    let Leader { map, health, now } = &mut leader;
+    let [slow, peer, stranger] = pin_targets(map);
+    for (disk, ms) in [(slow, 900), (peer, 2)] {
+        let time = SyncTime {
+            disk,
+            best_ms: ms,
+            median_ms: ms,
+        };
+        health.handle_sync_times(map, ServerId(disk.0), &[time]);
+    }
+    let third = map
+        .rows
+        .values()
+        .flatten()
+        .next()
+        .unwrap()
+        .chain()
+        .last()
+        .unwrap();
+    for (down, is_avoided) in [(stranger, true), (third, false)] {
+        health.handle_goodbye(map, ServerId(down.0), *now);
+        health.compare_speeds(map);
+        assert_eq!(health.slow_disks()[0].is_avoided, is_avoided);
+    }
 }

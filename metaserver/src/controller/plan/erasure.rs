@@ -11,13 +11,13 @@
 use super::{Change, DiskLiveness, Group};
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::DiskId;
-use quarry_common::map::placement::fill_positions;
+use quarry_common::map::placement::Placer;
 use quarry_common::map::rules::Rules;
 use quarry_common::map::{DiskState, Member, MemberState};
 
 impl Group<'_> {
     /// The next change of a group whose members are not its target, or do not all serve.
-    pub(super) fn erasure_change(&self, scheme: Scheme) -> Option<Change> {
+    pub(super) fn erasure_change(&self, scheme: Scheme, up: &Placer<'_>) -> Option<Change> {
         let positions = || 0..self.row.members.len();
         let is_intact = |member: &&Member| {
             member.state == MemberState::Complete && self.is_readable(member.disk)
@@ -34,7 +34,8 @@ impl Group<'_> {
             })
         };
         let mut failed = positions().filter(must_go);
-        if let Some(members) = failed.find_map(|at| Some(self.with(at, self.replacement(at)?))) {
+        if let Some(members) = failed.find_map(|at| Some(self.with(at, self.replacement(at, up)?)))
+        {
             return Some(Change::Now(members));
         }
         let mut leavers: Vec<(usize, Member)> = positions()
@@ -111,18 +112,11 @@ impl Group<'_> {
     }
 
     /// A disk that is up and can take a position: one of the target if possible, and otherwise a substitute.
-    fn replacement(&self, at: usize) -> Option<DiskId> {
+    fn replacement(&self, at: usize, up: &Placer<'_>) -> Option<DiskId> {
         let kept: Vec<DiskId> = self.others(at).collect();
-        let usable = |disk| (self.liveness)(disk) == DiskLiveness::Up && !self.is_member(disk);
-        let preferred = self.successors(at);
-        let chosen = fill_positions(
-            self.topology,
-            self.pool,
-            self.pg,
-            &kept,
-            &preferred,
-            &usable,
-        );
+        let mut preferred = self.successors(at);
+        preferred.retain(|disk| (self.liveness)(*disk) == DiskLiveness::Up);
+        let chosen = up.fill(self.pg, &kept, &preferred);
         chosen
             .into_iter()
             .flatten()

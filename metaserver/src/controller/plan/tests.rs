@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::controller::counts::tests::cluster;
+use quarry_common::map::placement::target;
 use quarry_metaserver_state::cluster::map_state::place::{complete, forget_holders, place};
 use std::collections::BTreeSet;
 

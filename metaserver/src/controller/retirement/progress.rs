@@ -3,14 +3,14 @@
 //! A removal needs two reasons. No placement group names the disk, which the state machine checks again. And either
 //! the disk reports itself empty, having seen each of its chunks on all members, or no other disk misses a chunk.
 
-use super::{Outlook, check_hosts};
+use super::{Group, Outlook};
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::limits::HEARTBEAT_EVERY;
 use quarry_common::map::placement::target;
 use quarry_common::map::{MemberState, Topology};
 use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::cluster::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
+use quarry_metaserver_state::cluster::map_state::retirement::{Goal, PlansRecord, disks_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ impl Outlook<'_> {
             all.entry(disk.disk).or_default().chunks = disk.report.chunks;
         }
         let mut receivers = BTreeSet::new();
-        for group in self.all_groups().filter(|group| group.uses(&draining)) {
+        for group in self.groups_on(&draining) {
             for disk in group.row.sources() {
                 if let Some(remaining) = all.get_mut(&disk) {
                     remaining.groups += 1;
@@ -76,7 +76,7 @@ impl Outlook<'_> {
     ) -> Option<DrainStatus> {
         let (drain, server) = (plans.drains.get(&disk)?, self.map.disk(disk).ok()?.0.server);
         let goal = plans.goal(disk, server);
-        let (phase, obstacle) = self.phase(disk, (drain, goal), remaining, unchanged_for);
+        let (phase, obstacle) = self.phase(disk, (plans, goal), remaining, unchanged_for);
         let left = |amount| scaled(amount, remaining.share, drain.load.share);
         Some(DrainStatus {
             disk,
@@ -94,27 +94,27 @@ impl Outlook<'_> {
     fn phase(
         &self,
         disk: DiskId,
-        (drain, goal): (&Drain, Goal),
+        (plans, goal): (&PlansRecord, Goal),
         remaining: Remaining,
         unchanged_for: Duration,
     ) -> (DrainPhase, Option<String>) {
         let leaving = BTreeSet::from([disk]);
         let is_heard = self.check_heard().is_ok();
         if remaining.groups > 0 {
-            let mean_size = |pool: PoolId, _| {
-                let pg_count = self.map.pool(pool).map_or(1, |pool| pool.pg_count);
-                scaled(drain.load.bytes, share_of(pg_count), drain.load.share)
-            };
+            let mut groups = self.groups_on(&leaving);
             // Groups keep a dead disk while there is no other to take its place.
-            let up = |disk| self.is_up(disk);
-            let mut groups = self.all_groups().filter(|group| group.uses(&leaving));
-            let is_stuck = !self.is_writable(up)
-                || (groups.any(|group| group.pool.redundancy.scheme().is_some())
-                    && check_hosts(&self.map.topology, &leaving, &up).is_err());
+            let is_stuck = !self.is_writable(|disk| self.is_up(disk))
+                || (groups
+                    .iter()
+                    .any(|group| group.pool.redundancy.scheme().is_some())
+                    && self.check_hosts_without(&leaving).is_err());
             let is_checked = is_heard && (goal < Goal::Abandon || self.is_up(disk) || is_stuck);
+            groups.retain(|group| group.pool.in_use);
             let checked = is_checked.then(|| {
-                self.check_drain(&leaving, &mean_size)?;
-                self.check_targets(&leaving)
+                self.check_readable(groups.iter().copied())?;
+                self.check_hosts_without(&leaving)?;
+                self.check_space(plans, !self.is_up(disk))?;
+                self.check_targets(disk, &groups)
             });
             let obstacle = checked.and_then(Result::err).map(|error| error.text);
             return (DrainPhase::Moving, obstacle);
@@ -136,17 +136,38 @@ impl Outlook<'_> {
         }
     }
 
-    /// Checks that every group has all its replicas and that no disk but `leaving` is still repairing. A member that
-    /// could not copy a chunk completes its backfill anyway, and counts the chunk as lost only after a search.
+    /// Checks that the data that is left on all departing disks fits on the others.
+    fn check_space(&self, plans: &PlansRecord, is_rebuild: bool) -> Result<()> {
+        let check = || {
+            let loads = || plans.drains.values().map(|drain| &drain.load);
+            let bytes = loads().map(|load| load.bytes).sum();
+            let share = loads().map(|load| load.share).sum();
+            let mean_size = |pool: PoolId, _| {
+                let pg_count = self.map.pool(pool).map_or(1, |pool| pool.pg_count);
+                scaled(bytes, share_of(pg_count), share)
+            };
+            let groups = self.departing_groups().into_iter();
+            let groups = groups.filter(|group| group.pool.in_use);
+            self.place(groups, &BTreeSet::new(), &mean_size, is_rebuild)
+                .check()
+        };
+        self.memo.fits[usize::from(is_rebuild)]
+            .get_or_init(check)
+            .clone()
+    }
+
+    /// Checks that the former groups of `leaving` have all their replicas, and that none of their disks is still
+    /// repairing. A member that could not copy a chunk completes its backfill anyway, and counts the chunk as lost only
+    /// after a search. Other groups do not count, because a large cluster is always repairing some.
     fn check_repaired(&self, leaving: DiskId) -> Result<()> {
-        let degraded = self.groups().filter(|group| {
-            group.copies(|disk| self.is_up(disk))
-                < group.pool.redundancy.copies().min(group.row.present())
+        let groups = self.former_groups(leaving);
+        let degraded = groups.iter().filter(|group| {
+            group.pool.in_use
+                && group.copies(|disk| self.is_up(disk))
+                    < group.pool.redundancy.copies().min(group.row.present())
         });
-        let mut others = self
-            .disks
-            .keys()
-            .filter(|disk| **disk != leaving && self.is_up(**disk));
+        let disks: BTreeSet<DiskId> = groups.iter().flat_map(|group| group.disks()).collect();
+        let mut others = disks.iter().filter(|disk| self.is_up(**disk));
         let text = match (
             degraded.count(),
             others.find(|disk| self.bad.get(disk) != Some(&0)),
@@ -160,12 +181,11 @@ impl Outlook<'_> {
         Err(Error::new(Code::Busy, text))
     }
 
-    /// Checks that the targets of the groups that still have one of `leaving` as a member are up. The planner moves
-    /// only those groups.
-    fn check_targets(&self, leaving: &BTreeSet<DiskId>) -> Result<()> {
-        let waiting = self
-            .groups()
-            .filter(|group| group.row.chain().any(|disk| leaving.contains(&disk)));
+    /// Checks that the targets of those `groups` that still have `leaving` as a member are up. The planner moves only those.
+    fn check_targets(&self, leaving: DiskId, groups: &[Group<'_>]) -> Result<()> {
+        let waiting = groups
+            .iter()
+            .filter(|group| group.row.chain().any(|disk| disk == leaving));
         let targets = waiting
             .flat_map(|group| target(&self.map.topology, group.id.0, group.pool, group.id.1));
         match targets.flatten().find(|disk| !self.is_up(*disk)) {

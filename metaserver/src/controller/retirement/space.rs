@@ -3,7 +3,7 @@
 //! Like the balancer, it gives each replica to the emptiest disk on a host that has none of the group. Free space on
 //! a host that already has every group therefore does not count.
 
-use super::{Outlook, Sizes};
+use super::{Group, Outlook, Sizes};
 use crate::controller::balance::FULL_PERCENT;
 use quarry_common::ids::DiskId;
 use quarry_common::limits::CLIENT_FREE_PERCENT;
@@ -47,10 +47,37 @@ impl Trial {
 
 /// A disk that can receive replicas.
 struct Receiver<'a> {
+    id: DiskId,
     server: &'a Server,
     used: u64,
     /// The most that it may hold.
     limit: u64,
+}
+
+/// The receivers, the emptiest first.
+#[derive(Default)]
+struct Receivers<'a> {
+    by_fill: BTreeMap<(u128, DiskId), Receiver<'a>>,
+    fills: BTreeMap<DiskId, u128>,
+}
+
+impl<'a> Receivers<'a> {
+    fn insert(&mut self, disk: Receiver<'a>) {
+        let fill = (u128::from(disk.used) << 32) / u128::from(disk.limit.max(1));
+        self.fills.insert(disk.id, fill);
+        self.by_fill.insert((fill, disk.id), disk);
+    }
+
+    /// Adds `size` bytes to a disk. Returns whether it is a receiver.
+    fn add(&mut self, id: DiskId, size: u64) -> bool {
+        let fill = self.fills.get(&id);
+        let Some(mut disk) = fill.and_then(|fill| self.by_fill.remove(&(*fill, id))) else {
+            return false;
+        };
+        disk.used += size;
+        self.insert(disk);
+        true
+    }
 }
 
 impl<'a> Outlook<'a> {
@@ -67,6 +94,7 @@ impl<'a> Outlook<'a> {
     /// their pool's rules. A rebuild may fill disks further than a planned move.
     pub(super) fn place(
         &self,
+        groups: impl Iterator<Item = Group<'a>>,
         leaving: &BTreeSet<DiskId>,
         sizes: Sizes<'_>,
         is_rebuild: bool,
@@ -79,29 +107,29 @@ impl<'a> Outlook<'a> {
             let status = self.disks.get(disk);
             !leaving.contains(disk) && status.is_some_and(|disk| disk.state == DiskState::In)
         };
-        let mut receivers: BTreeMap<DiskId, Receiver> = BTreeMap::new();
+        let mut receivers = Receivers::default();
         for (id, disk) in self.disks.iter().filter(|(id, _)| stays(id)) {
             if let Some(server) = self.server(*id).filter(|_| self.is_up(*id)) {
                 let used = disk.report.total.saturating_sub(disk.report.free);
                 let limit = disk.report.total / 100 * limit;
-                receivers.insert(
-                    *id,
-                    Receiver {
-                        server,
-                        used,
-                        limit,
-                    },
-                );
+                receivers.insert(Receiver {
+                    id: *id,
+                    server,
+                    used,
+                    limit,
+                });
             }
         }
-        let free = receivers.values();
+        let free = receivers.by_fill.values();
         let mut trial = Trial {
             needed: 0,
             available: free.map(|disk| disk.limit.saturating_sub(disk.used)).sum(),
             unplaced: None,
             limit,
         };
-        for group in self.groups() {
+        // The members that each pool's failure domains allow. A search for more would try every disk in vain.
+        let mut apart_max = BTreeMap::new();
+        for group in groups {
             let (rules, positions) = (Rules::of(group.pool), group.pool.redundancy.members());
             let mut members = Vec::new();
             for disk in group
@@ -122,62 +150,49 @@ impl<'a> Outlook<'a> {
             for member in group.row.members.iter().flatten() {
                 let is_filling =
                     member.state == MemberState::Filling && members.contains(&member.disk);
-                if let Some(receiver) = receivers.get_mut(&member.disk).filter(|_| is_filling) {
-                    receiver.used += size;
+                if is_filling && receivers.add(member.disk, size) {
                     trial.needed += size;
                 }
             }
+            let apart_max = *apart_max
+                .entry(group.id.0)
+                .or_insert_with(|| rules.positions(&self.map.topology, |id, _| stays(&id)));
             for _ in members.len()..positions {
-                let candidates = self.candidates(&receivers, &rules, &members);
-                if is_affected || !candidates.is_empty() {
-                    trial.needed += size;
-                }
-                match assign(&mut receivers, &candidates, size) {
-                    Some(disk) => members.push(disk),
+                let taken: Vec<&Server> = members
+                    .iter()
+                    .filter_map(|disk| self.server(*disk))
+                    .collect();
+                let may_join = |disk: &Receiver, crowds: bool| {
+                    rules.allows(disk.id)
+                        && !members.contains(&disk.id)
+                        && (crowds || rules.spreads(taken.iter().copied(), disk.server))
+                };
+                let has_candidate = |crowds| {
+                    receivers
+                        .by_fill
+                        .values()
+                        .any(|disk| may_join(disk, crowds))
+                };
+                let crowds =
+                    (!rules.may_crowd && members.len() >= apart_max) || !has_candidate(false);
+                if crowds && !(rules.may_crowd && has_candidate(true)) {
                     // The position stays empty. That is a lack of hosts, which has its own check.
-                    None if candidates.is_empty() => {}
+                    trial.needed += if is_affected { size } else { 0 };
+                    continue;
+                }
+                trial.needed += size;
+                let mut disks = receivers.by_fill.values();
+                let found =
+                    disks.find(|disk| disk.used + size <= disk.limit && may_join(disk, crowds));
+                match found.map(|disk| disk.id) {
+                    Some(disk) => {
+                        receivers.add(disk, size);
+                        members.push(disk);
+                    }
                     None => *trial.unplaced.get_or_insert(0) += size,
                 }
             }
         }
         trial
     }
-
-    /// The disks that may join `members`.
-    fn candidates(
-        &self,
-        receivers: &BTreeMap<DiskId, Receiver<'_>>,
-        rules: &Rules<'_>,
-        members: &[DiskId],
-    ) -> Vec<DiskId> {
-        let taken: Vec<&Server> = members
-            .iter()
-            .filter_map(|disk| self.server(*disk))
-            .collect();
-        let (mut apart, mut crowded) = (Vec::new(), Vec::new());
-        for (id, disk) in receivers.iter().filter(|(id, _)| rules.allows(**id)) {
-            if rules.spreads(taken.iter().copied(), disk.server) {
-                apart.push(*id);
-            } else if rules.may_crowd && !members.contains(id) {
-                crowded.push(*id);
-            }
-        }
-        if apart.is_empty() { crowded } else { apart }
-    }
-}
-
-/// Gives a replica of `size` bytes to the emptiest of the candidates, which are in ascending order, if one has the space.
-fn assign(
-    receivers: &mut BTreeMap<DiskId, Receiver<'_>>,
-    candidates: &[DiskId],
-    size: u64,
-) -> Option<DiskId> {
-    let allowed = receivers.iter_mut().filter(|(id, disk)| {
-        disk.used + size <= disk.limit && candidates.binary_search(id).is_ok()
-    });
-    let fill =
-        |disk: &Receiver| (u128::from(disk.used + size) << 32) / u128::from(disk.limit.max(1));
-    let (id, disk) = allowed.min_by_key(|(_, disk)| fill(disk))?;
-    disk.used += size;
-    Some(*id)
 }

@@ -1,7 +1,7 @@
 //! Tests what a drain, a removal and a maintenance window refuse, and how a drain progresses.
 
 use super::*;
-use crate::controller::counts::tests::cluster;
+use crate::controller::counts::tests::{cluster, pin_targets};
 use crate::testing::data::{POOL, new_disk};
 use quarry_common::ids::ServerId;
 use quarry_common::map::placement::target;
@@ -89,6 +89,7 @@ impl Cluster {
             map: &self.map,
             disks: self.disks.clone(),
             bad: self.bad.clone(),
+            memo: Memo::default(),
         }
     }
 
@@ -287,4 +288,31 @@ fn a_dead_disk_stays_until_every_other_has_finished_its_repairs() {
     assert!(waits(&six), "it has not reported");
     six.disk(1).serves = Liveness::Down;
     assert!(waits(&six), "it cannot report");
+}
+
+#[test]
+fn a_removal_waits_only_for_the_disks_of_its_former_groups() {
+    let mut many = Cluster::new(40);
+    let [dead, peer, stranger] = pin_targets(&mut many.map);
+    let drain = Drain {
+        since: Nanos(0),
+        load: Load::default(),
+        goal: Goal::Remove,
+    };
+    let plans = PlansRecord {
+        drains: [(dead, drain)].into(),
+        ..PlansRecord::default()
+    };
+    many.set_draining(dead.0);
+    many.move_groups(16);
+    many.disk(dead.0).serves = Liveness::Down;
+    for (disk, phase) in [
+        (stranger, DrainPhase::Drained),
+        (peer, DrainPhase::Finishing),
+    ] {
+        many.bad.insert(disk, 1);
+        assert_eq!(many.status(&plans, 60).phase, phase);
+        many.disk(disk.0).serves = Liveness::Down;
+        assert_eq!(many.status(&plans, 60).phase, phase);
+    }
 }

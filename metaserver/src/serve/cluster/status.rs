@@ -1,11 +1,14 @@
-//! Answers status requests. Every `df` on a mount sends one, so a request visits neither all groups nor all sessions.
+//! Answers status requests. A request visits neither all groups nor all sessions.
 
 use super::ClusterService;
-use crate::controller::{Health, MapSummary};
+use crate::controller::{Health, MapSummary, scan_interval};
 use quarry_common::Result;
+use quarry_common::map::ClusterMap;
+use quarry_common::wire::capacity::ClusterSpace;
 use quarry_common::wire::meta::admin::Status;
 use quarry_metaserver_state::read::usage::Totals;
 use quarry_metaserver_store::blocking;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The interval at which a waiting request checks the view.
@@ -20,6 +23,21 @@ impl ClusterService {
     /// The status for those who poll it, from counters and memory alone. Its `orphans` is 0.
     pub(super) async fn status_without_scans(&self) -> Result<Status> {
         self.settled_status(false).await
+    }
+
+    /// The figures of `df`. All mounts share one computation per [`scan_interval`].
+    pub(super) async fn space(&self) -> Result<ClusterSpace> {
+        let asked_at = Instant::now();
+        self.consensus.read_barrier().await?;
+        let mut known = self.state.space.lock().await;
+        if let Some((_, space)) = known.filter(|(until, _)| asked_at < *until) {
+            return Ok(space);
+        }
+        let status = self.status_without_scans().await?;
+        let map = self.map();
+        let space = ClusterSpace::of(&status, &map.topology);
+        *known = Some((Instant::now() + scan_interval(&map), space));
+        Ok(space)
     }
 
     /// Waits for the reports that are due. Clients of earlier releases would take a missing one for zero.
@@ -62,18 +80,26 @@ impl ClusterService {
         Ok((status, has_all_totals))
     }
 
-    fn status_with(&self, summary: &mut MapSummary, totals: Totals) -> Result<Status> {
+    /// Brings the summary up to date, and returns the map that it describes.
+    pub(super) fn update_summary(&self, summary: &mut MapSummary) -> Arc<ClusterMap> {
         let map = self.map();
-        summary.update(&map);
+        let unreadable = self.health().unreadable_disks(&map);
+        summary.update(&map, unreadable.into_iter().collect());
+        map
+    }
+
+    fn status_with(&self, summary: &mut MapSummary, totals: Totals) -> Result<Status> {
+        let map = self.update_summary(summary);
+        let groups = summary.groups_per_disk();
         let now = Instant::now();
         let health = self.health();
-        let disks = map.topology.disks.iter();
-        let up = disks.filter(|(id, disk)| health.is_read(**id, disk));
-        let up = up.map(|(id, _)| *id).collect();
-        let servers = health.servers_with(&map, summary.groups_per_disk(), now);
+        let unreadable = health.unreadable_disks(&map);
+        let servers = health.servers_with(&map, &groups, now);
         let (leads_for, none_goes_out) = (health.listens_for(now), health.many_are_down(&map));
         // Heartbeats need this lock.
         drop(health);
+        // The counts must agree with the disks, one of which may have failed since.
+        summary.update(&map, unreadable.into_iter().collect());
         Ok(Status {
             cluster: map.topology.cluster,
             epoch: map.epoch,
@@ -82,7 +108,7 @@ impl ClusterService {
             none_goes_out,
             metaservers: map.topology.metaservers.clone().into_iter().collect(),
             servers,
-            pools: summary.pools(up),
+            pools: summary.pools(&map),
             bytes: totals.bytes,
             files: totals.files,
             directories: totals.directories,

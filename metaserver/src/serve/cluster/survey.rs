@@ -19,6 +19,9 @@ use tokio::sync::{Semaphore, watch};
 /// How long a successful probe is reused for a status request.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
+/// The same per dataserver, if that is longer. It limits status requests to 50 handshakes a second.
+const FRESH_FOR_EACH: Duration = Duration::from_millis(20);
+
 /// How long a status request waits for probes. A server that is down takes five seconds to time out.
 const STATUS_WAIT: Duration = Duration::from_millis(700);
 
@@ -126,7 +129,8 @@ impl ClusterService {
     /// All servers, for status reports. Servers that are slow to respond are reported as they were last seen.
     pub(super) async fn servers(&self) -> Result<Servers> {
         let now = Instant::now();
-        self.survey(now.checked_sub(FRESH_FOR).unwrap_or(now), STATUS_WAIT)
+        let fresh_for = FRESH_FOR.max(FRESH_FOR_EACH * self.map().topology.servers.len() as u32);
+        self.survey(now.checked_sub(fresh_for).unwrap_or(now), STATUS_WAIT)
             .await
     }
 

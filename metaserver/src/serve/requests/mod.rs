@@ -27,7 +27,7 @@ use super::ShardService;
 use crate::session::{ClientLiveness, EvictedLocks, LockQueues};
 use quarry_common::fair_queue::Refusals;
 use quarry_common::identity::Authority;
-use quarry_common::ids::{KeyNumber, SessionId};
+use quarry_common::ids::{Epoch, KeyNumber, PoolId, SessionId};
 use quarry_common::net::Connection;
 use quarry_common::token::Key;
 use std::collections::HashMap;
@@ -43,6 +43,8 @@ pub(super) struct HandlerState {
     holders: Mutex<HashMap<SessionId, Connection>>,
     evicted_locks: Mutex<EvictedLocks>,
     recounts: fsck::Recounts,
+    /// The latest map in which all groups of a pool had enough members for a write.
+    writable: Mutex<Option<(Epoch, PoolId)>>,
     queues: overload::RequestQueues,
     staging: Mutex<staging::StagingBudget>,
     registry: Mutex<Option<Arc<registry::CachedRegistry>>>,
@@ -61,6 +63,7 @@ impl HandlerState {
             holders: Mutex::default(),
             evicted_locks: Mutex::default(),
             recounts: Default::default(),
+            writable: Mutex::default(),
             queues: Default::default(),
             staging: Mutex::default(),
             registry: Mutex::default(),

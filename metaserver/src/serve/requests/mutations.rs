@@ -4,6 +4,7 @@ use super::caller::Peer;
 use super::publishing::Mutation;
 use crate::serve::{ShardService, lookup};
 use quarry_common::ids::{ChunkId, PoolId, Version};
+use quarry_common::sync::lock;
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::{OpReply, RangeGrant, Shown, Watched, shown_by_op};
@@ -123,10 +124,12 @@ impl ShardService {
         if pool.in_use {
             let least = pool.redundancy.min_members();
             let rows = map.rows.get(&id).map_or(&[][..], Vec::as_slice);
-            return match rows.iter().any(|row| row.present() < least) {
-                true => Err(pools::too_few(&map.topology, pool)),
-                false => Ok(false),
-            };
+            let (mut writable, key) = (lock(&self.handlers.writable), Some((map.epoch, id)));
+            if *writable != key && rows.iter().any(|row| row.present() < least) {
+                return Err(pools::too_few(&map.topology, pool));
+            }
+            *writable = key;
+            return Ok(false);
         }
         let removed =
             quarry_metaserver_state::cluster::map_state::retirement::removed_servers(&*self.kv)?;

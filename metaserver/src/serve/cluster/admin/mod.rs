@@ -69,6 +69,7 @@ impl ClusterService {
             AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
                 self.handle_refused_writer() || self.is_settling(),
             )),
+            AdminOp::Space => self.space().await.map(AdminReply::Space),
             AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;

@@ -1,16 +1,17 @@
 //! Runs the balancer on the leader, and answers the admin requests about it.
 
+use super::detection::CHECK_EVERY;
 use crate::controller::Planner;
-use crate::controller::balance::{Conditions, Space, next_command, survey};
+use crate::controller::balance::{Conditions, Space, next_command, survey_with};
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use quarry_common::ids::{Epoch, PoolId};
+use quarry_common::ids::PoolId;
 use quarry_common::map::{ClusterMap, DiskState};
 use quarry_common::sync::lock;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::balance::{
-    BalanceMode, BalanceOp, BalanceStatus, Delay, PoolBalance,
+    BalanceLimit, BalanceMode, BalanceOp, BalanceStatus, Delay,
 };
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Result};
@@ -18,13 +19,17 @@ use quarry_metaserver_state::cluster::map_state::balance::{Change, is_paused, pa
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_store::blocking;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The interval between updates of the progress, and between attempts after an error.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// What the balancer shares with status requests.
+/// After a long computation the balancer rests for this many times as long. Hosts that join or fill up in quick
+/// succession then share one run.
+const REST_FACTOR: u32 = 4;
+
+/// The state that the balancer shares with status requests.
 #[derive(Debug, Default)]
 pub(in crate::serve::cluster) struct Shared(Mutex<State>);
 
@@ -34,27 +39,13 @@ struct State {
     planned: Option<Conditions>,
     space: Space,
     delay: Option<Delay>,
-    /// The last survey, and the epoch of its map.
-    surveyed: Option<(Epoch, Arc<[PoolBalance]>)>,
+    /// The pools whose targets did not fit into the topology.
+    oversized: Vec<PoolId>,
 }
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.0)
-    }
-
-    /// The distribution of the pools. It visits every group, so it is kept until the map changes.
-    fn survey(&self, map: &ClusterMap) -> Arc<[PoolBalance]> {
-        let space = {
-            let state = self.lock();
-            match &state.surveyed {
-                Some((epoch, pools)) if *epoch == map.epoch => return Arc::clone(pools),
-                _ => state.space.clone(),
-            }
-        };
-        let pools: Arc<[PoolBalance]> = blocking(|| survey(map, &space)).into();
-        self.lock().surveyed = Some((map.epoch, Arc::clone(&pools)));
-        pools
     }
 }
 
@@ -65,7 +56,7 @@ pub(super) struct Balancer {
     /// The most groups that were left to move since there last were none.
     groups: u64,
     reported_at: Instant,
-    failed_at: Option<Instant>,
+    rests_until: Instant,
 }
 
 impl Balancer {
@@ -75,7 +66,7 @@ impl Balancer {
             worker: service.workers.register("balance", Pace::OnDemand),
             groups: 0,
             reported_at: Instant::now(),
-            failed_at: None,
+            rests_until: Instant::now(),
         }
     }
 
@@ -88,8 +79,9 @@ impl Balancer {
             state.space.clone_from(&space);
             state.delay = planner.delay();
         }
-        let mode = match service.balance_mode() {
-            Ok(mode) => mode,
+        let check = |mode| Ok((mode, service.must_balance(&map, mode)?));
+        let (mode, is_due) = match service.balance_mode().and_then(check) {
+            Ok(found) => found,
             Err(error) => {
                 self.worker.record(Err(&error));
                 return false;
@@ -97,20 +89,26 @@ impl Balancer {
         };
         // A new leader waits to learn which disks are full.
         let is_ready = all_heard || !has_data(&map);
-        let may_retry = self.failed_at.is_none_or(|at| at.elapsed() >= EVERY);
-        if is_ready && may_retry && service.must_balance(&map, mode) {
-            let done = self.worker.step(rebalance(service, &space, mode)).await;
-            self.failed_at = done.is_none().then(Instant::now);
+        let is_postponed = is_due && Instant::now() < self.rests_until;
+        if is_due && is_ready && !is_postponed {
+            let rest = match self.worker.step(rebalance(service, &space, mode)).await {
+                Some(spent) if spent > CHECK_EVERY => spent * REST_FACTOR,
+                Some(_) => Duration::ZERO,
+                None => EVERY,
+            };
+            self.rests_until = Instant::now() + rest;
         }
-        if self.reported_at.elapsed() >= EVERY {
-            self.report(&service.state.balancing.survey(&service.map()));
+        // A status request that holds the summary must not delay the planner.
+        if self.reported_at.elapsed() >= EVERY
+            && let Ok(mut summary) = service.state.map_summary.try_lock()
+        {
+            blocking(|| service.update_summary(&mut summary));
+            self.report(summary.groups_to_move());
         }
-        planner.set_limits(&space, mode == BalanceMode::Held)
+        planner.set_limits(&space, mode == BalanceMode::Held || is_postponed)
     }
 
-    fn report(&mut self, pools: &[PoolBalance]) {
-        let left = pools.iter().map(|pool| pool.moving + pool.waiting);
-        let left: u64 = left.map(u64::from).sum();
+    fn report(&mut self, left: u64) {
         self.groups = if left == 0 { 0 } else { self.groups.max(left) };
         self.worker.set_progress((left > 0).then_some(Progress {
             done: self.groups - left,
@@ -140,15 +138,18 @@ fn measure(service: &ClusterService, map: &ClusterMap) -> (Space, bool) {
     (space, disks.all(|disk| disk.serves != Liveness::Unknown))
 }
 
-/// Splits each pool as far as it needs, and then chooses its targets.
-async fn rebalance(service: &ClusterService, space: &Space, mode: BalanceMode) -> Result<()> {
+/// Splits each pool as far as it needs, and then chooses its targets. Returns the time spent computing.
+async fn rebalance(service: &ClusterService, space: &Space, mode: BalanceMode) -> Result<Duration> {
     let paused = mode == BalanceMode::Paused;
     let planned_for = service.map();
     let pools: Vec<PoolId> = planned_for.topology.pools.keys().copied().collect();
+    let (mut spent, mut oversized) = (Duration::ZERO, Vec::new());
     for pool in pools {
         loop {
-            let map = service.map();
-            let Some(action) = blocking(|| next_command(&map, pool, space, paused)) else {
+            let begun = Instant::now();
+            let action = blocking(|| next_command(&service.map(), pool, space, paused));
+            spent += begun.elapsed();
+            let Some(action) = action else {
                 break;
             };
             let is_split = matches!(action, Action::Split(_));
@@ -159,14 +160,21 @@ async fn rebalance(service: &ClusterService, space: &Space, mode: BalanceMode) -
                     break;
                 }
                 // The topology has changed meanwhile.
-                Err(error) if error.code == Code::OldMap => return Ok(()),
+                Err(error) if error.code == Code::OldMap => return Ok(spent),
+                Err(error) if error.code == Code::TooBig => {
+                    tracing::warn!(%pool, %error, "cannot balance a pool");
+                    oversized.push(pool);
+                    break;
+                }
                 Err(error) => return Err(error),
             }
         }
     }
     // If the conditions have changed since, which a split does too, the next round checks the targets again.
-    service.state.balancing.lock().planned = Some(Conditions::of(&planned_for, space, paused));
-    Ok(())
+    let mut state = service.state.balancing.lock();
+    state.planned = Some(Conditions::of(&planned_for, space, paused));
+    state.oversized = oversized;
+    Ok(spent)
 }
 
 impl ClusterService {
@@ -183,13 +191,18 @@ impl ClusterService {
     }
 
     /// Whether the conditions have changed since the targets were chosen.
-    fn must_balance(&self, map: &ClusterMap, mode: BalanceMode) -> bool {
+    fn must_balance(&self, map: &ClusterMap, mode: BalanceMode) -> Result<bool> {
         // A new cluster is balanced once, when the last of its dataservers has registered.
-        let is_complete = map.topology.servers.len() >= self.settings.dataservers_wanted;
-        let runs = matches!(mode, BalanceMode::On | BalanceMode::Paused);
+        if !matches!(mode, BalanceMode::On | BalanceMode::Paused) || self.is_forming(map)? {
+            return Ok(false);
+        }
         let state = self.state.balancing.lock();
-        let conditions = Conditions::of(map, &state.space, mode == BalanceMode::Paused);
-        runs && (is_complete || has_data(map)) && state.planned != Some(conditions)
+        Ok(state.planned
+            != Some(Conditions::of(
+                map,
+                &state.space,
+                mode == BalanceMode::Paused,
+            )))
     }
 
     /// Answers a request about the balancer.
@@ -212,16 +225,23 @@ impl ClusterService {
         }
         let mode = self.balance_mode()?;
         let before = self.map();
-        let is_due = self.must_balance(&before, mode);
+        let is_due = self.must_balance(&before, mode)?;
+        let mut summary = self.state.map_summary.lock().await;
         // Read again: targets that were chosen just now are not in the earlier map.
-        let map = self.map();
+        let map = blocking(|| self.update_summary(&mut summary));
         let planning = is_due || map.topology.changed_at != before.topology.changed_at;
-        let mut pools = self.state.balancing.survey(&map).to_vec();
-        if planning || mode != BalanceMode::On {
-            // The targets are not the best that the balancer can find.
-            pools.iter_mut().for_each(|pool| pool.limit = None);
+        let state = self.state.balancing.lock();
+        let mut pools = survey_with(&map, &summary, &state.space);
+        for pool in &mut pools {
+            if state.oversized.contains(&pool.pool) {
+                pool.limit = Some(BalanceLimit::TooManyGroups);
+            } else if planning || mode != BalanceMode::On {
+                // The targets are not the best that the balancer can find.
+                pool.limit
+                    .take_if(|limit| *limit != BalanceLimit::TooManyGroups);
+            }
         }
-        let delay = self.state.balancing.lock().delay;
+        let delay = state.delay;
         Ok(BalanceStatus {
             mode,
             pace: pace(&*self.kv)?,

@@ -46,13 +46,11 @@ impl ClusterService {
     /// shows them where the leader is.
     fn call_silent_dataservers(&self) {
         let map = self.map();
-        let servers = self.health().servers(&map, Instant::now());
-        for server in servers
-            .iter()
-            .filter(|server| server.heard_ms_ago.is_none())
-        {
-            let name = PeerName::dataserver(map.topology.cluster, server.server);
-            self.dial.preconnect(&name, &server.address);
+        for (id, server) in &map.topology.servers {
+            if !self.health().has_heard(*id) {
+                let name = PeerName::dataserver(map.topology.cluster, *id);
+                self.dial.preconnect(&name, &server.address);
+            }
         }
     }
 

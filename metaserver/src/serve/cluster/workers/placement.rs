@@ -1,174 +1,187 @@
-//! The placement controller: tracks which disks are up, and updates the placement groups.
+//! The placement loop: marks disks out and in, and runs the balancer and the planner.
 
-use crate::controller::{DiskLiveness, Placement, Planner, pools};
+use super::balancing::Balancer;
+use super::detection::{CHECK_EVERY, detect_failures};
+use crate::controller::{
+    DiskLiveness, Placement, Planner, ROWS_PER_COMMAND, named, pools, scan_interval,
+};
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
-use quarry_common::identity::PeerName;
-use quarry_common::ids::{DiskId, Epoch, ServerId};
-use quarry_common::map::DiskState;
+use quarry_common::ids::{DiskId, Epoch};
+use quarry_common::map::{ClusterMap, DiskState};
 use quarry_common::version::Feature;
-use quarry_common::wire::data::DataRequest;
 use quarry_common::worker::Pace;
-use quarry_common::{Code, Result, codec};
+use quarry_common::{Code, Result};
+use quarry_metaserver_state::cluster::map_state::retirement::removed_servers;
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_store::blocking;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// The pause after a failed round. A wake-up that is later than this means that the process was stalled.
+/// The pause after a failed round.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The interval between checks of the disks when no event arrives: a fraction of the second after which silence
-/// matters.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// The ping timeout. A healthy dataserver answers in a millisecond or two, and this one has already been silent for a
-/// second.
-const PING_WITHIN: Duration = Duration::from_millis(500);
-
-/// Moves disks out and back in and places groups, whenever the map or the life of a disk has changed, for ever.
+/// Detects failures, marks disks out and in, and places groups whenever the map or a disk's liveness changes, forever.
 pub async fn place(service: Arc<ShardService>) {
     let Some(service) = service.cluster() else {
         return;
     };
-    let mut planner = Planner::default();
-    let mut balancer = super::balancing::Balancer::start(&service);
-    let mut planned = None;
+    // The set ends the task together with this one.
+    let mut detector = JoinSet::new();
+    detector.spawn(detect_failures(service.clone()));
+    let mut controller = Controller {
+        service: &service,
+        planner: Planner::default(),
+        balancer: Balancer::start(&service),
+        planned: None,
+        scanned: None,
+    };
     let worker = service
         .workers
-        .register("placement", Pace::Every(LOOK_EVERY));
+        .register("placement", Pace::Every(CHECK_EVERY));
     loop {
-        // Time passes for disks too: who is silent, who has waited.
-        let begun = Instant::now();
-        let _ = tokio::time::timeout(LOOK_EVERY, service.map_changed.notified()).await;
-        // Nobody was heard then, whoever spoke.
-        let stood_still = begun.elapsed().saturating_sub(LOOK_EVERY);
-        if stood_still > PAUSE {
-            let now = Instant::now();
-            service.health().handle_standstill(stood_still, now);
-        }
-        ping_suspects(&service).await;
-        if balancer.round(&service, &mut planner).await {
-            planned = None;
-        }
-        let round = control(&service, &mut planner, &mut planned);
-        if worker.step(round).await.is_none() {
+        let _ = tokio::time::timeout(CHECK_EVERY, service.map_changed.notified()).await;
+        if worker.step(controller.round()).await.is_none() {
             tokio::time::sleep(PAUSE).await;
-        } else if planned.is_some() {
+        } else if controller.planned.is_some() {
             service.health().handle_placed();
         }
     }
 }
 
-/// Asks the dataservers that were reported whether they live.
-async fn ping_suspects(service: &ClusterService) {
-    let due = service.health().due_pings(Instant::now());
-    let mut asked = JoinSet::new();
-    for server in due {
-        let service = service.clone();
-        asked.spawn(async move { (server, ping(&service, server).await) });
-    }
-    while let Some(answer) = asked.join_next().await {
-        // A panic ends the process.
-        if let Ok((server, answered)) = answer {
-            let (map, now) = (service.map(), Instant::now());
-            service.health().handle_ping(&map, server, answered, now);
-        }
-    }
+struct Controller<'a> {
+    service: &'a ClusterService,
+    planner: Planner,
+    balancer: Balancer,
+    /// The map for which the planner had nothing left to do.
+    planned: Option<Epoch>,
+    /// The topology and the time of the last pass over all disks.
+    scanned: Option<(Epoch, Instant)>,
 }
 
-/// Whether a dataserver answers, be it with an error.
-async fn ping(service: &ClusterService, server: ServerId) -> bool {
-    let map = service.map();
-    let Some(known) = map.topology.servers.get(&server) else {
-        return false;
-    };
-    let name = PeerName::dataserver(map.topology.cluster, server);
-    let ask = async {
-        let peer = service.dial.get(&name, &known.address).await?;
-        let payload = codec::encode(&DataRequest::Ping);
-        peer.requests.call(payload.into(), PING_WITHIN).await
-    };
-    matches!(tokio::time::timeout(PING_WITHIN, ask).await, Ok(Ok(_)))
-}
-
-/// Carries out what follows from the map and the lives of its disks. `planned` is the map for which nothing was left to do.
-async fn control(
-    service: &ClusterService,
-    planner: &mut Planner,
-    planned: &mut Option<Epoch>,
-) -> Result<()> {
-    let now = Instant::now();
-    let map = service.map();
-    service.follow_maintenance()?;
-    let (changed, states, notes) = {
-        let mut health = service.health();
-        let changed = health.advance(&map, now);
-        (changed, health.states(&map, now), health.notes(&map, now))
-    };
-    if changed {
-        *planned = None;
-    }
-    if !states.is_empty() {
-        for (disk, state) in &states {
-            match state {
-                DiskState::In => {
-                    tracing::info!("disk {disk} is no longer out")
-                }
-                DiskState::Draining => tracing::info!("disk {disk} is draining"),
-                DiskState::Out => tracing::warn!(
-                    "disk {disk} has been down for too long and is out: its data will be rebuilt on other disks"
-                ),
-            }
+impl Controller<'_> {
+    async fn round(&mut self) -> Result<()> {
+        let service = self.service;
+        if service.health().take_changed() {
+            (self.planned, self.scanned) = (None, None);
         }
-        service.change_map(Action::SetDisks(states)).await?;
-    }
-    if !notes.is_empty() {
-        let millis = |down_for: Duration| u64::try_from(down_for.as_millis()).unwrap_or(u64::MAX);
-        let disks = notes.iter();
-        let disks = disks.map(|(disk, down_for)| (*disk, down_for.map(millis)));
-        let action = Action::NoteDown(disks.collect());
-        service.propose(Default::default(), action).await?;
-        service.health().handle_noted(&notes);
-    }
-    loop {
         let map = service.map();
-        if let Some(action) = pools::due_command(&map)
-            && service.offers(Feature::PoolChanges)?
+        let (epoch, topology_at, interval) =
+            (map.epoch, map.topology.changed_at, scan_interval(&map));
+        // A large pool is placed once, after the balancer, and not again for each dataserver that registers.
+        let is_large = map
+            .topology
+            .pools
+            .values()
+            .any(|pool| pool.pg_count as usize > ROWS_PER_COMMAND);
+        let is_deferred = is_large && service.is_forming(&map)?;
+        drop(map);
+        if self
+            .scanned
+            .is_none_or(|(seen, at)| seen != topology_at || at.elapsed() >= interval)
         {
-            match service.change_map(action).await {
-                Err(error) if error.code != Code::OldMap => return Err(error),
+            if self.balancer.round(service, &mut self.planner).await {
+                self.planned = None;
+            }
+            service.record_liveness().await?;
+            if service.tighten_rules().await? {
                 // The balancer runs first, and the change has woken the next round.
-                _ => return Ok(()),
+                return Ok(());
+            }
+            self.scanned = Some((topology_at, Instant::now()));
+        }
+        if is_deferred {
+            self.planned = Some(epoch);
+            return Ok(());
+        }
+        while let Some(Placement { epoch, pool, rows }) = self.plan() {
+            let groups = rows.len();
+            match service
+                .change_map(Action::Place { epoch, pool, rows })
+                .await
+            {
+                Ok(_) => tracing::info!(%pool, groups, "updated placement groups"),
+                // The map has changed meanwhile.
+                Err(error) if error.code == Code::OldMap => {}
+                Err(error) => return Err(error),
+            }
+            // In a large cluster there may always be a further move, which must not starve the steps above.
+            if groups < ROWS_PER_COMMAND {
+                break;
             }
         }
-        if *planned == Some(map.epoch) {
-            return Ok(());
+        Ok(())
+    }
+
+    fn plan(&mut self) -> Option<Placement> {
+        let map = self.service.map();
+        if self.planned == Some(map.epoch) {
+            return None;
         }
-        let lives: HashMap<DiskId, DiskLiveness> = {
-            let health = service.health();
-            let disks = map.topology.disks.keys();
-            disks
-                .map(|disk| (*disk, health.liveness_for_placement(*disk)))
-                .collect()
+        let not_up = self.service.health().not_up_for_placement(&map);
+        let liveness = |disk| not_up.get(&disk).copied().unwrap_or(DiskLiveness::Up);
+        let placement = blocking(|| self.planner.plan(&map, &liveness));
+        self.planned = placement.is_none().then_some(map.epoch);
+        placement
+    }
+}
+
+impl ClusterService {
+    /// Whether the cluster is new, and some of its dataservers have yet to register.
+    pub(super) fn is_forming(&self, map: &ClusterMap) -> Result<bool> {
+        let topology = &map.topology;
+        Ok(topology.pools.values().all(|pool| !pool.in_use)
+            && topology.servers.len() + removed_servers(&*self.kv)?.len()
+                < self.settings.dataservers_wanted)
+    }
+
+    /// Marks disks out or in, and stores for how long they have been down.
+    async fn record_liveness(&self) -> Result<()> {
+        self.follow_maintenance()?;
+        let (states, notes) = {
+            let (map, health, now) = (self.map(), self.health(), Instant::now());
+            (health.states(&map, now), health.notes(&map, now))
         };
-        let liveness = |disk: DiskId| lives.get(&disk).copied().unwrap_or(DiskLiveness::Unheard);
-        let Some(placement) = blocking(|| planner.plan(&map, &liveness)) else {
-            *planned = Some(map.epoch);
-            return Ok(());
+        if !states.is_empty() {
+            let marked = |wanted: DiskState| {
+                let disks = states.iter().filter(|(_, state)| *state == wanted);
+                let disks: Vec<DiskId> = disks.map(|(disk, _)| *disk).collect();
+                (!disks.is_empty()).then(|| named(disks))
+            };
+            if let Some(disks) = marked(DiskState::In) {
+                tracing::info!("marking {disks} in again");
+            }
+            if let Some(disks) = marked(DiskState::Out) {
+                tracing::warn!(
+                    "marking {disks} out after too long a downtime: the data will be rebuilt on other disks"
+                );
+            }
+            self.change_map(Action::SetDisks(states)).await?;
+        }
+        if !notes.is_empty() {
+            let millis =
+                |down_for: Duration| u64::try_from(down_for.as_millis()).unwrap_or(u64::MAX);
+            let disks = notes.iter();
+            let disks = disks.map(|(disk, down_for)| (*disk, down_for.map(millis)));
+            let action = Action::NoteDown(disks.collect());
+            self.propose(Default::default(), action).await?;
+            self.health().handle_noted(&notes);
+        }
+        Ok(())
+    }
+
+    /// Tightens the rules of a pool if that is due, and returns whether it was.
+    async fn tighten_rules(&self) -> Result<bool> {
+        if !self.offers(Feature::PoolChanges)? {
+            return Ok(false);
+        }
+        let Some(action) = pools::due_command(&self.map()) else {
+            return Ok(false);
         };
-        let Placement { epoch, pool, rows } = placement;
-        let groups = rows.len();
-        match service
-            .change_map(Action::Place { epoch, pool, rows })
-            .await
-        {
-            Ok(_) => tracing::info!(%pool, groups, "updated placement groups"),
-            // The map moved on meanwhile: plan again.
-            Err(error) if error.code == Code::OldMap => {}
-            Err(error) => return Err(error),
+        match self.change_map(action).await {
+            Err(error) if error.code != Code::OldMap => Err(error),
+            _ => Ok(true),
         }
     }
 }

@@ -2,6 +2,7 @@
 //! removals. The planner moves the data.
 
 use crate::controller::retirement::{Outlook, due_removal, share_of};
+use crate::controller::scan_interval;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::sizes::GroupSizes;
@@ -34,6 +35,8 @@ pub(super) async fn complete_removals(service: ClusterService) {
     loop {
         worker.tick().await;
         worker.step(service.complete_removal(&worker)).await;
+        let interval = scan_interval(&service.map());
+        tokio::time::sleep(interval.saturating_sub(EVERY)).await;
     }
 }
 

@@ -12,7 +12,7 @@ use quarry_common::Result;
 use quarry_common::version::FeatureLevel;
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_store::blocking;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 /// Purged files show in a shard's backlog within this time. A tree has to be taken apart first.
@@ -149,17 +149,26 @@ impl ShardService {
             .map(|disk| (disk.disk, (disk.report.total, disk.report.free)))
             .collect();
         drop(health);
-        if disks
-            .values()
-            .all(|(total, free)| *free >= watermarks::low(*total))
-        {
+        let low = disks
+            .iter()
+            .filter(|(_, (total, free))| *free < watermarks::low(*total));
+        let low: BTreeSet<_> = low.map(|(disk, _)| *disk).collect();
+        if low.is_empty() {
             return (false, None);
         }
         blocking(|| {
             let pools = map.topology.pools.iter().map(|(id, pool)| {
                 let rows = map.rows.get(id).into_iter().flatten();
                 let writable = rows.filter(|row| row.present() >= pool.redundancy.min_members());
-                PoolSpace::new(&disks, writable.map(|row| row.chain().collect()).collect())
+                let open = writable
+                    .clone()
+                    .filter(|row| row.chain().all(|disk| !low.contains(&disk)));
+                // In a large cluster a few disks are always low, which is cheap to rule out.
+                let groups = match watermarks::are_enough(open.count(), pool.pg_count as usize) {
+                    true => Vec::new(),
+                    false => writable.map(|row| row.chain().collect()).collect(),
+                };
+                PoolSpace::new(&disks, groups)
             });
             let pools: Vec<_> = pools.collect();
             (

@@ -23,6 +23,11 @@ pub(super) fn low(total: u64) -> u64 {
     2 * critical_free(total)
 }
 
+/// Whether a pool is certainly above a watermark if `open` of its `groups` are.
+pub(super) fn are_enough(open: usize, groups: usize) -> bool {
+    open > groups / OPEN_BY_CHANCE
+}
+
 /// The free bytes below which the largest chunk does not fit.
 fn full(total: u64) -> u64 {
     kept_from_clients(total) + u64::from(CHUNK_LEN_MAX)
