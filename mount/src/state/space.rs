@@ -7,7 +7,7 @@ use quarry_common::wire::meta::quota::QuotaStatus;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// How long the cluster's space is cached, because computing it fetches the whole cluster status.
+/// How long the cluster's space is cached.
 const GOOD_FOR: Duration = Duration::from_secs(5);
 
 /// How long quotas are cached. They are cheap to fetch, and fill much faster than a cluster.

@@ -7,7 +7,7 @@ mod tests;
 
 pub use host_loss::HostLoss;
 
-use super::health::{available, disks, is_out, used};
+use super::health::{available, awaits_reports, disks, is_out, used};
 use super::meta::admin::{DiskStatus, Liveness, PgCounts, Status};
 use super::meta::usage::{Breakdown, Usage, scale};
 use crate::ids::{DiskId, PoolId};
@@ -15,6 +15,7 @@ use crate::limits::kept_from_clients;
 use crate::map::rules::Rules;
 use crate::map::{Pool, Redundancy, Topology};
 use layout::Layout;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A pool is nearly full when less than this percentage of its size is available.
@@ -81,6 +82,37 @@ pub fn size_and_available(
 ) -> (u64, u64) {
     let layout = Layout::new(status, topology, redundancy, rules);
     (layout.storable(usable), layout.storable(available))
+}
+
+/// The space for new data, which goes to the first pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterSpace {
+    /// The file data that fits on empty disks.
+    pub size: u64,
+    /// The file data that still fits.
+    pub available: u64,
+    /// The files and directories.
+    pub inodes: u64,
+    /// Whether disks are left out because the leader has yet to hear from them.
+    pub awaits_reports: bool,
+    /// Milliseconds since the leader took over.
+    pub leads_for_ms: u64,
+}
+
+impl ClusterSpace {
+    /// Sums the disks of a status. `topology` supplies racks and zones.
+    pub fn of(status: &Status, topology: &Topology) -> ClusterSpace {
+        let (size, available) = status.pools.first().map_or((0, 0), |(_, pool, _)| {
+            size_and_available(status, topology, pool.redundancy, &Rules::of(pool))
+        });
+        ClusterSpace {
+            size,
+            available,
+            inodes: status.files + status.directories,
+            awaits_reports: awaits_reports(status),
+            leads_for_ms: status.leads_for_ms,
+        }
+    }
 }
 
 /// The bytes that clients could write to the disk if it were empty.

@@ -9,7 +9,7 @@ use crate::parse::path::RemotePath;
 use anyhow::Result;
 use clap::ArgAction;
 use quarry_admin::subsystems::space::SpaceReport;
-use quarry_client::Space;
+use quarry_client::{Client, Space};
 use quarry_common::note;
 use quarry_common::wire::capacity::Raw;
 use quarry_common::wire::health::awaits_reports;
@@ -49,6 +49,39 @@ pub struct Df {
 }
 
 impl Df {
+    /// The space of the chosen pool. Only the options need the status of every disk.
+    async fn space(&self, client: &Client, report: Option<&SpaceReport>) -> Result<Space> {
+        let (space, is_partial) = if report.is_none() && self.pool.is_none() {
+            let space = client.cluster_space().await?;
+            (
+                Space::of_cluster(space),
+                space.awaits_reports || space.size == 0,
+            )
+        } else {
+            let status = match report {
+                Some(report) => report.status.clone(),
+                None => client.status().await?,
+            };
+            let map = client.map_for(&status).await?;
+            let space = match &self.pool {
+                Some(wanted) => {
+                    Space::in_pool(&status, &map.topology, pool::find(&status, wanted)?)
+                }
+                None => Space::for_new_data(&status, &map.topology),
+            };
+            (
+                space,
+                awaits_reports(&status) || Raw::of_cluster(&status).total == 0,
+            )
+        };
+        if is_partial {
+            note!(
+                "quarry: df: warning: disks that are not reporting are left out: see 'quarry status'"
+            );
+        }
+        Ok(space)
+    }
+
     /// Runs the command.
     ///
     /// # Errors
@@ -69,20 +102,7 @@ impl Df {
                 true => Some(SpaceReport::fetch(client).await?),
                 false => None,
             };
-            let status = match &report {
-                Some(report) => report.status.clone(),
-                None => client.status().await?,
-            };
-if awaits_reports(&status) || Raw::of_cluster(&status).total == 0 {
-note!("quarry: df: warning: disks that are not reporting are left out: see 'quarry status'");
-}
-            let map = client.map_for(&status).await?;
-            let space = match &self.pool {
-                Some(wanted) => {
-                    Space::in_pool(&status, &map.topology, pool::find(&status, wanted)?)
-                }
-                None => Space::for_new_data(&status, &map.topology),
-            };
+            let space = self.space(client, report.as_ref()).await?;
             Ok((space, operands, report))
         });
         let (cluster, operands, report) = Box::pin(space).await?;
