@@ -1,22 +1,21 @@
 //! Names an inode for a report, whether it is live, removed or only in a snapshot.
 
-use crate::engine::history::AtSnapshot;
+use crate::engine::history::{AtSnapshot, Table};
 use crate::engine::txn::load;
 use crate::format::history_records::{CoverRecord, HistoryRecord, SnapshotRecord};
 use crate::format::keys::{self, CoverKey};
-use crate::format::records::InodeRecord;
+use crate::format::records::{InodeRecord, SnapshotRange};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::wire::meta::fsck::Kept;
-use quarry_metaserver_store::{Family, KvRead, read_all};
-use std::collections::BTreeMap;
+use quarry_metaserver_store::{Family, KvRead};
 
 /// Finds paths in one view of the state.
 pub struct Paths<'a> {
     state: &'a dyn KvRead,
-    /// The directory of each snapshot, once it was needed.
-    snapshots: Option<BTreeMap<Version, InodeId>>,
+    /// Loaded on first use.
+    snapshots: Option<Table>,
 }
 
 /// The way from an inode up to a directory.
@@ -26,7 +25,7 @@ struct Ascent {
     /// `Unnamed` if the way does not lead to the directory.
     kept: Kept,
     /// The snapshots that hold the inode through names that it or its ancestors have lost.
-    past: Vec<Version>,
+    past: Vec<SnapshotRange>,
 }
 
 impl<'a> Paths<'a> {
@@ -43,7 +42,10 @@ impl<'a> Paths<'a> {
         if kept != Kept::Unnamed {
             return Ok((kept, if path.is_empty() { b"/".to_vec() } else { path }));
         }
-        Ok(match self.in_snapshot(inode, past.into_iter())? {
+        let table = self.snapshots()?;
+        let newest = past.iter().filter_map(|range| table.within(*range).last());
+        let newest = newest.max().copied();
+        Ok(match self.in_snapshot(inode, newest.into_iter())? {
             Some(path) => (Kept::Snapshot, path),
             None => (Kept::Unnamed, Vec::new()),
         })
@@ -63,22 +65,21 @@ impl<'a> Paths<'a> {
         self.in_snapshot(inode, all.filter(|at| (old.since..until).contains(at)))
     }
 
+    fn snapshots(&mut self) -> Result<&Table> {
+        Ok(match &mut self.snapshots {
+            Some(known) => known,
+            empty => empty.insert(Table::load(self.state, Version(0))?),
+        })
+    }
+
     fn in_snapshot(
         &mut self,
         inode: InodeId,
         candidates: impl Iterator<Item = Version>,
     ) -> Result<Option<Vec<u8>>> {
         let state = self.state;
-        let snapshots = match &mut self.snapshots {
-            Some(known) => known,
-            empty => {
-                let all = read_all(state, Family::Snapshots, &[], |key, _| {
-                    keys::parse_snapshot(key).map(|(dir, at)| (at, dir))
-                })?;
-                empty.insert(all.into_iter().collect())
-            }
-        };
-        let existing = candidates.filter_map(|at| Some((at, *snapshots.get(&at)?)));
+        let snapshots = self.snapshots()?;
+        let existing = candidates.filter_map(|at| Some((at, snapshots.directory(at)?)));
         let Some((at, dir)) = existing.max() else {
             return Ok(None);
         };
@@ -105,7 +106,7 @@ fn ascend(state: &dyn KvRead, inode: InodeId, top: InodeId) -> Result<Ascent> {
             kept = Kept::Unnamed;
             break;
         };
-        past.extend_from_slice(&record.past);
+        past.extend(record.past_ranges());
         let (parent, name) = match record.removed_name().map(keys::parse_removed) {
             Some(Ok((parent, name, _))) => {
                 kept = Kept::Removed;

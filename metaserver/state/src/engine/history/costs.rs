@@ -1,6 +1,7 @@
 //! Tests that the cost of a snapshot depends on what changed, not on the size of the tree.
 
 use crate::format::keys;
+use crate::machine::command::Action;
 use crate::testing::{World, root};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{
@@ -112,4 +113,43 @@ fn a_snapshot_of_many_files_costs_as_much_as_one_of_few() {
     let few = visited(10);
     assert_eq!(visited(2_000), few);
     assert!(few.into_iter().all(|visited| visited < 30), "{few:?}");
+}
+
+/// The files differ in age, and the snapshots belong to two directories above them and to an unrelated one.
+#[test]
+fn a_deletion_under_a_thousand_snapshots_adds_less_than_a_kilobyte() {
+    let mut world = World::in_memory();
+    for level in 2..=4 {
+        world.act(Action::RaiseFeatureLevel(level)).unwrap();
+    }
+    let [home, other] = ["home", "other"].map(|name| {
+        world
+            .mkdir(&root(), InodeId::ROOT, name, 0o755)
+            .unwrap()
+            .inode
+    });
+    let mut files = Vec::new();
+    for hour in 0..500 {
+        if hour % 5 == 0 {
+            files.push(world.put(home, &files.len().to_string(), b"x").inode);
+        }
+        for dir in [InodeId::ROOT, home, other] {
+            let name = format!("hour {hour}").into_bytes();
+            world.op(&root(), Op::TakeSnapshot { dir, name }).unwrap();
+        }
+    }
+    let size = |world: &World| -> usize {
+        let records = world.dump().into_iter();
+        records.map(|(_, key, value)| key.len() + value.len()).sum()
+    };
+    let before = size(&world);
+    for number in 0..files.len() {
+        world.unlink(&root(), home, &number.to_string()).unwrap();
+    }
+    let unlinked = size(&world);
+    world.purge(files.clone(), 10_000);
+    let left = world.kv.get(Family::Inodes, &keys::inode(files[99]));
+    assert_eq!(left, Ok(None));
+    let added = [unlinked, size(&world)].map(|after| (after - before) / files.len());
+    assert!(added.iter().all(|bytes| *bytes < 1_000), "{added:?}");
 }

@@ -7,14 +7,15 @@ use super::Table;
 use crate::engine::txn::Txn;
 use crate::format::keys;
 use crate::format::op_error::OpResult;
-use crate::format::records::{InodeRecord, NameRecord};
+use crate::format::records::{Flags, InodeRecord, NameRecord};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::version::FeatureLevel;
 use quarry_metaserver_store::{Family, after_prefix};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// This many snapshots listed in an inode cost as much time and space as examining one name.
+/// This many snapshots of an inode cost as much time as examining one name.
 const PAST_OF_A_NAME: u64 = 16;
 
 /// The snapshots of a list that are not older than a given version. Everything below one directory shares its list.
@@ -53,14 +54,14 @@ impl Holders {
             }
             let mut all = own_and_past(&table, inode, record);
             through.values().for_each(|some| all.extend(some.iter()));
-            return Ok(Holders::from(all));
+            return Ok(exactly(&table, txn.level(), all));
         }
         let has_parent = record.links == 1 && record.parent != inode;
         let above = match has_parent {
             true => Holders::of_directory(txn, record.parent)?,
             false => Holders::default(),
         };
-        Ok(below(&table, inode, record, above))
+        Ok(below(&table, txn.level(), inode, record, above))
     }
 
     /// The snapshots that hold a directory.
@@ -80,7 +81,7 @@ impl Holders {
             at = parent;
         };
         while let Some((inode, record)) = way.pop() {
-            holders = below(&table, inode, &record, holders);
+            holders = below(&table, txn.level(), inode, &record, holders);
             txn.holders.insert(inode, holders.clone());
         }
         Ok(holders)
@@ -113,30 +114,46 @@ impl Holders {
     }
 }
 
-impl From<BTreeSet<Version>> for Holders {
-    fn from(all: BTreeSet<Version>) -> Holders {
-        Holders {
-            list: all.into_iter().collect(),
-            since: Version(0),
+/// The holders that are exactly `all`.
+///
+/// From level 4 on, the list also has the older snapshots of the same directories. Files of different ages then share a
+/// cover, instead of storing a list each.
+fn exactly(table: &Table, level: FeatureLevel, all: BTreeSet<Version>) -> Holders {
+    let (mut list, mut since) = (Vec::new(), Version(0));
+    if let Some(oldest) = all.first().filter(|_| level >= FeatureLevel::V4) {
+        since = *oldest;
+        let directories: BTreeSet<_> = all.iter().filter_map(|at| table.directory(*at)).collect();
+        for own in directories.into_iter().filter_map(|dir| table.of(dir)) {
+            list.extend(own.iter().take_while(|at| **at < since));
         }
+        list.sort_unstable();
     }
+    list.extend(all);
+    let list = list.into();
+    Holders { list, since }
+}
+
+/// The existing snapshots that hold an inode through former names.
+fn past(table: &Table, record: &InodeRecord) -> impl Iterator<Item = Version> {
+    let ranges = record.past_ranges();
+    ranges.flat_map(|range| table.within(range)).copied()
 }
 
 fn own_and_past(table: &Table, inode: InodeId, record: &InodeRecord) -> BTreeSet<Version> {
-    let past = record.past.iter().copied().filter(|at| table.has(*at));
-    past.chain(
-        table
-            .of(inode)
-            .into_iter()
-            .flat_map(|own| own.iter().copied()),
-    )
-    .collect()
+    let own = table.of(inode).map_or(&[][..], |own| own);
+    past(table, record).chain(own.iter().copied()).collect()
 }
 
 /// The holders of an inode with at most one link, whose parent directory is held by `above`.
-fn below(table: &Table, inode: InodeId, record: &InodeRecord, above: Holders) -> Holders {
+fn below(
+    table: &Table,
+    level: FeatureLevel,
+    inode: InodeId,
+    record: &InodeRecord,
+    above: Holders,
+) -> Holders {
     let above = above.after(record.linked_at);
-    let has_past = record.past.iter().any(|at| table.has(*at));
+    let has_past = past(table, record).next().is_some();
     match table.of(inode) {
         None if !has_past => above,
         Some(own) if !has_past && above.is_empty() => Holders {
@@ -146,7 +163,7 @@ fn below(table: &Table, inode: InodeId, record: &InodeRecord, above: Holders) ->
         _ => {
             let mut all = own_and_past(table, inode, record);
             all.extend(above.iter());
-            Holders::from(all)
+            exactly(table, level, all)
         }
     }
 }
@@ -180,9 +197,12 @@ pub fn leave(
         return Ok(());
     }
     let through = Holders::of_directory(txn, directory)?.after(linked_at);
-    let past = record.past.iter().copied().filter(|at| table.has(*at));
-    let past: BTreeSet<Version> = past.chain(through.iter()).collect();
-    record.past = past.into_iter().collect();
-    txn.see_names(record.past.len() as u64 / PAST_OF_A_NAME);
+    let all: BTreeSet<Version> = past(&table, record).chain(through.iter()).collect();
+    txn.see_names(all.len() as u64 / PAST_OF_A_NAME);
+    if txn.level() >= FeatureLevel::V4 || record.flags.has(Flags::PAST_RANGES) {
+        record.set_past_ranges(&table.ranges(&all));
+    } else {
+        record.past = all.into_iter().collect();
+    }
     Ok(())
 }

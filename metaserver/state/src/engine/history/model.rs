@@ -276,6 +276,11 @@ fn snapshots_match_copies_of_the_tree_and_leak_no_history() {
         };
         compared.apply(&author.write(beginning()));
         for at in 0..60 {
+            // Two histories in three change the encoding of `past`, at their start or midway.
+            if at == seed % 3 * 30 {
+                let levels = (2..=4).map(Action::RaiseFeatureLevel);
+                compared.apply(&author.write(levels.collect()));
+            }
             if at % 7 == 0 {
                 compared.world.restart();
             }

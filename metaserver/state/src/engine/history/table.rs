@@ -3,7 +3,7 @@
 use crate::engine::txn::load;
 use crate::format::history_records::SnapshotRecord;
 use crate::format::keys;
-use crate::format::records::Record;
+use crate::format::records::{Record, SnapshotRange};
 use crate::format::refusal::{Name, Refusal};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::{Code, Error, Result};
@@ -18,14 +18,15 @@ pub struct Table {
     /// The version at which a snapshot was last created or deleted.
     changed_at: Version,
     of: BTreeMap<InodeId, Arc<[Version]>>,
-    all: BTreeSet<Version>,
+    /// The directory of each snapshot.
+    all: BTreeMap<Version, InodeId>,
 }
 
 impl Table {
     /// Reads all snapshots. `changed_at` is the version at which one was last created or deleted.
     pub fn load(state: &dyn KvRead, changed_at: Version) -> Result<Table> {
         let mut of: BTreeMap<InodeId, Vec<Version>> = BTreeMap::new();
-        let mut all = BTreeSet::new();
+        let mut all = BTreeMap::new();
         let mut failed = None;
         state.scan(
             Family::Snapshots,
@@ -34,7 +35,7 @@ impl Table {
             &mut |key, _| match keys::parse_snapshot(key) {
                 Ok((dir, at)) => {
                     of.entry(dir).or_default().push(at);
-                    all.insert(at);
+                    all.insert(at, dir);
                     ControlFlow::Continue(())
                 }
                 Err(error) => {
@@ -65,7 +66,7 @@ impl Table {
             self.of.insert(dir, own.into());
         }
         if is_there {
-            self.all.insert(at);
+            self.all.insert(at, dir);
         } else {
             self.all.remove(&at);
         }
@@ -88,12 +89,52 @@ impl Table {
 
     /// Whether there is such a snapshot.
     pub fn has(&self, at: Version) -> bool {
-        self.all.contains(&at)
+        self.all.contains_key(&at)
+    }
+
+    /// The directory of a snapshot.
+    pub(crate) fn directory(&self, at: Version) -> Option<InodeId> {
+        self.all.get(&at).copied()
+    }
+
+    /// The existing snapshots of a range, ascending.
+    pub(crate) fn within(&self, range: SnapshotRange) -> &[Version] {
+        let dir = range.dir.or_else(|| self.directory(range.first));
+        let Some(own) = dir.and_then(|dir| self.of(dir)) else {
+            return &[];
+        };
+        let own = &own[own.partition_point(|at| *at < range.first)..];
+        &own[..own.partition_point(|at| *at <= range.last)]
+    }
+
+    /// The fewest ranges that contain exactly these existing snapshots: a directory, and its first and last one.
+    pub(crate) fn ranges(&self, some: &BTreeSet<Version>) -> Vec<(InodeId, Version, Version)> {
+        let mut ranges: Vec<(InodeId, Version, Version)> = Vec::new();
+        // For each directory, the index of its latest range and the snapshots that follow it.
+        let mut open: BTreeMap<InodeId, (usize, &[Version])> = BTreeMap::new();
+        for (at, dir) in some
+            .iter()
+            .filter_map(|at| Some((*at, self.directory(*at)?)))
+        {
+            match open.get_mut(&dir) {
+                Some((index, rest)) if rest.first() == Some(&at) => {
+                    ranges[*index].2 = at;
+                    *rest = &rest[1..];
+                }
+                _ => {
+                    let own = &self.of[&dir];
+                    let rest = &own[own.partition_point(|one| *one <= at)..];
+                    open.insert(dir, (ranges.len(), rest));
+                    ranges.push((dir, at, at));
+                }
+            }
+        }
+        ranges
     }
 
     /// The newest snapshot.
     pub fn newest(&self) -> Option<Version> {
-        self.all.last().copied()
+        self.all.keys().next_back().copied()
     }
 
     /// Whether a snapshot was taken after `after` and no later than `until`.

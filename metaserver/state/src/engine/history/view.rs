@@ -298,7 +298,7 @@ pub fn is_held(
             }
             continue;
         };
-        if record.past.contains(&at) {
+        if record.past_ranges().any(|range| range.contains(dir, at)) {
             return Ok(true);
         }
         match record.links {

@@ -18,11 +18,13 @@ mod chunk;
 #[cfg(test)]
 mod golden;
 mod mover;
+mod past;
 mod previous;
 #[cfg(test)]
 mod released;
 
 pub use chunk::{ChunkRecord, Storage};
+pub(crate) use past::SnapshotRange;
 pub use previous::Previous;
 
 /// A value of the state.
@@ -105,6 +107,8 @@ impl Flags {
     pub const SHADOW: Flags = Flags(512);
     /// The bytes after its fields begin with its [quota](InodeRecord::quota).
     pub const HAS_QUOTA: Flags = Flags(4096);
+    /// [`InodeRecord::past`] consists of ranges.
+    pub(crate) const PAST_RANGES: Flags = Flags(8192);
 
     /// Whether all bits of `flag` are set.
     pub fn has(self, flag: Flags) -> bool {
@@ -166,7 +170,7 @@ pub struct InodeRecord {
     pub entries: u64,
     /// Directories among them.
     pub subdirectories: u64,
-    /// Snapshots that hold it through names it no longer has, ascending.
+    /// Snapshots that hold it through names it no longer has, in one of two encodings. `past_ranges` reads both.
     pub past: Vec<Version>,
     /// The storage policy; 0 is inherited.
     pub policy: u32,
