@@ -7,6 +7,7 @@
 mod cluster;
 mod leadership;
 mod lookup;
+mod map_throttle;
 mod metrics;
 mod requests;
 mod restore;

@@ -2,7 +2,9 @@
 
 use super::Invalidations;
 use super::cluster::ClusterState;
+use super::map_throttle::MapThrottle;
 use super::requests::HandlerState;
+use super::requests::caller::Peer;
 use super::shards::ShardState;
 use crate::audit::{AuditStats, Queue};
 use crate::clock::ClusterClock;
@@ -110,6 +112,8 @@ pub struct ShardService {
     pub(super) admitted: tokio::sync::watch::Sender<Option<super::workers::admission::Generation>>,
     /// Wakes the placement controller.
     pub(super) map_changed: Notify,
+    /// For clients and for dataservers, so that clients cannot delay a lease.
+    map_throttles: [Mutex<MapThrottle>; 2],
     /// This metaserver's background work.
     pub(crate) workers: quarry_common::worker::Workers,
     /// Counts the requests that this metaserver has answered.
@@ -154,6 +158,7 @@ impl ShardService {
             conversion_skipped: Mutex::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
+            map_throttles: Default::default(),
             workers: Default::default(),
             request_metrics: Default::default(),
         }
@@ -217,13 +222,29 @@ impl ShardService {
     }
 
     /// A page of the changes to the map.
-    pub(super) fn map_diff(&self, query: &MapQuery) -> Result<Box<MapDiff>> {
-        journal::answer(&*self.kv, &self.map(), query).map(Box::new)
+    pub(super) fn map_diff(&self, peer: &Peer, query: &MapQuery) -> Result<Box<MapDiff>> {
+        self.map_page(peer, query, |diff, _| Box::new(diff))
+    }
+
+    fn map_page<T: serde::Serialize>(
+        &self,
+        peer: &Peer,
+        query: &MapQuery,
+        format: impl FnOnce(MapDiff, &ClusterMap) -> T,
+    ) -> Result<T> {
+        let throttle = &self.map_throttles[usize::from(peer.dataserver().is_ok())];
+        lock(throttle).admit(query, std::time::Instant::now())?;
+        let map = self.map();
+        let page = format(journal::answer(&*self.kv, &map, query)?, &map);
+        let len = codec::encode(&page).len();
+        lock(throttle).charge(query, len, std::time::Instant::now());
+        Ok(page)
     }
 
     /// The same in the format of the revisions before 4, which has the whole topology if any of it has changed.
     pub(super) fn map_update(
         &self,
+        peer: &Peer,
         since: Epoch,
         from: Option<(PoolId, PgId)>,
     ) -> Result<MapUpdate> {
@@ -231,12 +252,12 @@ impl ShardService {
             from,
             ..MapQuery::new(since, Scope::Whole)
         };
-        let map = self.map();
-        let mut diff = journal::answer(&*self.kv, &map, &query)?;
-        if diff.topology.is_some() {
-            diff.update.topology = Some(map.topology.clone());
-        }
-        Ok(diff.update)
+        self.map_page(peer, &query, |mut diff, map| {
+            if diff.topology.is_some() {
+                diff.update.topology = Some(map.topology.clone());
+            }
+            diff.update
+        })
     }
 
     /// The map as of the last change that this metaserver has seen.

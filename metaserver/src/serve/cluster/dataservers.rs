@@ -229,10 +229,10 @@ impl ClusterService {
         // After the read: keys that replace those of a revoked server must not reach it.
         self.check_not_revoked(peer)?;
         if peer.connection.revision() >= Revision::V4 {
-            let map = self.map_diff(&MapQuery::new(heartbeat.epoch, Scope::Whole))?;
+            let map = self.map_diff(peer, &MapQuery::new(heartbeat.epoch, Scope::Whole))?;
             return Ok(MetaReply::HeartbeatDiff { map, keys });
         }
-        let map = self.map_update(heartbeat.epoch, None)?;
+        let map = self.map_update(peer, heartbeat.epoch, None)?;
         Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
     }
 
