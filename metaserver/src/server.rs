@@ -36,6 +36,7 @@ use quarry_common::wire::Revision;
 use quarry_common::wire::meta::dashboard::LinkIssuer;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::{Network, Raft};
+use quarry_metaserver_store::Resources;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -93,6 +94,7 @@ impl Metaserver {
         let audit = Arc::new(AuditLogs::open(&config, identity.name().cluster)?);
         let setup = Setup {
             audit,
+            store: Resources::new(config.store_sizes()),
             config,
             identity,
             authority: Arc::new(authority),
@@ -139,6 +141,8 @@ struct Setup {
     dashboard: crate::serve::DashboardSlot,
     /// They stay open while the metaserver restarts within the process.
     audit: Arc<AuditLogs>,
+    /// The block cache that all shards share.
+    store: Resources,
 }
 
 impl Setup {

@@ -15,7 +15,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result, codec};
 use quarry_metaserver_store::{Apply, Batch, Family, Kv, KvRead, WriteBuffer, blocking};
 use serde::{Serialize, de::DeserializeOwned};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 const VERSION: u8 = 1;
 /// Key in [`Family::System`]: the id of the last applied entry. Its format version is the feature level. Every release
@@ -41,6 +41,16 @@ struct Shared {
     fatal: Fatal,
     /// Dropped last, when the state is not used any more.
     _open: Open,
+}
+
+/// Reads the size of the state without keeping it open.
+pub(crate) struct StateSize(Weak<Shared>);
+
+impl StateSize {
+    /// In bytes. `None` after a stop.
+    pub(crate) fn on_disk(&self) -> Option<u64> {
+        self.0.upgrade().map(|shared| shared.kv.len_on_disk())
+    }
 }
 
 impl Machine {
@@ -76,6 +86,10 @@ impl Machine {
         Ok(Machine {
             shared: Arc::new(shared),
         })
+    }
+
+    pub(crate) fn size(&self) -> StateSize {
+        StateSize(Arc::downgrade(&self.shared))
     }
 
     /// The last entry whose effects are in the state.

@@ -4,12 +4,14 @@
 //! the interval between snapshots, that member needs another snapshot as soon as it has installed one, for ever. So the
 //! leader keeps the entries that a responsive member still needs, within a budget that protects its disk.
 //!
-//! While the log is archived, every member also keeps the entries of the last minute, within the same budget.
+//! While the log is archived, every member also keeps the entries of the last minute, within the same budget. With a
+//! large state it keeps half an hour of them, so that a member that reboots needs no snapshot, whoever leads by then.
 
 use crate::acknowledged::Acknowledged;
 use crate::election::METRICS_PAUSE;
 use crate::group::{RaftOptions, failed};
 use crate::log::Growth;
+use crate::machine::StateSize;
 use crate::types::Types;
 use openraft::ServerState;
 use quarry_common::Result;
@@ -33,6 +35,13 @@ const WINDOW: Duration = Duration::from_secs(60);
 /// The age of [`Window::recent`]: more than an election takes, and far from being purged.
 const RECENT: Duration = Duration::from_secs(15);
 
+/// From this size on, a state is costly to send.
+const LARGE_STATE_LEN: u64 = 256 << 20;
+
+/// How long entries of a large state are kept for an absent member. Every start reads the whole log, hence the limit.
+const ABSENCE: Duration = Duration::from_secs(1_800);
+const ABSENCE_LEN_MAX: u64 = 1 << 30;
+
 /// The entries that were applied recently.
 #[derive(Default)]
 pub(crate) struct Window {
@@ -40,6 +49,7 @@ pub(crate) struct Window {
     samples: VecDeque<Sample>,
 }
 
+#[derive(Clone, Copy)]
 struct Sample {
     at: Instant,
     /// The first entry that had not been applied.
@@ -48,10 +58,10 @@ struct Sample {
 }
 
 impl Window {
-    /// Moves the window, which may span `len_max` bytes. Returns the first entry that must be kept.
-    fn advance(&mut self, now: Sample, len_max: u64) -> u64 {
+    /// Moves the window, which may cover `span` and `len_max` bytes. Returns the first entry that must be kept.
+    fn advance(&mut self, now: Sample, span: Duration, len_max: u64) -> u64 {
         self.samples.retain(|then| {
-            now.at.duration_since(then.at) <= WINDOW
+            now.at.duration_since(then.at) <= span
                 && now.appended_len - then.appended_len <= len_max
         });
         self.samples.push_back(now);
@@ -75,12 +85,14 @@ struct LogState {
     snapshot_end: u64,
     /// For each responsive member, the first entry that it lacks.
     needed: Vec<u64>,
-    /// The first entry that the archive may need.
+    /// The first entry that the archive or an absent member may need.
     window_start: u64,
     /// The bytes appended since startup.
     appended_len: u64,
     /// The free bytes on the log's disk.
     free_len: u64,
+    /// The bytes of the state if it is large, and otherwise 0.
+    large_len: u64,
 }
 
 /// The purge policy. It does no IO.
@@ -88,11 +100,20 @@ struct Policy {
     kept_entries: u64,
     kept_len_max: u64,
     batch_entries: u64,
-    /// [`LogState::appended_len`] when a member began to postpone the purge.
-    held_since: Option<u64>,
+    /// The end of each purge that a member postpones, with [`LogState::appended_len`] when it became due.
+    postponed: VecDeque<(u64, u64)>,
+    absence: Window,
 }
 
 impl Policy {
+    /// The first entry that is kept for members that are absent.
+    fn kept_for_absent(&mut self, now: Sample, large_len: u64, free_len: u64) -> u64 {
+        // A restore keeps no entries, and waits for their purge.
+        self.absence.is_kept = large_len > 0 && self.kept_entries > 0;
+        let len_max = (large_len.min(free_len) / 4).min(ABSENCE_LEN_MAX);
+        self.absence.advance(now, ABSENCE, len_max)
+    }
+
     /// The last entry to purge, if a purge is due.
     fn purge_through(&mut self, log: &LogState) -> Option<u64> {
         let mut end = log
@@ -105,11 +126,16 @@ impl Policy {
             .iter()
             .filter(|next| (log.first..end).contains(*next));
         match needed.min().copied() {
-            None => self.held_since = None,
+            None => self.postponed.clear(),
             Some(needed) => {
-                let held_len = log.appended_len - *self.held_since.get_or_insert(log.appended_len);
+                // A member that advances is charged only for the entries that it still holds back.
+                self.postponed.retain(|(end, _)| *end > needed);
+                if self.postponed.back().is_none_or(|(last, _)| *last < end) {
+                    self.postponed.push_back((end, log.appended_len));
+                }
+                let held_len = log.appended_len - self.postponed[0].1;
                 // The second bound leaves at least half of the available space free.
-                if held_len <= self.kept_len_max.min(log.free_len) {
+                if held_len <= self.kept_len_max.max(2 * log.large_len).min(log.free_len) {
                     end = needed;
                 } else if end >= log.first + self.batch_entries {
                     tracing::warn!(
@@ -119,7 +145,7 @@ impl Policy {
                         held_len >> 20,
                         log.free_len >> 20
                     );
-                    self.held_since = None;
+                    self.postponed.clear();
                 }
             }
         }
@@ -132,6 +158,7 @@ pub(crate) struct Retention {
     inner: openraft::Raft<Types>,
     acknowledged: Arc<Acknowledged>,
     growth: Arc<Growth>,
+    state: StateSize,
     dir: PathBuf,
     policy: Mutex<Policy>,
     pub(crate) window: Arc<Mutex<Window>>,
@@ -142,19 +169,22 @@ impl Retention {
         inner: openraft::Raft<Types>,
         acknowledged: Arc<Acknowledged>,
         growth: Arc<Growth>,
+        state: StateSize,
         options: &RaftOptions,
     ) -> Retention {
         Retention {
             inner,
             acknowledged,
             growth,
+            state,
             dir: options.dir.clone(),
             window: Arc::default(),
             policy: Mutex::new(Policy {
                 kept_entries: options.kept_entries,
                 kept_len_max: options.kept_len_max,
                 batch_entries: options.snapshot_entries.clamp(1, BATCH_ENTRIES),
-                held_since: None,
+                postponed: VecDeque::new(),
+                absence: Window::default(),
             }),
         }
     }
@@ -187,7 +217,7 @@ impl Retention {
     pub(crate) async fn purge(&self) -> Result<()> {
         let last = {
             let mut policy = lock(&self.policy);
-            let log = self.log_state(policy.kept_len_max);
+            let log = self.log_state(&mut policy);
             policy.purge_through(&log)
         };
         match last {
@@ -196,7 +226,7 @@ impl Retention {
         }
     }
 
-    fn log_state(&self, kept_len_max: u64) -> LogState {
+    fn log_state(&self, policy: &mut Policy) -> LogState {
         let metrics = self.inner.metrics().borrow().clone();
         let needed = match metrics.state {
             ServerState::Leader => self.acknowledged.needed(metrics.vote, Instant::now()),
@@ -209,11 +239,18 @@ impl Retention {
             next: metrics.last_applied.map_or(0, |last| last.index + 1),
             appended_len,
         };
+        let large_len = self
+            .state
+            .on_disk()
+            .filter(|len| *len >= LARGE_STATE_LEN)
+            .unwrap_or(0);
+        let archived = lock(&self.window).advance(now, WINDOW, policy.kept_len_max.min(free_len));
         LogState {
+            large_len,
             first: metrics.purged.map_or(0, |last| last.index + 1),
             snapshot_end: metrics.snapshot.map_or(0, |last| last.index + 1),
             needed,
-            window_start: lock(&self.window).advance(now, kept_len_max.min(free_len)),
+            window_start: archived.min(policy.kept_for_absent(now, large_len, free_len)),
             appended_len,
             free_len,
         }
@@ -229,7 +266,8 @@ mod tests {
             kept_entries: 100,
             kept_len_max: 5_000,
             batch_entries: 64,
-            held_since: None,
+            postponed: VecDeque::new(),
+            absence: Window::default(),
         }
     }
 
@@ -242,6 +280,7 @@ mod tests {
             window_start: u64::MAX,
             appended_len,
             free_len: u64::MAX,
+            large_len: 0,
         }
     }
 
@@ -268,6 +307,7 @@ mod tests {
                     next,
                     appended_len,
                 },
+                WINDOW,
                 5_000,
             );
             policy().purge_through(&LogState {
@@ -297,5 +337,54 @@ mod tests {
             ..log(&[1_000], 21_000)
         };
         assert_eq!(policy.purge_through(&nearly_full), Some(1_999));
+    }
+
+    #[test]
+    fn a_member_that_advances_is_not_cut_off() {
+        let mut policy = policy();
+        for round in 0..20 {
+            let needed = 1_500 + 1_000 * round;
+            let log = LogState {
+                snapshot_end: needed + 3_000,
+                ..log(&[needed], 2_000 * round)
+            };
+            assert_eq!(policy.purge_through(&log), Some(needed - 1));
+        }
+    }
+
+    #[test]
+    fn the_budget_grows_with_the_state() {
+        let mut policy = policy();
+        let mut through = |len| {
+            policy.purge_through(&LogState {
+                large_len: 50_000,
+                ..log(&[1_000], len)
+            })
+        };
+        assert_eq!(
+            [through(0), through(100_000), through(100_001)],
+            [None, None, Some(1_999)]
+        );
+    }
+
+    #[test]
+    fn a_large_state_keeps_entries_for_a_member_that_reboots() {
+        let (start, mut policy) = (Instant::now(), policy());
+        let mut first = |seconds, appended_len, large_len| {
+            let at = start + Duration::from_secs(seconds);
+            policy.kept_for_absent(
+                Sample {
+                    at,
+                    next: seconds,
+                    appended_len,
+                },
+                large_len,
+                u64::MAX,
+            )
+        };
+        assert_eq!(first(0, 0, 0), u64::MAX);
+        assert_eq!(first(600, 500, 4_000), 0);
+        assert_eq!(first(700, 1_001, 4_000), 600);
+        assert_eq!(first(2_401, 1_001, 4_000), 700);
     }
 }

@@ -1,4 +1,6 @@
 //! Turns a view of the state into the frames of a checkpoint, one bounded step at a time.
+//!
+//! These are the uncompressed frames, shard after shard, which all releases read. `rounds` makes the compressed ones.
 
 use super::format::{Frame, Header};
 use bytes::Bytes;
@@ -13,14 +15,14 @@ use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_state::engine::txn::load;
 use quarry_metaserver_state::format::keys::{self, SystemKey};
 use quarry_metaserver_state::format::records::NumberRecord;
-use quarry_metaserver_store::{Family, KvRead};
+use quarry_metaserver_store::{Block, Family, KvRead};
 use std::ops::ControlFlow;
 
 /// A block ends before it would exceed this many bytes, unless it has only one record.
 const BLOCK_LEN_MAX: usize = 1 << 20;
 
 /// The keys in `system` that belong to one Raft group. A restore starts another.
-const RAFT_KEYS: &[u8] = b"raft/";
+pub(super) const RAFT_KEYS: &[u8] = b"raft/";
 
 /// The header for the `state` of shard 0 on metaserver `server` at the time `now`.
 pub(crate) fn header(
@@ -54,7 +56,7 @@ pub(crate) fn last_version(state: &dyn KvRead) -> Result<Version> {
 }
 
 /// The position of the first block of the export with this number, in a cluster of so many `shards`.
-pub(super) fn start(export: u64, shards: u32) -> ExportCursor {
+fn start(export: u64, shards: u32) -> ExportCursor {
     ExportCursor {
         export,
         shard: ShardId::FIRST,
@@ -89,8 +91,12 @@ pub(crate) fn frame(
     at: &ExportCursor,
 ) -> Result<(Bytes, Option<ExportCursor>)> {
     let mut next = at.clone();
-    let frame = match (next_block(state, &mut next)?, following(at)) {
-        (Some((family, block)), _) => Frame::Block(family.name().into(), block),
+    let frame = match (next_block(state, &mut next, BLOCK_LEN_MAX)?, following(at)) {
+        (Some(block), _) => {
+            let copy = Bytes::copy_from_slice;
+            let records = block.records().map(|(key, value)| (copy(key), copy(value)));
+            Frame::Block(block.family.name().into(), records.collect())
+        }
         (None, Some(shard)) => {
             (next.shard, next.family) = (shard, 0);
             Frame::Shard(shard)
@@ -100,28 +106,29 @@ pub(crate) fn frame(
     Ok((codec::encode(&frame).into(), Some(next)))
 }
 
-/// Records of one family.
-type Block = (Family, Vec<(Bytes, Bytes)>);
-
 /// Reads the block at `at`, which may be empty, and advances `at`. Returns `None` after the last family.
-pub(super) fn next_block(state: &dyn KvRead, at: &mut ExportCursor) -> Result<Option<Block>> {
+pub(super) fn next_block(
+    state: &dyn KvRead,
+    at: &mut ExportCursor,
+    len_max: usize,
+) -> Result<Option<Block>> {
     let Some(family) = Family::ALL.get(usize::from(at.family)).copied() else {
         return Ok(None);
     };
-    let (mut block, mut len, mut rest) = (Vec::new(), 0, None);
+    let (mut block, mut len, mut rest) = (Block::new(family), 0, None);
     state.scan(family, &at.key, None, &mut |key, value| {
         len += key.len() + value.len();
-        if len > BLOCK_LEN_MAX && !block.is_empty() {
+        if len > len_max && block.count() > 0 {
             rest = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());
         }
         if family != Family::System || !key.starts_with(RAFT_KEYS) {
-            block.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            block.push(key, value);
         }
         ControlFlow::Continue(())
     })?;
-    at.records = at.records.saturating_add(block.len() as u64);
+    at.records = at.records.saturating_add(block.count());
     at.family += u8::from(rest.is_none());
     at.key = rest.unwrap_or_default();
-    Ok(Some((family, block)))
+    Ok(Some(block))
 }

@@ -1,7 +1,7 @@
 //! The format of a checkpoint file: all records of the state, independent of how RocksDB stores them.
 //!
-//! It is a file of [`frames`]: one header, any number of blocks, and an end. The blocks of shard 0 come first, and a frame
-//! announces each further shard.
+//! It is a file of [`frames`]: one header, any number of blocks, and an end. From feature level 4 on, each frame has
+//! compressed blocks of several shards. Before, the blocks of shard 0 come first, and a frame announces each further shard.
 
 use super::archive::Anchor;
 use super::encryption::Keyring;
@@ -13,7 +13,7 @@ use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::recovery::Incarnation;
 use quarry_common::{Code, Error, Result, codec};
-use quarry_metaserver_store::Family;
+use quarry_metaserver_store::{Block, Family, in_parallel};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,10 @@ pub(super) const CHECKPOINT: Kind = Kind {
     noun: "checkpoint",
     remedy: "use another copy of it, or an older checkpoint",
 };
+
+/// The family of a [`Frame::Block`] whose keys are shards and whose values are packed [`Block`]s. Unlike a new kind of
+/// frame, an unknown family makes an older release ask for a newer one.
+pub(super) const COMPRESSED: &str = "compressed";
 
 /// Describes a copy of the state, with the settings and the CA that a restore needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,19 +134,27 @@ impl Reader {
         }
     }
 
-    /// Passes every block to `visit`. The checkpoint is known to be complete only when this returns.
+    /// Passes every block to `visit`, those of different shards concurrently. The checkpoint is known to be complete
+    /// only when this returns.
     pub(super) fn read_all(
         path: &Path,
         keys: &Keyring,
-        mut visit: impl FnMut(ShardId, Family, Vec<(Bytes, Bytes)>) -> Result<()>,
+        visit: impl Fn(ShardId, &Block) -> Result<()> + Sync,
     ) -> Result<Summary> {
         let (mut reader, header) = Reader::open(path, keys)?;
         let (mut shard, mut records) = (ShardId::FIRST, 0);
         loop {
             match reader.frame()? {
-                Frame::Block(name, block) => {
-                    records += block.len() as u64;
-                    visit(shard, family(&name)?, block)?;
+                Frame::Block(name, parts) if name == COMPRESSED => {
+                    records += reader.visit_compressed(&parts, header.shards, &visit)?;
+                    // No further shard will be announced.
+                    shard = ShardId(header.shards - 1);
+                }
+                Frame::Block(name, pairs) => {
+                    let mut block = Block::new(family(&name)?);
+                    pairs.iter().for_each(|(key, value)| block.push(key, value));
+                    records += block.count();
+                    visit(shard, &block)?;
                 }
                 Frame::Shard(next) if next.0 == shard.0 + 1 && next.0 < header.shards => {
                     shard = next
@@ -162,6 +174,30 @@ impl Reader {
             records,
             bytes: reader.0.offset(),
         })
+    }
+
+    /// Unpacks and visits the blocks of one frame, and returns the number of their records.
+    fn visit_compressed(
+        &self,
+        parts: &[(Bytes, Bytes)],
+        count: u32,
+        visit: &(dyn Fn(ShardId, &Block) -> Result<()> + Sync),
+    ) -> Result<u64> {
+        let mut blocks = BTreeMap::new();
+        for (shard, packed) in parts {
+            let shard: ShardId = codec::decode("a shard of a checkpoint", shard)?;
+            if shard.0 >= count || blocks.insert(shard, packed).is_some() {
+                return Err(self.0.damaged("a block has the wrong shard"));
+            }
+        }
+        let counts = in_parallel(blocks, |(shard, packed)| {
+            let block = Block::unpack(packed).map_err(|error| match error.code {
+                Code::TooNew => error,
+                _ => self.0.damaged(&error.text),
+            })?;
+            visit(shard, &block).map(|()| block.count())
+        })?;
+        Ok(counts.iter().sum())
     }
 
     fn frame(&mut self) -> Result<Frame> {

@@ -2,7 +2,7 @@
 //! one member.
 
 use super::export;
-use super::source::{Source, create_states};
+use super::source::Source;
 use crate::server::shard_dir;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ServerId, ShardId, Version};
@@ -85,8 +85,7 @@ async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> R
             format!("{} already exists: choose a new directory", dir.display()),
         ));
     }
-    let states = create_states(dir, header.shards)?;
-    blocking(|| source.load_into(&states))?;
+    let states = blocking(|| source.load_into(dir, header.shards))?;
     let kv = Arc::clone(&states[0]);
 
     let after_last = header.incarnation.map(|last| Nanos(last.restored_at.0 + 1));

@@ -4,9 +4,9 @@ use super::archive::{ArchiveReport, Replay};
 use super::format::{Header, Reader};
 use super::{Keyring, export, failed, markers};
 use crate::server::{DirectoryLock, has_state, shard_dir};
-use bytes::Bytes;
 use quarry_common::identity::Authority;
 use quarry_common::ids::{Epoch, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::version::Build;
 use quarry_common::{Code, Error, Result};
@@ -15,11 +15,13 @@ use quarry_metaserver_raft::Replayed;
 use quarry_metaserver_state::engine::level;
 use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
 use quarry_metaserver_state::machine::apply::Machine;
-use quarry_metaserver_store::{Batch, Family, Kv, Rocks, RocksOptions};
+use quarry_metaserver_store::{
+    Batch, Family, Kv, Loader, Resources, Rocks, RocksOptions, in_parallel, read_all,
+};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// A verified copy of the state.
 pub struct Source {
@@ -37,7 +39,7 @@ enum Records {
     /// The fields are dropped in this order, so the states are closed before they are removed.
     State {
         shards: Vec<Arc<dyn Kv>>,
-        _scratch: Scratch,
+        scratch: Scratch,
     },
 }
 
@@ -70,7 +72,7 @@ impl Source {
     /// Like [`Source::checkpoint`], for a file that may be encrypted.
     #[doc(hidden)]
     pub fn checkpoint_with(path: &Path, keys: &Keyring) -> Result<Source> {
-        let header = Reader::read_all(path, keys, |_, _, _| Ok(()))?.header;
+        let header = Reader::read_all(path, keys, |_, _| Ok(()))?.header;
         Build::current().check_level("this program", header.level)?;
         Ok(Source {
             header,
@@ -109,8 +111,7 @@ impl Source {
         };
         if let Some(cut) = &replay.cut {
             let cleanup = Scratch::create(scratch)?;
-            let shards = create_states(scratch, cut.position.0.len() as u32)?;
-            self.load_into(&shards)?;
+            let shards = self.load_into(scratch, cut.position.0.len() as u32)?;
             replay.apply(&shards)?;
             let authority = Authority::from_pem(&self.header.authority)?;
             let settings = self.header.configuration().cloned().collect();
@@ -125,7 +126,7 @@ impl Source {
             self.header = header;
             self.records = Records::State {
                 shards,
-                _scratch: cleanup,
+                scratch: cleanup,
             };
         }
         Ok(Some(replay.report()))
@@ -191,7 +192,7 @@ impl Source {
             home: dir.to_owned(),
             records: Records::State {
                 shards,
-                _scratch: cleanup,
+                scratch: cleanup,
             },
         })
     }
@@ -205,50 +206,63 @@ impl Source {
         number
     }
 
-    /// Writes all records to empty states, one for each shard, durably. Blocks.
-    pub(super) fn load_into(&self, targets: &[Arc<dyn Kv>]) -> Result<()> {
+    /// Creates the states of `count` shards in a metaserver's directory, and writes all records to them durably. Blocks.
+    pub(super) fn load_into(&self, dir: &Path, count: u32) -> Result<Vec<Arc<dyn Kv>>> {
+        let (resources, mut targets) = (Resources::from(RocksOptions::default()), Vec::new());
+        for shard in 0..count {
+            let dir = shard_dir(dir, ShardId(shard));
+            quarry_common::durable::create_directory(&dir)
+                .map_err(|error| failed("create", &dir, error))?;
+            targets.push(Rocks::open_with(&dir.join("state"), &resources)?);
+        }
+        match &self.records {
+            Records::File(path, keys) => self.load_file(path, keys, &targets)?,
+            Records::State { shards, scratch } => {
+                in_parallel(
+                    shards.iter().zip(&targets).enumerate(),
+                    |(shard, (state, target))| {
+                        let copy = Scratch(scratch.0.join(format!("copy-{shard}")));
+                        state.export(&copy.0)?;
+                        target.import(&copy.0)?;
+                        forget_raft_group(target)
+                    },
+                )?;
+            }
+        }
+        Ok(targets
+            .into_iter()
+            .map(|target| Arc::new(target) as Arc<dyn Kv>)
+            .collect())
+    }
+
+    fn load_file(&self, path: &Path, keys: &Keyring, targets: &[Rocks]) -> Result<()> {
         let replaced = || {
             let text = "the checkpoint was replaced during the restore: try again";
             Error::new(Code::Changed, text)
         };
-        let write = |shard: ShardId, family: Family, block: Vec<(Bytes, Bytes)>| {
-            let target = targets.get(shard.0 as usize).ok_or_else(replaced)?;
-            let mut batch = Batch::new();
-            for (key, value) in block {
-                batch.put(family, key, value);
-            }
-            target.write(&batch)
-        };
-        match &self.records {
-            Records::File(path, keys) => {
-                if Reader::read_all(path, keys, write)?.header != self.header {
-                    return Err(replaced());
-                }
-            }
-            Records::State { shards, .. } => {
-                for (shard, kv) in (0..).map(ShardId).zip(shards) {
-                    let mut at = export::start(0, 1);
-                    while let Some((family, block)) = export::next_block(&**kv, &mut at)? {
-                        write(shard, family, block)?;
-                    }
-                }
-            }
+        let loaders = targets
+            .iter()
+            .map(|target| Loader::new(target).map(Mutex::new));
+        let loaders = loaders.collect::<Result<Vec<_>>>()?;
+        let read = Reader::read_all(path, keys, |shard, block| {
+            lock(loaders.get(shard.0 as usize).ok_or_else(replaced)?).add(block)
+        })?;
+        if read.header != self.header {
+            return Err(replaced());
         }
-        targets.iter().try_for_each(|target| target.flush())
+        loaders.iter().try_for_each(|loader| lock(loader).finish())
     }
 }
 
-/// Creates the empty states of `count` shards in a metaserver's directory.
-pub(super) fn create_states(dir: &Path, count: u32) -> Result<Vec<Arc<dyn Kv>>> {
-    let mut states: Vec<Arc<dyn Kv>> = Vec::new();
-    for shard in 0..count {
-        let dir = shard_dir(dir, ShardId(shard));
-        quarry_common::durable::create_directory(&dir)
-            .map_err(|error| failed("create", &dir, error))?;
-        let rocks = Rocks::open(&dir.join("state"), RocksOptions::default())?;
-        states.push(Arc::new(rocks));
+fn forget_raft_group(state: &Rocks) -> Result<()> {
+    let mut batch = Batch::new();
+    for key in read_all(state, Family::System, export::RAFT_KEYS, |key, _| {
+        Ok(key.to_vec())
+    })? {
+        batch.delete(Family::System, key);
     }
-    Ok(states)
+    state.write(&batch)?;
+    state.flush()
 }
 
 /// Copies the replica of `shard` in `dir` to `scratch`, and applies its whole log there.

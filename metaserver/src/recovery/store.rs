@@ -102,12 +102,12 @@ impl NewCheckpoint {
     }
 
     /// Like [`NewCheckpoint::finish`], but stops at the first error of `check`, which is called for each block.
-    pub(crate) fn finish_unless(self, check: impl Fn() -> Result<()>) -> Result<Summary> {
+    pub(crate) fn finish_unless(self, check: impl Fn() -> Result<()> + Sync) -> Result<Summary> {
         let unwritten = |error| failed("write to", &self.dir, error);
         self.writer.file.sync_all().map_err(unwritten)?;
         // Only a hint. Where it is ignored, the verification reads the page cache.
         rustix::fs::fadvise(&self.writer.file, 0, None, rustix::fs::Advice::DontNeed).ok();
-        let summary = Reader::read_all(&self.partial, &self.writer.keyring(), |_, _, _| check())?;
+        let summary = Reader::read_all(&self.partial, &self.writer.keyring(), |_, _| check())?;
         fs::rename(&self.partial, &self.path).map_err(unwritten)?;
         sync_directory(&self.dir).map_err(unwritten)?;
         let path = self.path.clone();

@@ -4,8 +4,10 @@ use super::*;
 use crate::testing::{World, dump};
 use quarry_common::identity::Authority;
 use quarry_common::ids::{InodeId, ServerId};
+use quarry_common::limits::MESSAGE_LEN_MAX;
 use quarry_common::time::Nanos;
 use quarry_metaserver_store::{Batch, Family, Rocks, RocksOptions};
+use rand::RngCore;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::SystemTime;
@@ -101,4 +103,62 @@ async fn each_restore_has_all_records_and_another_incarnation() {
         assert_eq!(again.err().map(|error| error.code), Some(Code::Exists));
     }
     assert_eq!(results, [(1, 102), (2, 202)]);
+}
+
+/// Writes a compressed checkpoint with one shard for each world.
+fn write_compressed(worlds: &[World], dir: &Path) -> Summary {
+    let mut header = write(&worlds[0], &dir.join("plain"), 10, false).header;
+    header.shards = worlds.len() as u32;
+    let (first, at) = export::first_frame(header, 0);
+    let mut file = NewCheckpoint::begin(dir, &first, false).unwrap();
+    let mut next = Some(rounds::start(&at));
+    while let Some(at) = next {
+        let parts = rounds::positions(&at)
+            .unwrap()
+            .unwrap()
+            .into_iter()
+            .map(|at| {
+                let state = &*worlds[at.shard.0 as usize].kv;
+                (at.clone(), rounds::part(state, at).unwrap())
+            });
+        let payload;
+        (payload, next) = rounds::frame(at, parts.collect());
+        assert!(payload.len() < MESSAGE_LEN_MAX);
+        file.append(&payload).unwrap();
+    }
+    file.finish().unwrap()
+}
+
+#[test]
+fn shards_of_unequal_size_that_do_not_compress_are_restored_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let worlds = [40, 0, 70, 40].map(|count| {
+        let (world, mut batch) = (World::in_memory(), Batch::new());
+        for key in 0..count {
+            let mut value = vec![0; 60_000];
+            rand::rng().fill_bytes(&mut value);
+            batch.put(Family::Xattrs, vec![key], value);
+        }
+        world.kv.write(&batch).unwrap();
+        world
+    });
+    let source = Source::checkpoint(&write_compressed(&worlds, dir.path()).path).unwrap();
+    let states = source.load_into(&dir.path().join("restored"), 4).unwrap();
+    for (state, world) in states.iter().zip(&worlds) {
+        assert!(dump(&**state) == world.dump());
+    }
+}
+
+/// Fails if the records change so that the layouts of the compression no longer describe them.
+#[test]
+fn similar_files_take_few_bytes_each() {
+    let mut worlds = [World::in_memory()];
+    let [before, after] = [0..1, 1..501].map(|numbers| {
+        for number in numbers {
+            worlds[0].time_us += 1_000 + number * number % 997;
+            worlds[0].put(InodeId::ROOT, &format!("part-{number:05}"), b"");
+        }
+        write_compressed(&worlds, tempfile::tempdir().unwrap().path()).bytes
+    });
+    assert!(after - before < 500 * 16, "{before} to {after}");
 }

@@ -24,6 +24,8 @@ mod memory;
 #[cfg(test)]
 mod model;
 mod overlay;
+mod packed;
+mod parallel;
 mod recent;
 mod rocks;
 mod watched;
@@ -42,10 +44,12 @@ pub use disk_space::{DiskSpace, as_damage, io_error, rocks_error, warning};
 pub use family::Family;
 pub use memory::Memory;
 pub use overlay::{Mark, Overlay};
+pub use packed::Block;
+pub use parallel::in_parallel;
 pub use recent::Recent;
 pub use rocks::copy_dir;
 pub use rocks::read_only::{current_generation, open_existing, open_read_only};
-pub use rocks::{Rocks, RocksOptions};
+pub use rocks::{Loader, Resources, Rocks, RocksOptions, Sizes};
 pub use watched::Watched;
 pub use write_buffer::WriteBuffer;
 

@@ -300,6 +300,10 @@ fn a_damaged_copy_is_refused_and_the_old_state_stays() {
         kv.export(&copy).unwrap();
         sample(kv, "two");
         kv.flush().unwrap();
+        // The verification of another copy does not count for this one.
+        let other = copy.with_extension("other");
+        kv.export(&other).unwrap();
+        kv.open_copy(&other).unwrap();
         flip_data_byte(&copy);
         let error = kv.import(&copy).unwrap_err();
         assert_eq!(error.code, quarry_common::Code::ChecksumMismatch, "{error}");

@@ -33,7 +33,8 @@ pub struct RaftOptions {
     pub snapshot_len: u64,
     /// Entries kept in the log before a snapshot, for members that are a little behind.
     pub kept_entries: u64,
-    /// The log may grow by this many bytes while it is kept for a member that is catching up.
+    /// The log may grow by this many bytes while it is kept for a member that is catching up. A large state
+    /// raises the limit to twice its size.
     pub kept_len_max: u64,
     /// The heartbeat interval and the election timeout.
     pub timing: Timing,

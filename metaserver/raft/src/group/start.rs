@@ -146,6 +146,7 @@ impl Raft {
             inner.clone(),
             Arc::clone(&acknowledged),
             Arc::clone(&growth),
+            machine.size(),
             &options,
         );
         let retention = Arc::new(retention);

@@ -32,13 +32,13 @@ const NAME_LEN_MAX: usize = 64;
 /// A transfer that makes no progress for this long is aborted.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
-/// The receiver reports no progress while it verifies and installs a snapshot, which reads the state several times. It
+/// The receiver reports no progress while it verifies and installs a snapshot, which reads the whole state. It
 /// gets this long after the last byte, plus a second for each [`INSTALLED_LEN_PER_SECOND`]. If it dies, the connection
 /// ends sooner.
 const INSTALLED_WITHIN: Duration = Duration::from_secs(1_800);
 const INSTALLED_LEN_PER_SECOND: u64 = 4 << 20;
 
-/// The space that a received snapshot must leave free, so that the Raft log on the same disk does not run out.
+/// The least space that a received snapshot must leave free, so that the Raft log on the same disk does not run out.
 const SPARE_LEN: u64 = 256 << 20;
 
 async fn moving<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
@@ -343,16 +343,31 @@ fn check_space(dir: &Path, len: u64) -> Result<()> {
     let room = DiskSpace::of(dir)
         .map_err(|error| io_error(dir, "cannot be checked for free space", error))?;
     let free = room.free;
-    // Twice the length, because the files are copied into the state if they cannot be hard-linked.
-    if len.saturating_mul(2).saturating_add(SPARE_LEN) <= free {
+    // The files are copied into the state if they cannot be hard-linked.
+    let copies = if has_hard_links(dir)? { 1 } else { 2 };
+    let needed = len
+        .saturating_mul(copies)
+        .saturating_add(SPARE_LEN.max(len / 8));
+    if needed <= free {
         return Ok(());
     }
     let text = format!(
-        "a snapshot of {len} bytes needs twice its size plus {SPARE_LEN} bytes in {}, but only \
-         {free} bytes are free: free some space",
+        "a snapshot of {len} bytes needs {needed} bytes in {}, but only {free} bytes are free: free some space",
         dir.display()
     );
     Err(Error::new(Code::DiskFull, text))
+}
+
+fn has_hard_links(dir: &Path) -> Result<bool> {
+    let failed = |error| io_error(dir, "cannot be written", error);
+    let (file, link) = (dir.join(".probe"), dir.join(".link"));
+    File::create(&file).map_err(failed)?;
+    let is_linked = std::fs::hard_link(&file, &link).is_ok();
+    if is_linked {
+        std::fs::remove_file(link).map_err(failed)?;
+    }
+    std::fs::remove_file(file).map_err(failed)?;
+    Ok(is_linked)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use super::{Call, LONG_CALL, SHORT_CALL};
 use crate::recovery::archive::Position;
-use crate::recovery::export;
+use crate::recovery::{export, rounds};
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use bytes::Bytes;
@@ -12,13 +12,14 @@ use quarry_common::sync::lock;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::worker::Pace;
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Code, Error, Result, codec, task};
 use quarry_metaserver_raft::next_index;
 use quarry_metaserver_store::{KvRead, blocking};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use tokio_util::task::AbortOnDropHandle;
 
 /// The limit on concurrent checkpoints. Each keeps RocksDB from dropping overwritten records.
 pub(in crate::serve) const EXPORTS_MAX: usize = 8;
@@ -28,6 +29,9 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// The interval at which shard 0 tells the others that it still needs their views.
 const KEEP_EVERY: Duration = Duration::from_secs(15);
+
+/// The time that a shard has for one block. One slow read must not discard a checkpoint that has run for minutes.
+const PART_CALL: Duration = Duration::from_secs(15);
 
 /// The interval between checks for idle views.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
@@ -50,6 +54,8 @@ pub(in crate::serve) enum ExportCall {
     Close(u64),
     /// From feature level 3 on. Reply: the index of the first log entry that the view lacks, as `u64`.
     NextIndex(u64),
+    /// From feature level 4 on: reads a compressed block. Reply: `rounds::Part`.
+    Part(ExportCursor),
 }
 
 /// The views that are being read, by their random numbers.
@@ -109,6 +115,7 @@ pub(in crate::serve) async fn take_checkpoints(service: Arc<ShardService>) {
     let worker = service
         .workers
         .register("checkpoints", Pace::Every(EXPIRE_EVERY));
+    let mut last_run = None;
     loop {
         worker.tick().await;
         service
@@ -118,7 +125,7 @@ pub(in crate::serve) async fn take_checkpoints(service: Arc<ShardService>) {
             .retain(|_, view| view.used_at.elapsed() < IDLE_MAX);
         match service.cluster() {
             Some(cluster) => {
-                let run = worker.step(cluster.run_checkpoint_schedule());
+                let run = worker.step(cluster.run_checkpoint_schedule(&mut last_run));
                 cluster.unless_rescheduled(run).await;
                 // A request from before the end of this checkpoint must not cause another.
                 cluster.take_checkpoint_request();
@@ -141,6 +148,7 @@ impl ShardService {
             }
             ExportCall::Keep(number) => drop(self.shards.exports.get(number)?),
             ExportCall::Frame(at) => return Ok(codec::encode(&self.own_frame(&at)?).into()),
+            ExportCall::Part(at) => return Ok(codec::encode(&self.own_part(at)?).into()),
             ExportCall::NextIndex(number) => {
                 let next = next_index(&*self.shards.exports.get(number)?)?;
                 return Ok(codec::encode(&next).into());
@@ -179,6 +187,11 @@ impl ShardService {
         blocking(|| export::frame(&*view, at))
     }
 
+    fn own_part(&self, at: ExportCursor) -> Result<rounds::Part> {
+        let view = self.shards.exports.get(at.export)?;
+        blocking(|| rounds::part(&*view, at))
+    }
+
     pub(super) fn leading_term(&self) -> Option<u64> {
         *self.consensus.leading().borrow()
     }
@@ -194,16 +207,18 @@ fn failed(error: Error) -> Error {
 
 impl ClusterService {
     /// Opens a view of every shard, and returns the first frame. At most `limit` checkpoints may then be open.
+    /// `may_compress` says whether the program that writes and verifies the file can read compressed blocks.
     pub(in crate::serve) async fn begin_export(
         &self,
         limit: usize,
+        may_compress: bool,
     ) -> Result<(Bytes, ExportCursor)> {
         let _alone = self.shards.exports.beginning.lock().await;
         let number = rand::random();
         // Before the view is opened, so that nothing waits for a shard that is down.
         let count = self.tell_all(Call::Ping, LONG_CALL).await? + 1;
         self.open_view(number, limit)?;
-        let begun = self.open_other_views(number, count).await;
+        let begun = self.open_other_views(number, count, may_compress).await;
         self.shards.hold.end(number, None);
         if begun.is_err() {
             self.end_export(number).await;
@@ -211,7 +226,12 @@ impl ClusterService {
         begun
     }
 
-    async fn open_other_views(&self, number: u64, count: usize) -> Result<(Bytes, ExportCursor)> {
+    async fn open_other_views(
+        &self,
+        number: u64,
+        count: usize,
+        may_compress: bool,
+    ) -> Result<(Bytes, ExportCursor)> {
         let (open, release) = (ExportCall::Open(number), ExportCall::Release(number));
         self.tell_all(Call::Export(open), SHORT_CALL).await?;
         let has_held = self.shards.hold.end(number, self.leading_term());
@@ -235,11 +255,16 @@ impl ClusterService {
             }
             Position(position).store(&mut header);
         }
-        Ok(export::first_frame(header, number))
+        let compresses = may_compress && header.level >= Feature::CompressedCheckpoints.level();
+        let (first, at) = export::first_frame(header, number);
+        Ok((first, if compresses { rounds::start(&at) } else { at }))
     }
 
     /// The frame at `at`. The views are closed with the last one.
     pub(in crate::serve) async fn export_frame(&self, at: ExportCursor) -> Result<NextFrame> {
+        if let Some(positions) = rounds::positions(&at)? {
+            return self.export_round(at, positions).await;
+        }
         if let Some(last) = export::last_frame(&at) {
             self.end_export(at.export).await;
             return Ok((last, None));
@@ -255,6 +280,38 @@ impl ClusterService {
         }
         let (shard, call) = (at.shard, Call::Export(ExportCall::Frame(at)));
         self.ask_shard(shard, call, LONG_CALL).await.map_err(failed)
+    }
+
+    /// Reads a block of every unfinished shard, which also keeps their views open.
+    async fn export_round(
+        &self,
+        at: ExportCursor,
+        positions: Vec<ExportCursor>,
+    ) -> Result<NextFrame> {
+        if positions.is_empty() {
+            self.end_export(at.export).await;
+        } else {
+            self.shards.exports.get(at.export)?;
+        }
+        // Each is a task, because a shard that this process leads blocks its caller.
+        let mut reads = Vec::new();
+        for position in &positions {
+            let read = task::spawn(self.clone().export_part(position.clone()));
+            reads.push(AbortOnDropHandle::new(read));
+        }
+        let mut parts = Vec::new();
+        for (position, read) in positions.into_iter().zip(reads) {
+            parts.push((position, read.await.map_err(|_| interrupted())??));
+        }
+        Ok(rounds::frame(at, parts))
+    }
+
+    async fn export_part(self, at: ExportCursor) -> Result<rounds::Part> {
+        if at.shard == ShardId::FIRST {
+            return self.own_part(at);
+        }
+        let (shard, call) = (at.shard, Call::Export(ExportCall::Part(at)));
+        self.ask_shard(shard, call, PART_CALL).await.map_err(failed)
     }
 
     /// Closes the views of a checkpoint. A shard that misses the request closes its own later.

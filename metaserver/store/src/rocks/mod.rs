@@ -4,48 +4,42 @@
 //! next generation under a temporary name and renames it into place. The old one is removed when its last view is
 //! dropped. At startup the highest generation is current, and anything else is left over from a crash.
 
+mod loader;
+mod options;
 pub(crate) mod read_only;
+#[cfg(test)]
+mod tests;
+mod verify;
+
+pub use loader::Loader;
+pub use options::{Resources, RocksOptions, Sizes};
 
 use crate::{Batch, Family, Kv, KvRead, Visit, blocking, io_error, rocks_error};
 use bytes::Bytes;
+use options::{Use, family_options, open_db};
 use quarry_common::durable::sync_directory;
-use quarry_common::sync::{read_lock, write_lock};
-use quarry_common::{Code, Error, Result};
+use quarry_common::sync::{lock, read_lock, write_lock};
+use quarry_common::{Error, Result};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB,
-    DBCompressionType, DBRawIterator, DBRecoveryMode, ErrorKind, FlushOptions, Options,
-    ReadOptions, Snapshot, WriteBatch, WriteOptions,
+    ColumnFamily, DB, DBRawIterator, ErrorKind, FlushOptions, Options, ReadOptions, Snapshot,
+    WriteBatch, WriteOptions,
 };
 use std::fs;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
-
-/// The tunable options of the RocksDB backend.
-#[derive(Clone, Debug)]
-pub struct RocksOptions {
-    /// Bytes of memory for blocks, indexes and filters of all families.
-    pub cache_len: usize,
-    /// Bytes of memory for writes of all families that are not flushed yet.
-    pub write_buffer_len: usize,
-}
-
-impl Default for RocksOptions {
-    /// 256 MiB of cache, up to 128 MiB of writes: about a million files are served from memory.
-    fn default() -> RocksOptions {
-        RocksOptions {
-            cache_len: 256 << 20,
-            write_buffer_len: quarry_common::memory::share(128 << 20, 16) as usize,
-        }
-    }
-}
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use verify::Tables;
 
 /// The state in RocksDB.
 pub struct Rocks {
     dir: PathBuf,
-    options: RocksOptions,
+    resources: Resources,
+    /// The options with which a [`Loader`] writes tables.
+    table_options: Options,
+    /// The tables of the last copy that [`Kv::open_copy`] has verified.
+    verified: Mutex<Option<Tables>>,
     current: RwLock<Arc<Generation>>,
 }
 
@@ -81,6 +75,12 @@ impl Rocks {
     /// Fails, rather than start with less than was flushed, when a file is missing or damaged
     /// (`ChecksumMismatch`), and when another process has it open (`Io`).
     pub fn open(dir: &Path, options: RocksOptions) -> Result<Rocks> {
+        Rocks::open_with(dir, &options.into())
+    }
+
+    /// Like [`Rocks::open`], with a cache that other states may share.
+    #[doc(hidden)]
+    pub fn open_with(dir: &Path, resources: &Resources) -> Result<Rocks> {
         fs::create_dir_all(dir).map_err(|error| io_error(dir, "cannot be created", error))?;
         let mut generations = Vec::new();
         for entry in fs::read_dir(dir).map_err(|error| io_error(dir, "cannot be listed", error))? {
@@ -102,7 +102,7 @@ impl Rocks {
             None => 1,
         };
         // The lock of RocksDB shows that nobody else is using what is removed next.
-        let current = Generation::open(dir, newest, &options)?;
+        let current = Generation::open(dir, newest, resources)?;
         for (number, path) in generations {
             if number.is_some() || path.file_name().is_some_and(|name| name == IMPORTING) {
                 fs::remove_dir_all(&path).map_err(|error| {
@@ -116,7 +116,9 @@ impl Rocks {
         }
         Ok(Rocks {
             dir: dir.to_owned(),
-            options,
+            resources: resources.clone(),
+            table_options: family_options(resources),
+            verified: Mutex::default(),
             current: RwLock::new(Arc::new(current)),
         })
     }
@@ -127,9 +129,9 @@ impl Rocks {
 }
 
 impl Generation {
-    fn open(dir: &Path, number: u64, options: &RocksOptions) -> Result<Generation> {
+    fn open(dir: &Path, number: u64, resources: &Resources) -> Result<Generation> {
         let path = dir.join(format!("{number:08}"));
-        let db = open_db(&path, options)?;
+        let db = open_db(&path, resources, Use::ReadWrite)?;
         Ok(Generation {
             db,
             dir: GenerationDir {
@@ -165,119 +167,6 @@ impl Generation {
             error,
         )
     }
-}
-
-fn open_db(path: &Path, options: &RocksOptions) -> Result<DB> {
-    open_db_for(path, options, Use::ReadWrite)
-}
-
-/// What a database is opened for.
-enum Use {
-    ReadWrite,
-    /// Its files stay as they are.
-    Read,
-}
-
-fn open_db_for(path: &Path, options: &RocksOptions, purpose: Use) -> Result<DB> {
-    let cache = Cache::new_lru_cache(options.cache_len);
-    let mut table = BlockBasedOptions::default();
-    table.set_block_cache(&cache);
-    // Ten bits: one in a hundred lookups of a name that does not exist reads a block in vain.
-    table.set_bloom_filter(10.0, false);
-    // In parts: those of ten million files take more than the cache, and a whole one is a mebibyte to read for one name. (Measured
-    // then: 1,400 files looked up and changed a second, in parts 13,500.)
-    table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
-    table.set_partition_filters(true);
-    table.set_cache_index_and_filter_blocks(true);
-    table.set_pin_top_level_index_and_filter(true);
-    table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    table.set_format_version(6);
-    table.set_block_size(16 << 10);
-
-    let mut family = Options::default();
-    family.set_block_based_table_factory(&table);
-    family.set_compression_type(DBCompressionType::Lz4);
-    // One family may fill half of the common buffer before it is flushed (with all others).
-    family.set_write_buffer_size(options.write_buffer_len / 2);
-    family.set_max_write_buffer_number(4);
-
-    let mut db = family.clone();
-    db.create_if_missing(true);
-    db.create_missing_column_families(true);
-    db.set_atomic_flush(true);
-    db.set_db_write_buffer_size(options.write_buffer_len);
-    db.set_paranoid_checks(true);
-    // There is no log of RocksDB to recover; should one be found damaged, do not start.
-    db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
-    db.set_max_background_jobs(2);
-    db.set_bytes_per_sync(1 << 20);
-    db.set_keep_log_file_num(4);
-    db.set_max_log_file_size(16 << 20);
-
-    let families = Family::ALL
-        .iter()
-        .map(|name| {
-            let mut options = family.clone();
-            if is_queue(*name) {
-                let half = DELETIONS_WINDOW / 2;
-                options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, half, 0.5);
-            }
-            if matches!(name, Family::Dentries | Family::Chunks) {
-                // Most lookups of new names and chunks find nothing: they need not search what is in memory. A filter is
-                // made with every memtable, 1.3 MiB of it, so not for all families.
-                options.set_memtable_prefix_bloom_ratio(0.02);
-                options.set_memtable_whole_key_filtering(true);
-            }
-            ColumnFamilyDescriptor::new(name.name(), options)
-        })
-        .chain([ColumnFamilyDescriptor::new("default", family.clone())]);
-    let opened = match purpose {
-        Use::ReadWrite => DB::open_cf_descriptors(&db, path, families).and_then(limit_scans),
-        Use::Read => DB::open_cf_descriptors_read_only(&db, path, families, false),
-    };
-    opened.map_err(|error| {
-        // Its own words for it, of another process and of this one.
-        let said = error.to_string();
-        if said.contains("While lock file") || said.contains("lock hold by current process") {
-            let text = format!(
-                "the state database {} is in use by another metaserver: stop that one, or give \
-                 this one its own directory",
-                path.display()
-            );
-            return Error::new(Code::Configuration, text).with_source(error);
-        }
-        rocks_error(
-            &format!("the state database {}", path.display()),
-            "cannot be opened",
-            error,
-        )
-    })
-}
-
-/// Whether entries come and go in order, so that those who look for the first ones pass what was deleted: orphans and what
-/// is trimmed, what sessions hold, removed trees, chunks that are doomed, what is kept for snapshots.
-fn is_queue(family: Family) -> bool {
-    matches!(
-        family,
-        Family::System | Family::Sessions | Family::Dentries | Family::Doomed | Family::Dead
-    )
-}
-
-/// A scan that skips this many tombstones in the memtable triggers a flush, and a run of half as many on disk triggers
-/// a compaction. Without this, after 60,000 files had been created and deleted, the metaserver spent four fifths of its
-/// time skipping tombstones.
-const DELETED_MAX: u32 = 8_192;
-const DELETIONS_WINDOW: usize = 1_024;
-
-/// The C interface of RocksDB that its crate binds has no such option before it is opened.
-fn limit_scans(db: DB) -> Result<DB, rocksdb::Error> {
-    let most = DELETED_MAX.to_string();
-    for family in Family::ALL.iter().filter(|family| is_queue(**family)) {
-        if let Some(handle) = db.cf_handle(family.name()) {
-            db.set_options_cf(handle, &[("memtable_op_scan_flush_trigger", &most)])?;
-        }
-    }
-    Ok(db)
 }
 
 /// Where reads come from: the present state or a snapshot of it.
@@ -404,16 +293,6 @@ impl Generation {
             .flush_cfs_opt(&families, &options)
             .map_err(|error| self.error("cannot be flushed", error))
     }
-
-    /// Reads everything once, so that damage shows.
-    fn verify(&self) -> Result<()> {
-        for family in Family::ALL {
-            self.scan(&self.db, *family, &[], None, &mut |_, _| {
-                std::ops::ControlFlow::Continue(())
-            })?;
-        }
-        Ok(())
-    }
 }
 
 impl KvRead for Rocks {
@@ -491,16 +370,20 @@ impl Kv for Rocks {
             _ => {}
         }
         copy_dir(from, &building)?;
-        // Opened once where it is built, and read in full: a damaged copy never replaces a state.
-        let db = open_db(&building, &self.options)?;
-        Generation::elsewhere(db, &building).verify()?;
+        // A damaged copy never replaces a state. Reading a large one takes minutes, so that is not done twice.
+        let is_verified = lock(&self.verified).take() == Some(Tables::of(&building)?);
+        let db = open_db(&building, &Resources::for_check(), Use::ReadWrite)?;
+        match is_verified {
+            true => drop(db),
+            false => Generation::elsewhere(db, &building).verify(self.resources.sizes.jobs)?,
+        }
 
         let number = self.current().dir.number + 1;
         let place = self.dir.join(format!("{number:08}"));
         fs::rename(&building, &place)
             .map_err(|error| io_error(&place, "cannot be created", error))?;
         sync_parent(&place)?;
-        let imported = Arc::new(Generation::open(&self.dir, number, &self.options)?);
+        let imported = Arc::new(Generation::open(&self.dir, number, &self.resources)?);
         let mut current = write_lock(&self.current);
         let replaced = std::mem::replace(&mut *current, imported);
         drop(current);
@@ -509,9 +392,11 @@ impl Kv for Rocks {
     }
 
     fn open_copy(&self, from: &Path) -> Result<Box<dyn KvRead>> {
-        let db = open_db_for(from, &self.options, Use::Read)?;
+        let tables = Tables::of(from)?;
+        let db = open_db(from, &Resources::for_check(), Use::Read)?;
         let copy = Generation::elsewhere(db, from);
-        copy.verify()?;
+        copy.verify(self.resources.sizes.jobs)?;
+        *lock(&self.verified) = Some(tables);
         Ok(Box::new(View::new(Arc::new(copy))))
     }
 
@@ -595,106 +480,4 @@ fn sync_dir(dir: &Path) -> Result<()> {
 
 fn sync_parent(path: &Path) -> Result<()> {
     path.parent().map_or(Ok(()), sync_dir)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::ops::ControlFlow;
-    use std::time::{Duration, Instant};
-
-    #[test]
-    fn a_state_that_is_in_use_says_so() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || Rocks::open(&dir.path().join("state"), RocksOptions::default());
-        let first = open().unwrap();
-        let error = open().map(drop).unwrap_err();
-        assert_eq!(error.code, Code::Configuration, "{error}");
-        assert!(
-            error.text.contains("in use by another metaserver"),
-            "{error}"
-        );
-        drop(first);
-        open().unwrap();
-    }
-
-    #[test]
-    fn writes_wait_for_the_end_of_a_stall() {
-        let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(&dir.path().join("state"), RocksOptions::default()).unwrap();
-        let current = rocks.current().clone();
-        let family = current.family(Family::Inodes).unwrap();
-        // Every write fills a memtable, and writes stop while two wait for their flush.
-        let tiny = [
-            ("write_buffer_size", "65536"),
-            ("max_write_buffer_number", "2"),
-        ];
-        current.db.set_options_cf(family, &tiny).unwrap();
-        let has_stalled = || {
-            let stats = current
-                .db
-                .property_value_cf(family, "rocksdb.cf-write-stall-stats");
-            let stats = stats.unwrap().unwrap();
-            assert!(stats.contains("total-stops: "), "{stats}");
-            !stats.contains("total-stops: 0")
-        };
-        let begun = Instant::now();
-        while !has_stalled() {
-            assert!(begun.elapsed() < Duration::from_secs(60), "no stall");
-            for value in 0..4 {
-                let mut batch = Batch::new();
-                batch.put(Family::Inodes, "key", vec![value; 128 << 10]);
-                rocks.write(&batch).unwrap();
-                assert_eq!(
-                    rocks.get(Family::Inodes, b"key").unwrap().unwrap()[0],
-                    value
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn what_came_and_went_in_a_queue_is_not_passed_for_ever() {
-        let dir = tempfile::tempdir().unwrap();
-        let rocks = Rocks::open(&dir.path().join("state"), RocksOptions::default()).unwrap();
-        let key = |number: u32| number.to_be_bytes().to_vec();
-        let write = |change: &dyn Fn(&mut Batch)| {
-            let mut batch = Batch::new();
-            change(&mut batch);
-            rocks.write(&batch).unwrap();
-        };
-        let first = || {
-            let mut first = None;
-            let mut visit = |key: &[u8], _: &[u8]| {
-                first = Some(key.to_vec());
-                ControlFlow::Break(())
-            };
-            rocks.scan(Family::System, &[], None, &mut visit).unwrap();
-            first
-        };
-        let count = 3 * DELETED_MAX;
-        // So that what is deleted is not only in memory.
-        write(&|batch| (0..count).for_each(|number| batch.put(Family::System, key(number), "x")));
-        rocks.flush().unwrap();
-        write(&|batch| (0..count).for_each(|number| batch.delete(Family::System, key(number))));
-        let of = |property: &str| {
-            let current = rocks.current();
-            let family = current.db.cf_handle(Family::System.name()).unwrap();
-            let found = current.db.property_int_value_cf(family, property);
-            found.unwrap().unwrap()
-        };
-        let begun = Instant::now();
-        // What is in memory is written out once it was passed, and what is on disk goes.
-        while of("rocksdb.num-deletes-active-mem-table") > u64::from(DELETED_MAX)
-            || of("rocksdb.total-sst-files-size") > 10_000
-        {
-            assert!(begun.elapsed() < Duration::from_secs(30), "it stays");
-            assert_eq!(first(), None);
-            write(&|batch| {
-                batch.put(Family::System, key(count), "x");
-                batch.delete(Family::System, key(count));
-            });
-            std::thread::sleep(Duration::from_millis(20));
-        }
-    }
 }

@@ -3,7 +3,7 @@
 //! An ordinary open repairs what it finds: it starts a new database if `CURRENT` is missing, and deletes the tables
 //! that a shortened manifest does not list. So a metaserver checks its files this way first.
 
-use super::{Generation, RocksOptions, Use, View, open_db_for};
+use super::{Generation, Resources, Use, View, open_db};
 use crate::disk_space::as_damage;
 use crate::{KvRead, io_error};
 use quarry_common::{Code, Error, Result};
@@ -11,12 +11,6 @@ use std::fs::{self, DirEntry};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// A check reads each block once, so it needs little cache.
-const OPTIONS: RocksOptions = RocksOptions {
-    cache_len: 8 << 20,
-    write_buffer_len: 16 << 20,
-};
 
 /// The database that [`super::Rocks::open`] would open in `dir`, if there is one.
 pub fn current_generation(dir: &Path) -> Result<Option<PathBuf>> {
@@ -33,7 +27,7 @@ pub fn current_generation(dir: &Path) -> Result<Option<PathBuf>> {
 /// `ChecksumMismatch` if a file is missing or damaged.
 pub fn open_read_only(path: &Path) -> Result<Option<Box<dyn KvRead>>> {
     open_existing(path, || {
-        let db = open_db_for(path, &OPTIONS, Use::Read)?;
+        let db = open_db(path, &Resources::for_check(), Use::Read)?;
         let view = View::new(Arc::new(Generation::elsewhere(db, path)));
         Ok(Box::new(view) as Box<dyn KvRead>)
     })

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::protection::PublicKey;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
@@ -15,7 +16,7 @@ use quarry_common::{Code, Error, Result, task};
 use quarry_metaserver_state::cluster::protection;
 use quarry_metaserver_state::cluster::recovery::{self, Change};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -24,6 +25,28 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The frames that may wait for the thread that writes a scheduled checkpoint.
 const QUEUED_FRAMES_MAX: usize = 2;
+
+/// After a run that took at least [`LONG_RUN`], the schedule rests this many times as long, whatever its interval is.
+const REST_FACTOR: u32 = 3;
+const LONG_RUN: Duration = Duration::from_secs(10);
+
+/// The longest rest, because a run may also have waited for a hung directory.
+const REST_MAX: Duration = Duration::from_secs(3_600);
+
+/// This leader's last scheduled checkpoint, successful or not.
+pub(in crate::serve) struct LastRun {
+    set_at: Nanos,
+    took: Duration,
+    ended: Instant,
+}
+
+impl LastRun {
+    /// Whether the schedule of `set_at` must still rest. The rest is shorter if the archive has requested a checkpoint.
+    fn postpones(&self, set_at: Nanos, is_requested: bool, now: Instant) -> bool {
+        let rest = self.took * if is_requested { 1 } else { REST_FACTOR };
+        self.set_at == set_at && self.took >= LONG_RUN && now < self.ended + rest.min(REST_MAX)
+    }
+}
 
 /// Whether a schedule should run. A run that is dated in the future does not postpone the next.
 fn is_due(status: &ScheduleStatus, now: Nanos) -> bool {
@@ -47,13 +70,19 @@ pub(super) fn check_path(path: &str) -> Result<()> {
 }
 
 impl ClusterService {
-    pub(super) async fn export(&self, at: Option<ExportCursor>) -> Result<RecoveryReply> {
+    pub(super) async fn export(
+        &self,
+        at: Option<ExportCursor>,
+        client: Revision,
+    ) -> Result<RecoveryReply> {
         let (payload, next) = match at {
             Some(at) => self.export_frame(at).await?,
             None => {
                 // Before the views open, so that no later rewrite loses its old copy.
                 self.change_protection(protection::Change::Begin).await?;
-                let (payload, at) = self.begin_export(EXPORTS_MAX).await?;
+                let (payload, at) = self
+                    .begin_export(EXPORTS_MAX, client >= Revision::V4)
+                    .await?;
                 (payload, Some(at))
             }
         };
@@ -81,7 +110,10 @@ impl ClusterService {
         Err(Error::new(Code::Invalid, text))
     }
 
-    pub(in crate::serve) async fn run_checkpoint_schedule(&self) -> Result<()> {
+    pub(in crate::serve) async fn run_checkpoint_schedule(
+        &self,
+        last_run: &mut Option<LastRun>,
+    ) -> Result<()> {
         let (status, key) = {
             let view = self.kv.view();
             (
@@ -97,9 +129,22 @@ impl ClusterService {
         }) else {
             return Ok(());
         };
+        let (set_at, began) = (status.set_at, Instant::now());
+        if last_run
+            .as_ref()
+            .is_some_and(|last| last.postpones(set_at, is_requested, began))
+        {
+            return Ok(());
+        }
         self.consensus.read_barrier().await?;
         let own = self.identity.name().server_id()?;
-        let written = match self.write_scheduled(&status, key).await {
+        let written = self.write_scheduled(&status, key).await;
+        *last_run = Some(LastRun {
+            set_at,
+            took: began.elapsed(),
+            ended: Instant::now(),
+        });
+        let written = match written {
             // Leaders are moving. A recorded failure would keep the archive waiting for a minute.
             Err(error) if is_requested && matches!(error.code, Code::Changed | Code::Busy) => {
                 return Err(error);
@@ -116,7 +161,6 @@ impl ClusterService {
             path: summary.path.display().to_string(),
             bytes: summary.bytes,
         });
-        let set_at = status.set_at;
         self.change_recovery(Change::NoteRun { set_at, outcome })
             .await
     }
@@ -135,7 +179,7 @@ impl ClusterService {
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         // The admins' checkpoints cannot take the schedule's place.
-        let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
+        let (first, at) = self.begin_export(EXPORTS_MAX + 1, true).await?;
         let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
         let writer = task::spawn_blocking(move || -> Result<_> {
             let mount = share.check()?;
@@ -221,5 +265,25 @@ mod tests {
         assert!(!due_at(Some(10), None, 3_609) && due_at(Some(10), None, 3_610));
         assert!(!due_at(Some(10), Some(4_000), 4_059) && due_at(Some(10), Some(4_000), 4_060));
         assert!(due_at(Some(1_000_000), None, 20));
+    }
+
+    #[test]
+    fn long_runs_are_never_back_to_back() {
+        let rests = |took, set_at, is_requested, after| {
+            let last = LastRun {
+                set_at: Nanos(1),
+                took: Duration::from_secs(took),
+                ended: Instant::now(),
+            };
+            last.postpones(
+                Nanos(set_at),
+                is_requested,
+                last.ended + Duration::from_secs(after),
+            )
+        };
+        assert!(rests(600, 1, false, 1_799) && !rests(600, 1, false, 1_800));
+        assert!(rests(600, 1, true, 599) && !rests(600, 1, true, 600));
+        assert!(!rests(600, 2, false, 0), "a new schedule runs at once");
+        assert!(!rests(9, 1, false, 0) && !rests(86_400, 1, false, 3_600));
     }
 }

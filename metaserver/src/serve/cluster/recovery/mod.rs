@@ -33,7 +33,7 @@ impl ClusterService {
             }
             RecoveryOp::Export(at) => {
                 self.check_admin(peer)?;
-                return Box::pin(self.export(at)).await;
+                return Box::pin(self.export(at, peer.connection.revision())).await;
             }
             RecoveryOp::Follow(known) => {
                 return self.follow(peer, known).await.map(RecoveryReply::Follow);
