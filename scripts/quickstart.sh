@@ -17,7 +17,7 @@ quarry=$CARGO_TARGET_DIR/release/quarry
 # --workspace selects the features that the tests need of the dependencies. The build directory is theirs too.
 scripts/at-fixed-path.sh env CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$CARGO_TARGET_DIR" \
   RUSTC_WORKSPACE_WRAPPER="$quarry_cache/source/scripts/rustc/quickstart.sh" \
-  cargo build --locked --workspace --bins --target-dir "$CARGO_TARGET_DIR/quickstart"
+  cargo build --locked --workspace --bin quarry --target-dir "$CARGO_TARGET_DIR/quickstart"
 install -D "$CARGO_TARGET_DIR/quickstart/debug/quarry" "$quarry"
 
 step 3 "starting a cluster (a few seconds)"

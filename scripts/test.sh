@@ -30,7 +30,7 @@ for argument in "$@"; do
 done
 if [ $# = 0 ]; then
   tier=quick
-  selection+=(--exclude quarry-python --exclude quarry-api-tests --lib --bins --test integration --test simulation --test smoke)
+  selection+=(--exclude quarry-python --exclude quarry-api-tests --exclude quarry-rig --lib --bins --test integration --test simulation --test smoke)
 fi
 [ -z "$tier" ] || selection+=(--filterset "$(scripts/gate/tier.sh "$tier")")
 if [ "$tier" = full ]; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi

@@ -114,6 +114,7 @@ features! {
     AuthorityReplacement: V3, "replacing the certificate authority";
     SchedulePatterns: V4, "excluding files from scheduled backups";
     ProtectedHardlinks: V4, "protected hard links, and recording who moves a file into a bucket";
+    CompressedCheckpoints: V4, "compressed checkpoints";
     Failback: V4, "copying revocations to a standby, and keeping settings and accounts through a failback";
 }
 

@@ -16,6 +16,7 @@ mod overload;
 mod platform;
 mod python;
 mod recovery;
+mod rig;
 mod s3;
 mod security;
 mod shards;
