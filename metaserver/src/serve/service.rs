@@ -2,7 +2,7 @@
 
 use super::Invalidations;
 use super::cluster::ClusterState;
-use super::map_throttle::MapThrottle;
+use super::map_throttle::{MapThrottle, is_sent};
 use super::requests::HandlerState;
 use super::requests::caller::Peer;
 use super::shards::ShardState;
@@ -113,7 +113,7 @@ pub struct ShardService {
     /// Wakes the placement controller.
     pub(super) map_changed: Notify,
     /// For clients and for dataservers, so that clients cannot delay a lease.
-    map_throttles: [Mutex<MapThrottle>; 2],
+    map_throttles: [MapThrottle; 2],
     /// This metaserver's background work.
     pub(crate) workers: quarry_common::worker::Workers,
     /// Counts the requests that this metaserver has answered.
@@ -158,7 +158,7 @@ impl ShardService {
             conversion_skipped: Mutex::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
-            map_throttles: Default::default(),
+            map_throttles: MapThrottle::pair(),
             workers: Default::default(),
             request_metrics: Default::default(),
         }
@@ -222,27 +222,27 @@ impl ShardService {
     }
 
     /// A page of the changes to the map.
-    pub(super) fn map_diff(&self, peer: &Peer, query: &MapQuery) -> Result<Box<MapDiff>> {
-        self.map_page(peer, query, |diff, _| Box::new(diff))
+    pub(super) async fn map_diff(&self, peer: &Peer, query: &MapQuery) -> Result<Box<MapDiff>> {
+        self.map_page(peer, query, |diff, _| Box::new(diff)).await
     }
 
-    fn map_page<T: serde::Serialize>(
+    async fn map_page<T: serde::Serialize>(
         &self,
         peer: &Peer,
         query: &MapQuery,
         format: impl FnOnce(MapDiff, &ClusterMap) -> T,
     ) -> Result<T> {
         let throttle = &self.map_throttles[usize::from(peer.dataserver().is_ok())];
-        lock(throttle).admit(query, std::time::Instant::now())?;
+        let slot = throttle.admit(query).await?;
         let map = self.map();
         let page = format(journal::answer(&*self.kv, &map, query)?, &map);
         let len = codec::encode(&page).len();
-        lock(throttle).charge(query, len, std::time::Instant::now());
+        throttle.hold(query, slot, len, is_sent(&peer.connection, len));
         Ok(page)
     }
 
     /// The same in the format of the revisions before 4, which has the whole topology if any of it has changed.
-    pub(super) fn map_update(
+    pub(super) async fn map_update(
         &self,
         peer: &Peer,
         since: Epoch,
@@ -258,6 +258,7 @@ impl ShardService {
             }
             diff.update
         })
+        .await
     }
 
     /// The map as of the last change that this metaserver has seen.

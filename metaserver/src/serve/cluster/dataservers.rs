@@ -229,10 +229,11 @@ impl ClusterService {
         // After the read: keys that replace those of a revoked server must not reach it.
         self.check_not_revoked(peer)?;
         if peer.connection.revision() >= Revision::V4 {
-            let map = self.map_diff(peer, &MapQuery::new(heartbeat.epoch, Scope::Whole))?;
+            let query = MapQuery::new(heartbeat.epoch, Scope::Whole);
+            let map = self.map_diff(peer, &query).await?;
             return Ok(MetaReply::HeartbeatDiff { map, keys });
         }
-        let map = self.map_update(peer, heartbeat.epoch, None)?;
+        let map = self.map_update(peer, heartbeat.epoch, None).await?;
         Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
     }
 

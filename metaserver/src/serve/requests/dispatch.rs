@@ -201,11 +201,11 @@ impl ShardService {
             MetaBody::CloseSession(session) => self.close_session(peer, session).await,
             MetaBody::Map { since, from } => {
                 self.consensus.read_barrier().await?;
-                self.map_update(peer, since, from).map(MetaReply::Map)
+                self.map_update(peer, since, from).await.map(MetaReply::Map)
             }
             MetaBody::MapDiff(query) => {
                 self.consensus.read_barrier().await?;
-                self.map_diff(peer, &query).map(MetaReply::MapDiff)
+                self.map_diff(peer, &query).await.map(MetaReply::MapDiff)
             }
             MetaBody::Admin(op) => {
                 let event = self.audit_admin(peer, &op).await;
