@@ -20,6 +20,9 @@ const REPORTED_WITHIN: Duration = HEARTBEAT_EVERY.saturating_mul(3);
 /// A disk that deletes nothing for this long keeps its other chunks for now, such as those that are pending deletion.
 const DELETES_WITHIN: Duration = Duration::from_secs(12);
 
+/// How long after its backfill a member has repaired a chunk that it could not copy, or reported it as lost.
+const SEARCHED_WITHIN: Duration = Duration::from_secs(3_600);
+
 /// The data that is left on a draining disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remaining {
@@ -129,7 +132,7 @@ impl Outlook<'_> {
             (DrainPhase::Finishing, None)
         } else {
             let checked = self.check_dispensable(&leaving);
-            match checked.and_then(|()| self.check_repaired(disk)) {
+            match checked.and_then(|()| self.check_repaired(disk, unchanged_for)) {
                 Err(error) if goal < Goal::Abandon => (DrainPhase::Finishing, Some(error.text)),
                 Ok(()) | Err(_) => (DrainPhase::Drained, None),
             }
@@ -158,16 +161,24 @@ impl Outlook<'_> {
 
     /// Checks that the former groups of `leaving` have all their replicas, and that none of their disks is still
     /// repairing. A member that could not copy a chunk completes its backfill anyway, and counts the chunk as lost only
-    /// after a search. Other groups do not count, because a large cluster is always repairing some.
-    fn check_repaired(&self, leaving: DiskId) -> Result<()> {
+    /// after a search.
+    ///
+    /// The map does not show a group that was already moving off the disk. So the repairs of all disks count at first,
+    /// but not for ever, because a large cluster is always repairing some.
+    fn check_repaired(&self, leaving: DiskId, unchanged_for: Duration) -> Result<()> {
         let groups = self.former_groups(leaving);
         let degraded = groups.iter().filter(|group| {
             group.pool.in_use
                 && group.copies(|disk| self.is_up(disk))
                     < group.pool.redundancy.copies().min(group.row.present())
         });
-        let disks: BTreeSet<DiskId> = groups.iter().flat_map(|group| group.disks()).collect();
-        let mut others = disks.iter().filter(|disk| self.is_up(**disk));
+        let disks: BTreeSet<DiskId> = match unchanged_for < SEARCHED_WITHIN {
+            true => self.disks.keys().copied().collect(),
+            false => groups.iter().flat_map(|group| group.disks()).collect(),
+        };
+        let mut others = disks
+            .iter()
+            .filter(|disk| **disk != leaving && self.is_up(**disk));
         let text = match (
             degraded.count(),
             others.find(|disk| self.bad.get(disk) != Some(&0)),

@@ -291,7 +291,7 @@ fn a_dead_disk_stays_until_every_other_has_finished_its_repairs() {
 }
 
 #[test]
-fn a_removal_waits_only_for_the_disks_of_its_former_groups() {
+fn after_an_hour_a_removal_waits_only_for_the_disks_of_its_former_groups() {
     let mut many = Cluster::new(40);
     let [dead, peer, stranger] = pin_targets(&mut many.map);
     let drain = Drain {
@@ -311,8 +311,9 @@ fn a_removal_waits_only_for_the_disks_of_its_former_groups() {
         (peer, DrainPhase::Finishing),
     ] {
         many.bad.insert(disk, 1);
-        assert_eq!(many.status(&plans, 60).phase, phase);
+        assert_eq!(many.status(&plans, 60).phase, DrainPhase::Finishing);
+        assert_eq!(many.status(&plans, 3_600).phase, phase);
         many.disk(disk.0).serves = Liveness::Down;
-        assert_eq!(many.status(&plans, 60).phase, phase);
+        assert_eq!(many.status(&plans, 3_600).phase, phase);
     }
 }
