@@ -39,7 +39,7 @@ pub struct MetaserverConfig {
     /// addresses for members that do not answer at their recorded ones.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub metaservers: Vec<(ServerId, String)>,
-    /// Memory for the block cache of all shards together, in MiB.
+    /// Memory for each shard's block cache, in MiB. At the default size, the shards share one cache.
     #[serde(default = "default_cache_mib")]
     pub cache_mib: u64,
     /// Memory for each shard's unflushed changes, in MiB. The default follows the machine.
@@ -224,6 +224,10 @@ impl MetaserverConfig {
         }
     }
 
+    pub(crate) fn has_default_cache(&self) -> bool {
+        self.cache_mib == default_cache_mib()
+    }
+
     /// All settings, for the header of a checkpoint. Its entries hold numbers, so any other setting is stored as the name
     /// `KEY = VALUE` in TOML, which release 0.2.0 ignores.
     pub(crate) fn for_checkpoints(&self) -> Vec<(String, u64)> {
@@ -232,7 +236,7 @@ impl MetaserverConfig {
             _ => serde_json::Map::new(),
         };
         // The machine of a restore may be smaller.
-        if self.cache_mib == default_cache_mib() {
+        if self.has_default_cache() {
             all.remove("cache_mib");
         }
         for (key, text) in &self.other_settings {

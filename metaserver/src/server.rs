@@ -141,7 +141,7 @@ struct Setup {
     dashboard: crate::serve::DashboardSlot,
     /// They stay open while the metaserver restarts within the process.
     audit: Arc<AuditLogs>,
-    /// The block cache that all shards share.
+    /// The block cache that all shards share, unless its size is configured.
     store: Resources,
 }
 

@@ -20,7 +20,7 @@ use quarry_metaserver_state::cluster::map_state;
 use quarry_metaserver_state::engine::audit::Sink;
 use quarry_metaserver_state::engine::level;
 use quarry_metaserver_state::machine::apply::Machine;
-use quarry_metaserver_store::{Kv, Recent, Rocks, Watched};
+use quarry_metaserver_store::{Kv, Recent, Resources, Rocks, Watched};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,7 +47,11 @@ pub(super) struct Replica {
 impl Replica {
     /// Opens the state, and refuses that of another cluster or of a newer release.
     pub(super) fn open_state(&self, setup: &Setup, alarm: &Arc<Alarm>) -> Result<Arc<dyn Kv>> {
-        let rocks = Rocks::open_with(&self.dir.join("state"), &setup.store)?;
+        let resources = match setup.config.has_default_cache() {
+            true => setup.store.clone(),
+            false => Resources::new(setup.config.store_sizes()),
+        };
+        let rocks = Rocks::open_with(&self.dir.join("state"), &resources)?;
         let alarm = Arc::clone(alarm);
         let read_failed = Arc::new(move |error: Error| alarm.read_failed(error));
         let store = Arc::new(Watched::new(rocks, read_failed));

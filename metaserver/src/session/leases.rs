@@ -2,13 +2,14 @@
 
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::{SESSION_LEASE, SESSIONS_PER_CERTIFICATE_MAX};
+use quarry_common::machine::Machine;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// The limit on open inodes across all sessions. Tracking that many takes the leader a few hundred megabytes.
+/// The limit on open inodes across all sessions on a small machine. Tracking that many takes the leader a few hundred megabytes.
 const OPEN_INODES_IN_ALL_MAX: usize = 1 << 22;
 
 /// Open sessions per certificate from feature level 2 on, enough for a fleet of mounts that share one client file.
@@ -31,6 +32,7 @@ pub struct Leases {
     refused_since: HashMap<Certificate, Instant>,
     /// The number of open inodes, summed over all leases.
     open: usize,
+    open_max: usize,
     /// The number of sessions that have each inode open.
     openers: HashMap<InodeId, u32>,
 }
@@ -80,6 +82,7 @@ impl Leases {
             counts: HashMap::new(),
             refused_since: HashMap::new(),
             open: 0,
+            open_max: OPEN_INODES_IN_ALL_MAX * Machine::current().scale(),
             openers: HashMap::new(),
         };
         for (session, certificate) in sessions {
@@ -202,10 +205,11 @@ impl Leases {
         };
         lease.renewed_at = now;
         let others = self.open - lease.open.len();
-        lease.is_reported = others + open.len() <= OPEN_INODES_IN_ALL_MAX;
+        lease.is_reported = others + open.len() <= self.open_max;
         if !lease.is_reported {
+            let limit = self.open_max;
             let text = format!(
-                "the cluster has reached its limit of {OPEN_INODES_IN_ALL_MAX} open files: a \
+                "the cluster has reached its limit of {limit} open files: a \
                  file opened now may be deleted when its last name is removed; close some files"
             );
             return Err(Error::new(Code::TooManyOpenFiles, text));
@@ -408,7 +412,8 @@ mod tests {
         let sessions = [1, 2].map(|session| (SessionId(session), ONE));
         let mut leases = Leases::new(sessions, now);
         let inodes = |count: usize| (0..count as u64).map(InodeId).collect::<Vec<_>>();
-        let (some, rest) = (1_000, OPEN_INODES_IN_ALL_MAX - 1_000);
+        let (some, rest) = (1_000, 3_000);
+        leases.open_max = some + rest;
         let renew = |leases: &mut Leases, session, count| {
             let renewed = leases.handle_renewal(SessionId(session), inodes(count), now);
             renewed.map_err(|error| error.code)

@@ -50,7 +50,7 @@ pub struct Run {
     /// State directory
     #[arg(long, value_name = "DIR", env = "QUARRY_DIR")]
     dir: Option<PathBuf>,
-    /// Size of the metadata block cache of all shards, in MiB [default: follows the memory]
+    /// Size of each shard's block cache, in MiB [default: all share 1/16 of the memory]
     #[arg(long, value_name = "MIB", env = "QUARRY_CACHE_MIB", value_parser = setting(Unit::Mebibytes))]
     cache_mib: Option<i64>,
     /// Memory for each shard's unflushed changes, in MiB [default: follows the memory]
@@ -351,6 +351,9 @@ mod tests {
         assert_eq!(settings.server.dir, folder.path().join("state"));
         settings.server.advertise = Some("a:1".into());
         settings.server.audit_log = Some("audit.log".into());
+        settings.server.registrations_mib = Some(64);
+        settings.server.write_buffer_mib = Some(64);
+        settings.server.compaction_threads = Some(2);
         settings.server.metaservers = vec![(quarry_common::ids::ServerId(1), "b:1".into())];
         let table: toml::Table = toml::to_string(&settings.server).unwrap().parse().unwrap();
         let command = Run::augment_args(clap::Command::new("run"));
