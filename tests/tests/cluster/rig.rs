@@ -16,20 +16,24 @@ fn rig(args: &str) -> Result<String> {
     Ok(output)
 }
 
-/// The same bounds hold at every size. Those for periodic traffic are rates, which a slow machine only lowers.
-fn costs_are_bounded(hosts: u32) -> Result<()> {
-    let output = rig(&format!(
-        "{SHORT_RUN} --hosts={hosts} --metaservers=1 --down-after=120 idle stat restart deletion clients"
-    ))?;
+/// Returns a function that looks up a step's figure in the output of a run.
+fn figures(output: &str) -> Result<impl Fn(&str, &str) -> Result<f64> + use<>> {
     let steps: Vec<Value> = output
         .lines()
         .map(serde_json::from_str)
         .collect::<Result<_, _>>()?;
-    let figure = |step: &str, pointer: &str| {
+    Ok(move |step: &str, pointer: &str| {
         let found = steps.iter().find(|found| found["step"] == step);
         let value = found.and_then(|found| found.pointer(pointer)?.as_f64());
         value.with_context(|| format!("{step} has no {pointer}"))
-    };
+    })
+}
+
+/// The same bounds hold at every size. Those for periodic traffic are rates, which a slow machine only lowers.
+fn costs_are_bounded(hosts: u32) -> Result<()> {
+    let figure = figures(&rig(&format!(
+        "{SHORT_RUN} --hosts={hosts} --metaservers=1 --down-after=120 idle stat restart clients"
+    ))?)?;
     let hosts = f64::from(hosts);
     // A step may also count the requests that were due just before it.
     let host_seconds = |step| anyhow::Ok(hosts * (figure(step, "/seconds")? + 2.0));
@@ -43,11 +47,6 @@ fn costs_are_bounded(hosts: u32) -> Result<()> {
             "host returns",
             "/host_bytes",
             300e3 * hosts + 8e3 * host_seconds("host returns")?,
-        ),
-        (
-            "deletion",
-            "/requests_by_op/gc",
-            3.0 * 3.0 * figure("deletion", "/details/chunks")? + 12.0 * hosts,
         ),
     ] {
         let value = figure(step, pointer)?;
@@ -70,14 +69,20 @@ fn costs_are_bounded_at_40_hosts() -> Result<()> {
 }
 
 mod long {
-    use super::{Result, SHORT_RUN, rig};
+    use super::{Result, SHORT_RUN, ensure, figures, rig};
 
     #[test]
     fn every_scenario_ends_with_a_clean_cluster() -> Result<()> {
-        rig(&format!(
+        let figure = figures(&rig(&format!(
             "{SHORT_RUN} --hosts=20 --rolling-hosts=2 --down-after=30"
-        ))
-        .map(drop)
+        ))?)?;
+        let requests = figure("deletion", "/requests_by_op/gc")?;
+        let replicas = 3.0 * figure("deletion", "/details/chunks")?;
+        ensure!(
+            requests <= 3.0 * replicas,
+            "{requests} for {replicas} replicas"
+        );
+        Ok(())
     }
 
     #[test]

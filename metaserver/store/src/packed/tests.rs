@@ -72,5 +72,5 @@ fn the_columns_never_change() {
         }
         all.extend(codec::encode(&stored));
     }
-    assert_eq!(xxh3_64(&all), 0);
+    assert_eq!(xxh3_64(&all), 17_201_881_693_759_444_969);
 }

@@ -120,10 +120,10 @@ fn loaded_records_are_durable_and_states_share_one_cache() {
             }
             loader.finish().unwrap();
         }
-        let (rocks, before) = (open(), resources.cache.get_usage());
+        let (before, rocks) = (resources.cache.get_usage(), open());
         for (family, key) in records {
             assert_eq!(rocks.get(family, key).unwrap().unwrap(), value);
         }
-        assert!(resources.cache.get_usage() > before);
+        assert!(resources.cache.get_usage() > before + value.len());
     }
 }

@@ -122,7 +122,7 @@ fn a_deletion_under_a_thousand_snapshots_adds_less_than_a_kilobyte() {
     for level in 2..=4 {
         world.act(Action::RaiseFeatureLevel(level)).unwrap();
     }
-    let [home, other] = ["home", "other"].map(|name| {
+    let [home, other] = ["files", "other"].map(|name| {
         world
             .mkdir(&root(), InodeId::ROOT, name, 0o755)
             .unwrap()
