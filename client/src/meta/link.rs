@@ -4,7 +4,7 @@ use crate::meta::cache::{PendingRequest, SharedCache};
 use crate::meta::older_leader::Support;
 use crate::meta::quorum_probe::Diagnosis;
 use crate::meta::retry_policy::{
-    Attempt, Decision, Failure, Reason, RetryPolicy, Step, is_retryable,
+    Attempt, Decision, Failure, Reason, RetryPolicy, Step, is_retryable, load_pause,
 };
 use crate::meta::stall_warning::StallWarning;
 use crate::meta::tokens::Credentials;
@@ -270,10 +270,14 @@ impl MetaLink {
                 };
                 match self.handle_failure(&mut policy, &peer, &attempt) {
                     Step::RetryNow => {}
-                    Step::BackOff if error.code == Code::Overloaded => {
-                        overload_backoff.wait(deadline).await;
+                    Step::BackOff => {
+                        let pause = sleep_about(policy.take_load_pause(Instant::now()));
+                        let backoff = match error.code {
+                            Code::Overloaded => &mut overload_backoff,
+                            _ => &mut backoff,
+                        };
+                        Box::pin(async { tokio::join!(pause, backoff.wait(deadline)) }).await;
                     }
-                    Step::BackOff => backoff.wait(deadline).await,
                     Step::GiveUp(failure) => {
                         return Err(Box::pin(self.explain(failure, &policy, &peer, error)).await);
                     }
@@ -464,7 +468,7 @@ impl MetaLink {
         // Requests that wait for this lock learn the result through the tracker.
         let _probing = self.probing.lock().await;
         let mut probes = JoinSet::new();
-        let mut pending = BTreeSet::new();
+        let (mut pending, began) = (BTreeSet::new(), Instant::now());
         let mut due = tokio::time::interval(PROBE_INTERVAL);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -472,15 +476,15 @@ impl MetaLink {
                 biased;
                 Some(Ok((server, leader))) = probes.join_next() => {
                     pending.remove(&server);
-                    if let Some(leader) = Option::filter(leader, |leader| leader != peer) {
+                    if let Some(leader) = leader {
                         return leader;
                     }
                 }
                 _ = due.tick() => {
                     for other in self.servers() {
                         if other.server != peer.server && pending.insert(other.server) {
-                            let (transport, body) = (Arc::clone(&self.transport), Self::leader_check());
-                            probes.spawn(ask_for_leader(transport, self.shard, other, body));
+                            let transport = Arc::clone(&self.transport);
+                            probes.spawn(ask_for_leader(transport, self.shard, other, peer.clone(), began));
                         }
                     }
                 }
@@ -489,27 +493,43 @@ impl MetaLink {
     }
 }
 
-/// Sends `body`, which only the leader serves, to `server`. Returns the server's id and the leader that it reports.
+/// Asks `server` for a leader other than `slow`. Returns the server's id and that leader, or none after a [`load_pause`].
 async fn ask_for_leader(
     transport: Arc<dyn Transport>,
     shard: ShardId,
     server: Peer,
-    body: MetaBody,
+    slow: Peer,
+    began: Instant,
 ) -> (ServerId, Option<Peer>) {
     let request = MetaRequest {
         shard,
         seen: Version(0),
         act_as: None,
         opened: Vec::new(),
-        body,
+        body: MetaLink::leader_check(),
     };
+    let sent_at = Instant::now();
     let answer = transport.meta(&server, &request, PROBE_TIMEOUT).await;
+    let reply_time = match &answer {
+        Ok(_) => sent_at.elapsed(),
+        Err(error) if error.code == Code::Overloaded => Duration::MAX,
+        Err(_) => Duration::ZERO,
+    };
     let leader = answer.ok().and_then(|answer| match answer.result {
         Ok(_) => Some(server.clone()),
         // Every metaserver is a member of the first shard. For another shard, a redirect may be only a hint.
         Err(error) => redirect_target(&error).filter(|_| shard == ShardId::FIRST),
     });
+    let leader = leader.filter(|leader| *leader != slow);
+    if leader.is_none() {
+        sleep_about(load_pause(reply_time, began.elapsed())).await;
+    }
     (server.server, leader)
+}
+
+/// Sleeps for half to all of `pause`, so that clients do not retry in step.
+async fn sleep_about(pause: Duration) {
+    tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
 }
 
 fn abandoned(peer: &Peer, leader: &Peer) -> Error {

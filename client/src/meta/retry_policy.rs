@@ -28,6 +28,20 @@ const REFUSED_TIMEOUT: Duration = Duration::from_secs(15);
 /// just before its timeout, but slow attempts precede that one.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 
+/// The limit on [`load_pause`].
+const LOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The least pause before a client that has `waited` for a leader asks again, when the last reply took `reply_time`.
+///
+/// Thousands of clients that poll at a fixed rate would overload the metaservers, and prolong the wait. Slow replies are
+/// the sign of that. A refused handshake counts as `Duration::MAX`.
+pub fn load_pause(reply_time: Duration, waited: Duration) -> Duration {
+    reply_time
+        .saturating_mul(8)
+        .min(waited / 2)
+        .min(LOAD_PAUSE_MAX)
+}
+
 /// Whether repeating the request, here or at another metaserver, may succeed. Any other error in a reply
 /// is the request's result, and the reply cache would return it again.
 pub fn is_retryable(code: Code) -> bool {
@@ -120,6 +134,8 @@ pub struct RetryPolicy {
     rejected: BTreeMap<ServerId, String>,
     /// Servers that replied to their latest attempt, though not with a result.
     responsive: BTreeSet<ServerId>,
+    /// The time of the fastest reply since the last pause, for [`load_pause`].
+    reply_time: Option<Duration>,
 }
 
 impl RetryPolicy {
@@ -137,6 +153,7 @@ impl RetryPolicy {
             all_refuse: false,
             rejected: BTreeMap::new(),
             responsive: BTreeSet::new(),
+            reply_time: None,
         }
     }
 
@@ -188,6 +205,12 @@ impl RetryPolicy {
             true => self.responsive.insert(attempt.server),
             false => self.responsive.remove(&attempt.server),
         };
+        let reply_time = match (attempt.replied, code) {
+            (true, Code::NotLeader) => Some(attempt.duration),
+            (false, Code::Overloaded) => Some(Duration::MAX),
+            _ => None,
+        };
+        self.reply_time = self.reply_time.into_iter().chain(reply_time).min();
         // Only a failed handshake and `Overloaded` prove that nothing was executed. In particular, a leader
         // that loses its term replies `NotLeader` to a proposal that may still commit.
         self.in_doubt |= !rejected && code != Code::Overloaded;
@@ -212,6 +235,13 @@ impl RetryPolicy {
             true => Step::BackOff,
             false => Step::RetryNow,
         }
+    }
+
+    /// The [`load_pause`] for a [`Step::BackOff`].
+    pub fn take_load_pause(&mut self, now: Instant) -> Duration {
+        let reply_time = self.reply_time.take().unwrap_or_default();
+        let left = self.give_up_at().saturating_duration_since(now);
+        load_pause(reply_time, now - self.started_at).min(left / 2)
     }
 
     fn timed_out(&self) -> Failure {
@@ -414,6 +444,24 @@ mod tests {
             assert!(!ends_at(REFUSED_TIMEOUT / 2), "{events:?}");
             assert_eq!(ends_at(REFUSED_TIMEOUT), gives_up, "{events:?}");
         }
+    }
+
+    #[test]
+    fn only_signs_of_load_lengthen_the_pauses() {
+        let cases: [(&[Event], u64, u64); 5] = [
+            (&[Slow(Unreachable), Reply(NotLeader)], 30, 0),
+            (&[Slow(Disconnected); 3], 30, 0),
+            (&[Fast(Overloaded)], 4, 2),
+            (&[Fast(Overloaded)], 30, 5),
+            (&[Fast(Overloaded)], 58, 1),
+        ];
+        for (events, waited, seconds) in cases {
+            let mut policy = Request::after(events, false, true).policy;
+            let now = policy.started_at + Duration::from_secs(waited);
+            assert_eq!(policy.take_load_pause(now), Duration::from_secs(seconds));
+        }
+        let slow = Duration::from_millis(250);
+        assert_eq!(load_pause(slow, DEADLINE), Duration::from_secs(2));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use quarry_common::wire::meta::Changes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
 
 /// Clients share UDP sockets, because each socket has megabytes of buffers. Each client has its own connections.
 const CLIENTS_PER_SOCKET: usize = 50;
@@ -46,17 +47,20 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// Starts `count` clients at once, and waits until each has a session.
-    pub async fn start(site: &Site, count: usize) -> Result<Crowd> {
+    /// Starts `count` clients, `at_once` at a time, and waits until each has a session.
+    pub async fn start(site: &Site, count: usize, at_once: usize) -> Result<Crowd> {
         let (file, mut crowd) = (site.client_file()?, Crowd::default());
         let identity = Arc::new(file.identity()?);
         let sockets = (0..count.div_ceil(CLIENTS_PER_SOCKET))
             .map(|_| Endpoint::client(Arc::clone(&identity)));
         let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
+        let turns = Arc::new(Semaphore::new(at_once.max(1)));
         let start = |number: usize| {
             let (file, socket) = (file.clone(), sockets[number / CLIENTS_PER_SOCKET].clone());
             let (tasks, failures) = (crowd.tasks.clone(), Arc::clone(&crowd.failures));
+            let turn = Arc::clone(&turns).acquire_owned();
             task::spawn(async move {
+                let _turn = turn.await?;
                 let transport = Arc::new(Quic::on_endpoint(&file, socket)?);
                 let client =
                     Client::connect_on_demand_over(transport, file, client_options()).await?;

@@ -23,6 +23,9 @@ pub struct Args {
     /// Hollow clients per host, of which a tenth are active
     #[arg(long, default_value_t = 10)]
     clients_per_host: usize,
+    /// Clients that start at a time; with more, their own handshakes starve a small machine
+    #[arg(long, default_value_t = 500)]
+    clients_at_once: usize,
     /// Files per host, of one chunk each
     #[arg(long, default_value_t = 40, value_parser = value_parser!(u32).range(1..))]
     files_per_host: u32,

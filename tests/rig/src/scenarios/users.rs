@@ -105,12 +105,12 @@ pub async fn deletion(rig: &mut Rig) -> Result<()> {
     rig.end(step).await.map(drop)
 }
 
-/// All clients start at once. They stay for the failover.
+/// All clients start. They stay for the failover.
 pub async fn clients(rig: &mut Rig) -> Result<()> {
     let count = rig.args.hosts as usize * rig.args.clients_per_host;
     rig.site.run(&["mkdir", "/clients"])?;
     let mut step = rig.begin("clients start").await?;
-    rig.crowd = Crowd::start(&rig.site, count).await?;
+    rig.crowd = Crowd::start(&rig.site, count, rig.args.clients_at_once).await?;
     await_streams(&rig.crowd).await?;
     step.details.insert("clients", count as u64);
     rig.end(step).await?;
