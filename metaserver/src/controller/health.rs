@@ -62,6 +62,8 @@ pub struct Health {
     began_at: Instant,
     timeouts: DiskTimeouts,
     heard: HashMap<ServerId, LastHeartbeat>,
+    /// When each dataserver that joined under this leader began to register.
+    joined_at: HashMap<ServerId, Instant>,
     lives: HashMap<DiskId, DiskHistory>,
     /// Each disk's downtime under earlier leaders, kept until it reports healthy.
     down_before: HashMap<DiskId, Duration>,
@@ -188,6 +190,7 @@ impl Health {
             began_at: now,
             timeouts,
             heard: HashMap::new(),
+            joined_at: HashMap::new(),
             lives: HashMap::new(),
             down_before: HashMap::new(),
             noted: HashMap::new(),
@@ -220,6 +223,13 @@ impl Health {
         // The dataserver keeps retrying, so log only when the reason changes.
         if before.is_none_or(|(_, before)| before != why) {
             tracing::warn!("rejected a dataserver: {why}");
+        }
+    }
+
+    /// Starts the timeout of a new dataserver, whose disks appear in the map before its first report.
+    pub(crate) fn handle_registering(&mut self, map: &ClusterMap, server: ServerId, now: Instant) {
+        if !map.topology.servers.contains_key(&server) {
+            self.joined_at.insert(server, now);
         }
     }
 
@@ -469,6 +479,7 @@ impl Health {
     /// The time since a dataserver's last heartbeat, or since this leader started if it has received none.
     fn silence(&self, server: ServerId, now: Instant) -> Duration {
         let heard = self.heard.get(&server).map(|heard| heard.at);
+        let heard = heard.or_else(|| self.joined_at.get(&server).copied());
         now.saturating_duration_since(heard.unwrap_or(self.began_at))
     }
 

@@ -569,3 +569,17 @@ fn a_slow_disk_is_avoided_unless_a_disk_of_its_own_groups_is_down() {
         assert_eq!(health.slow_disks()[0].is_avoided, is_avoided);
     }
 }
+
+#[test]
+fn the_timeout_of_a_new_server_starts_with_its_registration() {
+    let mut leader = Leader::new(3);
+    (0..60).for_each(|_| leader.second(1..=3));
+    let health = &mut leader.health;
+    health.handle_registering(&leader.map, ServerId(4), leader.now);
+    leader.map = cluster(4);
+    leader.map.topology.changed_at.0 += 1;
+    leader.second(1..=3);
+    assert_eq!(leader.lives(), [Up, Up, Up, Unheard]);
+    (0..6).for_each(|_| leader.second(1..=3));
+    assert_eq!(leader.lives(), [Up, Up, Up, Down]);
+}

@@ -7,23 +7,25 @@ use crate::serve::shards::copies::if_silent;
 use crate::serve::workers::admission::generation;
 use crate::shards::map_copy;
 use quarry_common::config::values;
-use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
+use quarry_common::ids::{ChunkId, DiskId, KeyNumber, PgId, PoolId, ProcessNumber, ServerId};
 use quarry_common::map::ClusterMap;
 use quarry_common::map::diff::{MapQuery, Scope};
 use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::account::AccountReply;
+use quarry_common::wire::meta::admin::Keys;
 use quarry_common::wire::meta::{
     Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
 };
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::accounts;
-use quarry_metaserver_state::cluster::map_state::keys::keys_of;
+use quarry_metaserver_state::cluster::map_state::keys::keys_with_hint;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The limit on groups per backfill report, which becomes one command of about 100 KiB.
@@ -156,7 +158,10 @@ impl ClusterService {
     ) -> Result<MetaReply> {
         let server = peer.dataserver()?;
         let mut reports = registration.disks.clone();
+        self.health()
+            .handle_registering(&self.map(), server, Instant::now());
         let disks = self.commit_registration(server, registration).await?;
+        self.state.survey.expire(server);
         for (report, disk) in reports.iter_mut().zip(&disks) {
             report.disk = Some(*disk);
         }
@@ -168,14 +173,24 @@ impl ClusterService {
             "dataserver {server} registered with disks {}",
             named.join(", ")
         );
-        let keys = keys_of(&*self.kv, server)?;
-        // After the read: keys that replace those of a revoked server must not reach it.
-        self.check_not_revoked(peer)?;
+        let keys = self.keys_for(peer)?;
         Ok(MetaReply::Registered(Registered {
             cluster: map.topology.cluster,
             disks,
             keys,
         }))
+    }
+
+    /// A dataserver's current keys.
+    fn keys_for(&self, peer: &Peer) -> Result<Keys> {
+        let hint = KeyNumber(peer.receipt_key.load(Ordering::Relaxed));
+        let keys = keys_with_hint(&*self.kv, peer.dataserver()?, hint)?;
+        // After the read: keys that replace those of a revoked server must not reach it.
+        self.check_not_revoked(peer)?;
+        if let Some(key) = &keys.receipt {
+            peer.receipt_key.store(key.number.0, Ordering::Relaxed);
+        }
+        Ok(keys)
     }
 
     /// Commits a registration, from feature level 4 on together with concurrent ones. Returns the ids of its disks.
@@ -223,11 +238,9 @@ impl ClusterService {
         let disks = heartbeat.disks;
         self.health()
             .handle_heartbeat(&self.map(), server, disks, Instant::now());
-        // The answer is a lease for writing: only a majority gives it.
+        // The reply renews the write lease, so it needs a quorum.
         self.consensus.read_barrier().await?;
-        let keys = keys_of(&*self.kv, server)?;
-        // After the read: keys that replace those of a revoked server must not reach it.
-        self.check_not_revoked(peer)?;
+        let keys = self.keys_for(peer)?;
         if peer.connection.revision() >= Revision::V4 {
             let query = MapQuery::new(heartbeat.epoch, Scope::Whole);
             let map = self.map_diff(peer, &query).await?;

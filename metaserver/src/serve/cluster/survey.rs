@@ -19,8 +19,8 @@ use tokio::sync::{Semaphore, watch};
 /// How long a successful probe is reused for a status request.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
-/// The same per dataserver, if that is longer. It limits status requests to 50 handshakes a second.
-const FRESH_FOR_EACH: Duration = Duration::from_millis(20);
+/// The same per dataserver, if that is longer. It limits status requests to 10 handshakes a second.
+const FRESH_FOR_EACH: Duration = Duration::from_millis(100);
 
 /// How long a status request waits for probes. A server that is down takes five seconds to time out.
 const STATUS_WAIT: Duration = Duration::from_millis(700);
@@ -60,6 +60,13 @@ impl Default for Survey {
 impl Survey {
     fn probes(&self) -> MutexGuard<'_, HashMap<Key, Probe>> {
         lock(&self.probes)
+    }
+
+    /// Makes the next request probe a dataserver again, because it has restarted.
+    pub(super) fn expire(&self, server: ServerId) {
+        if let Some(probe) = self.probes().get_mut(&(ServerRole::Dataserver, server)) {
+            probe.began_at = None;
+        }
     }
 
     /// The servers whose latest handshake failed because one side refused the other's certificate.

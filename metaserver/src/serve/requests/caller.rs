@@ -36,6 +36,8 @@ pub struct Peer {
     holder: AtomicU64,
     /// The incarnation that a dataserver has agreed to follow on this connection.
     pub(in crate::serve) incarnation: std::sync::atomic::AtomicU16,
+    /// The number of the receipt key that a dataserver last got on this connection.
+    pub(in crate::serve) receipt_key: std::sync::atomic::AtomicU32,
     /// The requests that the leader has admitted on this connection.
     requests: AtomicU64,
     /// The account as it was last read.
@@ -92,6 +94,7 @@ impl Peer {
             client: ClientId::unique(),
             watch: AtomicU64::new(0),
             holder: AtomicU64::new(SessionId::NONE.0),
+            receipt_key: 0.into(),
             incarnation: 0.into(),
             requests: AtomicU64::new(0),
             account: RwLock::default(),

@@ -264,6 +264,10 @@ mod tests {
     /// The signing key, and the capability keys that a dataserver receives.
     fn numbers(world: &World) -> (u32, Vec<u32>) {
         let sent = keys::keys_of(&*world.kv, ServerId(1)).unwrap();
+        for hint in (0..20).map(KeyNumber) {
+            let hinted = keys::keys_with_hint(&*world.kv, ServerId(1), hint).unwrap();
+            assert_eq!(hinted.receipt, sent.receipt, "no retired or foreign key");
+        }
         let sent: Vec<KeyNumber> = sent.capability.iter().map(|key| key.number).collect();
         assert_eq!(sent, load(&*world.kv).unwrap().accepted());
         let signing = signing_key(&*world.kv).unwrap().unwrap();

@@ -33,15 +33,24 @@ pub fn capability_keys(state: &dyn KvRead) -> Result<Vec<Key>> {
 
 /// The secrets of one dataserver.
 pub fn keys_of(state: &dyn KvRead, server: ServerId) -> Result<Keys> {
+    keys_with_hint(state, server, KeyNumber(0))
+}
+
+/// The same, without a scan of all dataservers' keys if `hint` is the number of its current receipt key.
+#[doc(hidden)]
+pub fn keys_with_hint(state: &dyn KvRead, server: ServerId, hint: KeyNumber) -> Result<Keys> {
     let capability = capability_keys(state)?;
-    // Every heartbeat comes here, so skip the retired receipt keys.
+    // Lower numbers are retired. From this one on, a dataserver has one key.
     let first = rotation::stored(state)?.map_or(KeyNumber(0), |record| record.receipts_from);
-    let own = scan(state, SecretKey::Receipt(first))?
-        .into_iter()
-        .rfind(|record| record.server == Some(server));
+    let mut receipt = receipt_key(state, server, hint)?.filter(|_| hint >= first);
+    if receipt.is_none() {
+        let mut all = scan(state, SecretKey::Receipt(first))?.into_iter();
+        let own = all.rfind(|record| record.server == Some(server));
+        receipt = own.map(|record| record.key);
+    }
     Ok(Keys {
         capability,
-        receipt: own.map(|record| record.key),
+        receipt,
     })
 }
 
