@@ -5,6 +5,7 @@ pub(super) mod conversion;
 pub(super) mod erasure;
 pub(super) mod full_cluster;
 pub(super) mod gc;
+pub(super) mod large_map;
 pub(super) mod merging;
 pub(super) mod pools;
 pub(super) mod quotas;
