@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds and runs the scale rig (docs/internals/rig.md) in a network namespace of its own.
 #
-#   scripts/rig.sh                                all scenarios at 50 and at 500 hosts
+#   scripts/rig.sh                                all scenarios at two sizes
 #   scripts/rig.sh run --hosts 200 idle restart   some scenarios at one size
 #   scripts/rig.sh calibrate                      hollow dataservers against real ones
 #   scripts/rig.sh --help                         all subcommands
@@ -26,7 +26,9 @@ rig() {
 
 if [ $# = 0 ]; then
   rig run --hosts 50
-  rig run --hosts 500
+  # Two cores cannot run both the most hosts and the most clients.
+  rig run --hosts 500 --clients-per-host 1
+  rig run --hosts 50 --clients-per-host 100 --active-one-in 50 --election-timeout-ms 1500 clients failover
 else
   rig "$@"
 fi

@@ -1,5 +1,7 @@
 //! Hollow clients: the real library as a mount uses it, without FUSE.
 
+use crate::dial_queue::QueuedDials;
+use crate::scenarios::Args;
 use crate::site::{Site, client_options};
 use anyhow::{Result, ensure};
 use quarry_client::transport::quic::Quic;
@@ -14,10 +16,6 @@ use tokio::sync::Semaphore;
 
 /// Clients share UDP sockets, because each socket has megabytes of buffers. Each client has its own connections.
 const CLIENTS_PER_SOCKET: usize = 50;
-
-/// One client in this many is active. The others are like idle mounts with an open file: they keep their connection and
-/// their session, and suspend their invalidation stream.
-const ACTIVE_ONE_IN: usize = 10;
 
 /// An active client looks up a name at this interval, and makes a directory every `LOOKUPS_PER_CHANGE` times.
 const LOOKUP_EVERY: Duration = Duration::from_secs(1);
@@ -42,32 +40,37 @@ impl InvalidationHandler for NoKernelCache {
 #[derive(Default)]
 pub struct Crowd {
     clients: Vec<Client>,
+    active_one_in: usize,
     failures: Arc<AtomicU64>,
     tasks: Stop,
 }
 
 impl Crowd {
-    /// Starts `count` clients, `at_once` at a time, and waits until each has a session.
-    pub async fn start(site: &Site, count: usize, at_once: usize) -> Result<Crowd> {
+    /// Starts `count` clients, and waits until each has a session. Those that are not active are like idle mounts with an
+    /// open file: they keep their connection and their session, and suspend their invalidation stream.
+    pub async fn start(site: &Site, count: usize, args: &Args) -> Result<Crowd> {
         let (file, mut crowd) = (site.client_file()?, Crowd::default());
         let identity = Arc::new(file.identity()?);
         let sockets = (0..count.div_ceil(CLIENTS_PER_SOCKET))
             .map(|_| Endpoint::client(Arc::clone(&identity)));
         let sockets = sockets.collect::<Result<Vec<_>, _>>()?;
-        let turns = Arc::new(Semaphore::new(at_once.max(1)));
+        crowd.active_one_in = args.active_one_in.get();
+        let [turns, dials] = [(); 2].map(|()| Arc::new(Semaphore::new(args.clients_at_once.get())));
         let start = |number: usize| {
             let (file, socket) = (file.clone(), sockets[number / CLIENTS_PER_SOCKET].clone());
             let (tasks, failures) = (crowd.tasks.clone(), Arc::clone(&crowd.failures));
-            let turn = Arc::clone(&turns).acquire_owned();
+            let is_active = number.is_multiple_of(crowd.active_one_in);
+            let (turn, dials) = (Arc::clone(&turns).acquire_owned(), Arc::clone(&dials));
             task::spawn(async move {
                 let _turn = turn.await?;
-                let transport = Arc::new(Quic::on_endpoint(&file, socket)?);
+                let transport =
+                    Arc::new(QueuedDials::new(Quic::on_endpoint(&file, socket)?, dials));
                 let client =
                     Client::connect_on_demand_over(transport, file, client_options()).await?;
                 let home = format!("/clients/{number}");
                 client.mkdir(home.as_bytes(), 0o755).await?;
                 client.subscribe_invalidations(Arc::new(NoKernelCache));
-                if number.is_multiple_of(ACTIVE_ONE_IN) {
+                if is_active {
                     tasks.spawn_cancellable("client", work(client.clone(), home, failures));
                 } else {
                     client.stat(b"/").await?;
@@ -86,7 +89,7 @@ impl Crowd {
     pub fn active(&self) -> Vec<Client> {
         self.clients
             .iter()
-            .step_by(ACTIVE_ONE_IN)
+            .step_by(self.active_one_in.max(1))
             .cloned()
             .collect()
     }

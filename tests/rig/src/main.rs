@@ -4,6 +4,7 @@
 
 mod calibrate;
 mod clients;
+mod dial_queue;
 mod hosts;
 mod meter;
 mod namespace;

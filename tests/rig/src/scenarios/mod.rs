@@ -8,6 +8,7 @@ use crate::rig::Rig;
 use crate::site::{DISKS, Setup};
 use anyhow::{Context, Result, ensure};
 use clap::{ValueEnum, value_parser};
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 #[derive(Clone, clap::Args)]
@@ -20,12 +21,15 @@ pub struct Args {
     /// Real metaservers
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=7))]
     pub metaservers: u32,
-    /// Hollow clients per host, of which a tenth are active
+    /// Hollow clients per host
     #[arg(long, default_value_t = 10)]
     clients_per_host: usize,
-    /// Clients that start at a time; with more, their own handshakes starve a small machine
-    #[arg(long, default_value_t = 500)]
-    clients_at_once: usize,
+    /// Clients that start or connect at a time; with more, their own handshakes starve a small machine
+    #[arg(long, default_value = "100")]
+    pub clients_at_once: NonZeroUsize,
+    /// One client in this many is active
+    #[arg(long, default_value = "10")]
+    pub active_one_in: NonZeroUsize,
     /// Files per host, of one chunk each
     #[arg(long, default_value_t = 40, value_parser = value_parser!(u32).range(1..))]
     files_per_host: u32,

@@ -110,7 +110,7 @@ pub async fn clients(rig: &mut Rig) -> Result<()> {
     let count = rig.args.hosts as usize * rig.args.clients_per_host;
     rig.site.run(&["mkdir", "/clients"])?;
     let mut step = rig.begin("clients start").await?;
-    rig.crowd = Crowd::start(&rig.site, count, rig.args.clients_at_once).await?;
+    rig.crowd = Crowd::start(&rig.site, count, &rig.args).await?;
     await_streams(&rig.crowd).await?;
     step.details.insert("clients", count as u64);
     rig.end(step).await?;
