@@ -110,6 +110,8 @@ fn loaded_records_are_durable_and_states_share_one_cache() {
             (Family::Chunks, b"a"),
         ];
         let value = name.repeat(2_000);
+        // Loading a table already caches its first and last block.
+        let before = resources.cache.get_usage();
         {
             let rocks = open();
             let mut loader = Loader::new(&rocks).unwrap();
@@ -120,10 +122,10 @@ fn loaded_records_are_durable_and_states_share_one_cache() {
             }
             loader.finish().unwrap();
         }
-        let (before, rocks) = (resources.cache.get_usage(), open());
+        let rocks = open();
         for (family, key) in records {
             assert_eq!(rocks.get(family, key).unwrap().unwrap(), value);
         }
-        assert!(resources.cache.get_usage() > before + value.len());
+        assert!(resources.cache.get_usage() > before + 3 * value.len());
     }
 }
