@@ -43,6 +43,10 @@ pub struct Rocks {
     current: RwLock<Arc<Generation>>,
 }
 
+// These are part of the released API. The options lack them, but never change.
+impl std::panic::UnwindSafe for Rocks {}
+impl std::panic::RefUnwindSafe for Rocks {}
+
 /// One RocksDB. The fields are dropped in this order: closed first, then removed.
 struct Generation {
     db: DB,
