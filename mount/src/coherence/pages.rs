@@ -241,7 +241,14 @@ pub async fn poll_open_files(state: Arc<MountState>) {
                 continue;
             }
             let mut is_seen = true;
-            match timeout(POLL_TIMEOUT, open.file.attr()).await {
+            // A shared file gets no estimated size, and its appends must not delay the other files.
+            let attr = async {
+                match state.may_be_shared(inode) {
+                    true => open.file.attr_placed().await,
+                    false => open.file.attr().await,
+                }
+            };
+            match timeout(POLL_TIMEOUT, attr).await {
                 // The kernel cuts some reads (splice, libaio, io_uring) at its cached size without
                 // revalidating it.
                 Ok(Ok(attr)) => state.revalidate_pages(&attr).await,

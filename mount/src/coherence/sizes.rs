@@ -22,6 +22,7 @@ use quarry_client::SharedFile;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::task;
+use quarry_common::wire::meta::Attr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -62,6 +63,22 @@ impl MountState {
         // In this order, because a growth raises the recorded bound before it ends.
         let growth = self.resizes.largest_growth(inode);
         growth.max(self.inodes.size_bound(inode))
+    }
+
+    /// Whether another client has changed a file, or this mount cannot know.
+    pub fn may_be_shared(&self, inode: InodeId) -> bool {
+        !self.uses_invalidations || self.inodes.is_shared(inode)
+    }
+
+    /// The attributes of an open file. If others change it too, this waits for its appends even through an outage: an
+    /// estimated size could end within another client's record.
+    pub async fn attr_of(&self, file: &Arc<SharedFile>) -> Result<Attr> {
+        if file.is_appending() && self.may_be_shared(file.inode()) {
+            // The writer receives the error.
+            file.sync().await.ok();
+            return file.attr_placed().await;
+        }
+        file.attr().await
     }
 
     /// Lowers the kernel's size of a file to the current one, if that is at most `at_most`.
@@ -192,8 +209,9 @@ impl MountState {
         let growth = self.resizes.growth(inode, end);
         let pages = self.page_invalidator.clone();
         // If others append too, `end` may lie within their records. The true end must then reach the kernel first.
-        let is_shared = !self.uses_invalidations || self.inodes.is_shared(inode);
-        if is_shared && let Ok(attr) = file.attr().await {
+        if self.may_be_shared(inode)
+            && let Ok(attr) = self.attr_of(file).await
+        {
             timeout(PAGES_TIMEOUT, self.refresh_pages(&attr)).await.ok();
         } else {
             timeout(PAGES_TIMEOUT, pages.invalidate_pages(inode, ALL, true))

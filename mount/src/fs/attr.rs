@@ -79,7 +79,7 @@ impl MountState {
         }
         Ok(match self.client.shared_if_open(inode) {
             Some(file) => {
-                let attr = file.attr().await?;
+                let attr = self.attr_of(&file).await?;
                 // Reads, seeks and page faults go on with the kernel's size, not with that of the reply.
                 self.revalidate_within(&attr, SIZE_TIMEOUT).await;
                 attr

@@ -392,7 +392,7 @@ impl MountState {
                 if self.is_delegated(entry.inode) {
                     written.insert(entry.inode, self.current_attr(entry.inode).await?);
                 } else if let Some(file) = self.client.shared_if_open(entry.inode) {
-                    let attr = file.attr().await?;
+                    let attr = self.attr_of(&file).await?;
                     self.revalidate_pages(&attr).await;
                     written.insert(entry.inode, attr);
                 }

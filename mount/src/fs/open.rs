@@ -247,7 +247,7 @@ impl MountState {
                 let number = self.inodes.number(attr.inode);
                 let mut open = self.open(number, flags).await?;
                 let attr = match flags & libc::O_TRUNC {
-                    0 => open.file.attr().await?,
+                    0 => self.attr_of(&open.file).await?,
                     // The kernel assumes that the file is new, and will not truncate it.
                     _ if requester.is_root() && !self.permissions.only_kernel_checks() => {
                         open.file.set_len(0).await?

@@ -149,7 +149,7 @@ impl MountState {
         }
         match self.client.shared_if_open(attr.inode) {
             Some(file) => {
-                let attr = file.attr().await?;
+                let attr = self.attr_of(&file).await?;
                 self.revalidate_pages(&attr).await;
                 Ok(attr)
             }

@@ -1,5 +1,6 @@
 //! Unmodified programs run on a mount as they do on a local disk.
 
+mod appends;
 mod caching;
 mod delegations;
 mod faults;
