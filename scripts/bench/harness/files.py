@@ -13,6 +13,7 @@ import multiprocessing
 import os
 import random
 import re
+import statistics
 import subprocess
 import sys
 import time
@@ -118,22 +119,40 @@ def write_stream(path: str, source: str) -> Sample:
     return measure(work)
 
 
-def read_stream(path: str, source: str, passes: int) -> Sample:
-    if not filecmp.cmp(path, source, shallow=False):
-        sys.exit(f"{path} has the wrong contents")
+def read_stream(path: str, source: str) -> Sample:
     buffer = mmap.mmap(-1, MIB)
 
     def work() -> int:
         with open(path, "rb", buffering=0) as reader:
             return sum(iter(lambda: reader.readinto(buffer), 0))
 
-    total = Sample(0, 0, 0)
-    for _ in range(passes):
-        # Drops the mount's pages, so that the data comes from the servers.
-        with open(path, "rb") as cached:
-            os.posix_fadvise(cached.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        total += measure(work)
-    return total
+    sample = measure(work)
+    if not filecmp.cmp(path, source, shallow=False):
+        sys.exit(f"{path} has the wrong contents")
+    return sample
+
+
+def warm(directory: str) -> int:
+    """Makes a new mount open its sessions and connections."""
+    os.mkdir(directory)
+    with open(f"{directory}/large", "wb", buffering=0) as file:
+        file.write(SMALL_FILE * 512)
+        os.fsync(file)
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    Path(file.name).read_bytes()
+    return sum(write_small(f"{directory}/f{number}") for number in range(8))
+
+
+def latency(directory: str, seconds: float) -> Sample:
+    """The median time to create, write, sync and close a small file, for a client that pauses between files."""
+    os.mkdir(directory)
+    times: list[float] = []
+    deadline = time.monotonic() + seconds
+    while (started := time.monotonic()) < deadline or len(times) < 5:
+        write_small(f"{directory}/f{len(times)}")
+        times.append(time.monotonic() - started)
+        time.sleep(0.005)
+    return Sample(1, statistics.median(times), 0)
 
 
 def untar(directory: str, archive: str) -> Sample:
@@ -153,27 +172,33 @@ def untar(directory: str, archive: str) -> Sample:
     return measure(work)
 
 
-def pgbench(directory: str, seconds: int) -> Sample:
-    """Four clients at scale 4, with PostgreSQL's default settings."""
-    programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
-    os.mkdir(directory)
-    subprocess.run(["chown", "postgres", directory], check=True)
+def pgbench(directory: str, local: str, seconds: int) -> Sample:
+    """Four clients at scale 4, with PostgreSQL's default settings.
 
-    def run(program: str, options: str) -> str:
-        command = ["runuser", "-u", "postgres", "--", str(programs / program), *options.split()]
-        return subprocess.check_output(command, cwd=directory, text=True)
+    The log and the tables are in `directory`, and the idle catalogs in `local`. Later rounds reuse the database.
+    """
+    programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
+
+    def run(program: str, options: str, *more: str) -> str:
+        command = ["runuser", "-u", "postgres", "--", str(programs / program), *options.split(), *more]
+        return subprocess.check_output(command, cwd=local, text=True)
 
     def work() -> int:
         report = run("pgbench", f"-h 127.0.0.1 -n -c 4 -T {seconds}")
         return int(re.findall(r"actually processed: (\d+)", report)[0])
 
-    run("initdb", "--no-sync -A trust -D data")
+    if is_new := not os.path.exists(directory):
+        subprocess.run(["install", "-d", "-o", "postgres", local, directory, f"{directory}/tables"], check=True)
+        run("initdb", "--no-sync -A trust -D data --waldir", f"{directory}/wal")
     run("pg_ctl", "start -D data -l log -o --unix_socket_directories=")
     try:
-        run("pgbench", "-h 127.0.0.1 -i -q -s 4")
+        if is_new:
+            run("psql", "-h 127.0.0.1 -c", f"CREATE TABLESPACE mount LOCATION '{directory}/tables'")
+            run("pgbench", "-h 127.0.0.1 -i -q -s 4 --tablespace=mount --index-tablespace=mount")
+        run("pgbench", "-h 127.0.0.1 -n -c 4 -T 1")
         return measure(work)
     finally:
-        run("pg_ctl", "stop -D data -m immediate")
+        run("pg_ctl", "stop -D data -m fast")
 
 
 def main(operation: str, path: str, *rest: str) -> Sample:
@@ -181,11 +206,15 @@ def main(operation: str, path: str, *rest: str) -> Sample:
         case "write":
             return write_stream(path, rest[0])
         case "read":
-            return read_stream(path, rest[0], int(rest[1]))
+            return read_stream(path, rest[0])
+        case "warm":
+            return measure(lambda: warm(path))
+        case "latency":
+            return latency(path, float(rest[0]))
         case "untar":
             return untar(path, rest[0])
         case "pgbench":
-            return pgbench(path, int(rest[0]))
+            return pgbench(path, rest[0], int(rest[1]))
     small = {"create": create, "write-synced": write_synced, "write-small": write_small, "read-small": read_small}
     return in_parallel(small[operation], path, int(rest[0]), float(rest[1]))
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a system that Quarry is compared with, once per machine, and prints where it is.
 #
-#   scripts/bench/harness/install.sh hdfs | moosefs | seaweedfs | minio | postgresql | first-release
+#   scripts/bench/harness/install.sh cephfs | hdfs | moosefs | seaweedfs | minio | postgresql
 set -euo pipefail
 scripts=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=scripts/env.sh
@@ -11,17 +11,18 @@ mkdir -p "$cache"
 exec 9>"$cache/lock"
 flock 9
 
+# from_debian NAME PACKAGE...
 # The packages are only unpacked: installing them would add a user and services to this machine.
-moosefs() {
-  local root=$cache/moosefs package
-  quarry_install libfuse3-3 zlib1g
+from_debian() {
+  local root=$cache/$1 package
   if ! [ -d "$root" ]; then
-    echo "installing MooseFS, once for this machine" >&2
+    echo "installing $1, once for this machine" >&2
     rm -rf "$root.new"
     mkdir "$root.new"
     quarry_as_root apt-get update -qq >&2
-    (cd "$root.new" && apt-get download -qq moosefs-master moosefs-chunkserver moosefs-client >&2)
+    (cd "$root.new" && apt-get download -qq "${@:2}" >&2)
     for package in "$root.new"/*.deb; do dpkg-deb --extract "$package" "$root.new"; done
+    rm "$root.new"/*.deb
     mv "$root.new" "$root"
   fi
   echo "$root"
@@ -47,13 +48,21 @@ case $* in
     "$scripts/hadoop.sh" install >&2
     echo "$scripts/hadoop.sh"
     ;;
-  moosefs) moosefs ;;
-  seaweedfs) from_conda seaweedfs 4.18 weed ;;
+  cephfs)
+    quarry_install python3-{ceph-argparse,prettytable,rados} libaio1 libboost-{context,filesystem,program-options}1.74.0 \
+      libfuse2 libgoogle-perftools4 libleveldb1d liblua5.3-0 libpmem1 libsnappy1v5 >&2
+    from_debian cephfs ceph-{base,common,fuse,mds,mon,osd}
+    ;;
+  moosefs)
+    quarry_install libfuse3-3 zlib1g >&2
+    from_debian moosefs moosefs-{chunkserver,client,master}
+    ;;
+  # Version 4.18 can keep two cores busy while it is idle.
+  seaweedfs) from_conda seaweedfs 4.09 weed ;;
   minio) from_conda minio-server 2025.01.20 minio ;;
   postgresql) quarry_install postgresql ;;
-  first-release) "$scripts/setup/release.sh" 0.1.0 --optimized ;;
   *)
-    echo "usage: $0 hdfs | moosefs | seaweedfs | minio | postgresql | first-release" >&2
+    echo "usage: $0 cephfs | hdfs | moosefs | seaweedfs | minio | postgresql" >&2
     exit 2
     ;;
 esac

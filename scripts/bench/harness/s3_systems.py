@@ -65,7 +65,7 @@ class SeaweedS3(S3Server, SeaweedFs):
         (self.home / "s3.json").write_text(json.dumps({"identities": [identity]}))
         host = self.network.metadata
         places = [f"-filer={host.address}:8888", f"-ip.bind={host.address}", f"-port={PORT}", "-localSocket=s3.sock"]
-        self.create_bucket(self.spawn("s3", host, [self.program, "s3", "-config=s3.json", *places]))
+        self.create_bucket(self.spawn("s3", host, [self.program, "-logtostderr", "s3", "-config=s3.json", *places]))
 
 
 class Minio(S3Server):

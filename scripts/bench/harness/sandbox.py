@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,14 +21,30 @@ Command = Sequence[str | Path | int]
 SCRATCH_VARIABLE = "QUARRY_BENCH_SCRATCH"
 
 # A command that takes longer is taken to hang, in seconds.
-COMMAND_TIMEOUT = 300
+COMMAND_TIMEOUT = 120
 
-# The client, a metadata server and three data servers.
-LINK_HOSTS = 5
+STARTED = time.monotonic()
+
+# The switch, the client, a metadata server and three data servers.
+LINK_HOSTS = 6
 
 
 class Failed(Exception):
     """A measurement has no result."""
+
+
+def log(text: str) -> None:
+    print(f"[{time.monotonic() - STARTED:6.1f} s] {text}", file=sys.stderr, flush=True)
+
+
+def attempt(what: str, action: Callable[[], object]) -> bool:
+    """Logs a failure instead of raising it, and returns whether the action succeeded."""
+    try:
+        action()
+    except (Failed, OSError, ValueError, LookupError) as error:
+        log(f"{what}: FAILED: {error if isinstance(error, Failed) else repr(error)}")
+        return False
+    return True
 
 
 @dataclass(frozen=True)
@@ -56,29 +72,42 @@ class Network:
     data: Sequence[Host] = (LOOPBACK,) * 3
 
 
-def link_host(number: int) -> Host:
-    return Host(f"198.18.1.{number + 1}", f"host{number}")
+def link_address(number: int) -> str:
+    return f"198.18.1.{number + 1}"
 
 
 @contextmanager
-def ethernet(mtu: int) -> Iterator[Network]:
-    """Gives every server and the client a namespace on one bridge."""
-    hosts = [link_host(number) for number in range(LINK_HOSTS)]
-    run(f"ip link add switch mtu {mtu} up type bridge".split())
-    for host in hosts:
-        name = host.namespace
-        run(f"ip netns add {name}".split())
-        run(f"ip link add {name} mtu {mtu} master switch up type veth peer eth0 mtu {mtu} netns {name}".split())
-        run(f"ip address add {host.address}/24 dev eth0".split(), host)
-        run("ip link set eth0 up".split(), host)
-        run("ip link set lo up".split(), host)
+def namespace(name: str, address: str) -> Iterator[Host]:
+    """A new network namespace. The caller assigns the address to a device."""
+    host = Host(address, name)
+    run(["ip", "netns", "add", name])
     try:
-        yield Network(hosts[0], hosts[1], hosts[2:])
+        run("ip link set lo up".split(), host)
+        yield host
     finally:
+        run(["ip", "netns", "delete", name])
+
+
+@contextmanager
+def loopback(name: str) -> Iterator[Network]:
+    """Puts the servers and the client into one namespace."""
+    with namespace(name, LOOPBACK.address) as host:
+        run(f"ip address add {host.address}/32 dev lo".split(), host)
+        yield Network(host, host, (host,) * 3)
+
+
+@contextmanager
+def ethernet(name: str) -> Iterator[Network]:
+    """Gives every server and the client a namespace on one bridge, with MTU 1500."""
+    with ExitStack() as stack:
+        switch, *hosts = [stack.enter_context(namespace(f"{name}-{n}", link_address(n))) for n in range(LINK_HOSTS)]
+        run("ip link add switch up type bridge".split(), switch)
         for host in hosts:
-            run(f"ip link delete {host.namespace}".split())
-            run(f"ip netns delete {host.namespace}".split())
-        run("ip link delete switch".split())
+            port = host.namespace
+            run(f"ip link add {port} master switch up type veth peer eth0 netns {port}".split(), switch)
+            run(f"ip address add {host.address}/24 dev eth0".split(), host)
+            run("ip link set eth0 up".split(), host)
+        yield Network(hosts[0], hosts[1], hosts[2:])
 
 
 def run(
@@ -177,14 +206,14 @@ def rerun_inside(module: str, directory: Path, env: Mapping[str, str]) -> int:
 def prepare() -> Path:
     """Sets up the namespaces from inside, and returns the scratch directory."""
     scratch = Path(os.environ[SCRATCH_VARIABLE])
-    os.environ.update(XDG_CONFIG_HOME=str(scratch / "xdg"), XDG_DATA_HOME=str(scratch / "xdg"), LC_ALL="C")
+    os.environ.update({f"XDG_{kind}_HOME": str(scratch / "xdg") for kind in ("CONFIG", "DATA", "STATE")}, LC_ALL="C")
     run("ip link set lo up".split())
     run(f"ip address add {LOOPBACK.address}/32 dev lo".split())
     Path("/run/netns").mkdir(exist_ok=True)
     run("mount -t tmpfs tmpfs /run/netns".split())
     # Java looks up the name of every address that it meets.
     names = ["127.0.0.1 localhost", f"{LOOPBACK.address} bench"]
-    names += [f"{host.address} {host.namespace}" for host in map(link_host, range(LINK_HOSTS))]
+    names += [f"{link_address(number)} host{number}" for number in range(LINK_HOSTS)]
     (scratch / "hosts").write_text("\n".join(names) + "\n")
     run(["mount", "--bind", scratch / "hosts", "/etc/hosts"])
     run(["hostname", "localhost"])

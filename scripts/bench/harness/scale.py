@@ -14,9 +14,9 @@ from pathlib import Path
 
 from . import sandbox
 from .report import number, table
-from .sandbox import LOOPBACK, Network
-from .sections import attempt, figures, log, start
+from .sandbox import LOOPBACK, Network, attempt, log
 from .systems import Quarry, Server
+from .workloads import figures
 
 # The measurements at one size, by label.
 Column = dict[str, float]
@@ -93,7 +93,7 @@ def grow(
     columns: list[Column] = []
 
     def work() -> None:
-        start(quarry)
+        quarry.start()
         for before, size in zip([0, *sizes], sizes):
             log(f"growing to {size:,} {unit}")
             columns.append(add(quarry, f"/to-{size}", size - before, sample))

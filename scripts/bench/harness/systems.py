@@ -1,4 +1,4 @@
-"""Starts and stops each file system, with one metadata server and three copies on three data servers."""
+"""Starts and stops each file system, with three copies on three data servers."""
 
 import json
 import os
@@ -7,16 +7,21 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from .meter import Sample, measure
-from .sandbox import COMMAND_TIMEOUT, Command, Failed, Host, Network, run, tail, wait_until
+from .meter import Sample, busy_cores, excluding, measure
+from .sandbox import COMMAND_TIMEOUT, Command, Failed, Host, Network, log, run, tail, wait_until
 
 COPIES = 3
+
+# A measurement waits up to this many seconds for the load to fall below this many cores.
+SETTLE_SECONDS = 3
+QUIET_CORES = 0.15
 
 JVM_OPTIONS = "HADOOP_OPTS=-Xmx2g -XX:-UsePerfData"
 
@@ -45,6 +50,18 @@ class Server:
     def wait_for_line(self, text: str, count: int = 1) -> None:
         self.wait_until(f"'{text}'", lambda: self.logged().count(text) >= count, pause=0.01)
 
+    def ask(self, *words: str | float) -> str:
+        """Sends a line to a process that has pipes, and returns its reply."""
+        requests, replies = self.process.stdin, self.process.stdout
+        assert requests and replies
+        requests.write(" ".join(map(str, words)).encode() + b"\n")
+        requests.flush()
+        if not select.select([replies], [], [], COMMAND_TIMEOUT)[0]:
+            self.stop(0)
+        if not (reply := replies.readline()):
+            raise Failed(f"{self.log.stem} failed or hung:\n{tail(self.logged())}")
+        return reply.decode()
+
     def stop(self, grace: float) -> None:
         """Sends SIGTERM, and SIGKILL after `grace` seconds."""
         if grace:
@@ -60,14 +77,16 @@ class Server:
 class System:
     """A file system whose state is in `home`. `program` is what install.sh printed."""
 
-    # Seconds that a server has to exit by itself. Its data is deleted anyway.
-    grace: float = 0
+    # Whether starting and warming the system takes too long to repeat it in each round.
+    slow_start = False
 
     def __init__(self, program: Path, home: Path, network: Network) -> None:
         self.program = program
         self.home = home
         self.network = network
         self.servers: list[Server] = []
+        self.mounts: dict[tuple[int, tuple[str, ...]], Path] = {}
+        self.unmounts = ExitStack()
 
     def start(self) -> None:
         """Returns when the system stores three copies."""
@@ -79,7 +98,18 @@ class System:
 
     def stop(self) -> None:
         for server in reversed(self.servers):
-            server.stop(self.grace)
+            server.stop(0)
+        self.unmounts.close()
+
+    def settle(self) -> float:
+        """Waits for write-back, and for background work such as deletions and JIT compilation. Returns the load."""
+        run(["sync", "--file-system", self.home])
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while (load := busy_cores()) > QUIET_CORES:
+            if time.monotonic() > deadline:
+                log(f"warning: background work still takes {load:.2f} cores")
+                break
+        return load
 
     def latest_logs(self) -> str:
         """The ends of the logs that changed last, to explain a failure."""
@@ -101,18 +131,30 @@ class System:
         return self.servers[-1]
 
     @contextmanager
-    def mounted(self, *options: str) -> Iterator[Path]:
+    def mounted(self, *options: str, host: Host | None = None) -> Iterator[Path]:
         """A new mount, so nothing is cached on the client."""
         mountpoint = self.home / f"mount-{len(self.servers)}"
         mountpoint.mkdir()
-        daemon = self.spawn(mountpoint.name, self.network.client, [*self.mount_command(mountpoint), *options])
-        daemon.wait_until("the mount", lambda: f"/{mountpoint.name} " in Path("/proc/self/mounts").read_text())
+        daemon = self.spawn(mountpoint.name, host or self.network.client, [*self.mount_command(mountpoint), *options])
+        entry = f"/{self.home.name}/{mountpoint.name} "
+        daemon.wait_until("the mount", lambda: entry in Path("/proc/self/mounts").read_text())
         try:
             yield mountpoint
         finally:
             with suppress(Failed):
                 run(["umount", "--lazy", "--no-canonicalize", mountpoint])
-            daemon.stop(self.grace)
+            # A client that is killed keeps its leases.
+            with suppress(subprocess.TimeoutExpired):
+                daemon.process.wait(15)
+            daemon.stop(0)
+
+    def mount(self, number: int, *options: str) -> Path:
+        """A mount that has written and read some files, and stays until the system stops."""
+        key = (number, options)
+        if key not in self.mounts:
+            root = self.mounts[key] = self.unmounts.enter_context(self.mounted(*options))
+            on_mount("warm", root / f"warm-{root.name}")
+        return self.mounts[key]
 
     def stored_files(self) -> Iterator[Path]:
         for directory, subdirectories, names in os.walk(self.home):
@@ -141,10 +183,7 @@ def on_mount(*arguments: str | Path | int) -> Sample:
 
 
 class Quarry(System):
-    """Uses only commands that the first release has too."""
-
-    # A build that records a profile writes it when it exits.
-    grace = 20
+    """Runs with its default settings."""
 
     def __init__(self, program: Path, home: Path, network: Network, metaservers: int = 1) -> None:
         super().__init__(program, home, network)
@@ -200,7 +239,7 @@ class Quarry(System):
 
 
 class MooseFs(System):
-    """Syncs its change log, and every chunk before it is closed. By default it syncs neither."""
+    """Syncs its change log before it replies, and chunks in the background. By default it syncs neither."""
 
     def configure(self, name: str, **settings: str | Path | int) -> Path:
         state = self.home / name
@@ -239,16 +278,18 @@ class MooseFs(System):
                 CSSERV_LISTEN_PORT=9422 + number,
             )
             self.spawn(config.parent.name, host, [self.program / "usr/sbin/mfschunkserver", "-f", "-c", config])
+        master.wait_for_line("chunkserver register end", COPIES)
         with self.mounted() as mountpoint:
-            run([self.program / "usr/bin/mfssetgoal", COPIES, mountpoint])
+            run([self.program / "usr/bin/mfssetgoal", COPIES, mountpoint], self.network.client)
 
             def stores_all_copies() -> bool:
                 probe = mountpoint / "probe"
                 run(["rm", "-f", probe])
                 run(["cp", config, probe])
-                return run([self.program / "usr/bin/mfsfileinfo", probe]).count("status:VALID") == COPIES
+                copies = run([self.program / "usr/bin/mfsfileinfo", probe], self.network.client)
+                return copies.count("status:VALID") == COPIES
 
-            master.wait_until("three chunkservers", stores_all_copies, pause=0.5)
+            master.wait_until("three chunkservers", stores_all_copies, pause=0.1)
 
     def mount_command(self, mountpoint: Path) -> Command:
         address = self.network.metadata.address
@@ -258,59 +299,36 @@ class MooseFs(System):
 class SeaweedFs(System):
     """Has no setting that syncs its metadata, so it runs as it comes."""
 
+    slow_start = True
+
     def weed(self, name: str, host: Host, role: str, *options: str) -> Server:
         (self.home / name).mkdir()
-        return self.spawn(name, host, [self.program, role, f"-ip={host.address}", f"-ip.bind={host.address}", *options])
+        addresses = [f"-ip={host.address}", f"-ip.bind={host.address}"]
+        return self.spawn(name, host, [self.program, "-logtostderr", role, *addresses, *options])
 
     def start(self) -> None:
         metadata = self.network.metadata
         at_master = f"-master={metadata.address}:9333"
         options = "-mdir=master -peers=none -telemetry=false -defaultReplication=002 -volumeSizeLimitMB=1024"
-        master = self.weed("master", metadata, "master", *options.split())
+        master = self.weed("master", metadata, "master", "-electionTimeout=1s", *options.split())
         for number, host in enumerate(self.network.data):
             name = f"volume-{number}"
             self.weed(name, host, "volume", at_master, f"-dir={name}", f"-port={8080 + number}", "-max=32")
         filer = self.weed("filer", metadata, "filer", at_master, "-defaultStoreDir=filer", "-localSocket=filer.sock")
         master.wait_for_line("added volume server", COPIES)
         filer.wait_for_line("Start Seaweed Filer")
-        # The master creates three volumes on demand, which can take 15 s after its start. Until then, writes may fail.
-        with self.mounted() as mountpoint:
-
-            def stores_data() -> bool:
-                with suppress(Failed):
-                    run(["dd", "if=/dev/urandom", f"of={mountpoint}/probe", "bs=1M", "count=4", "conv=fsync"])
-                    return "Registered Volume 3 " in master.logged()
-                return False
-
-            master.wait_until("writable volumes", stores_data, pause=0.5)
-
-    def mount_command(self, mountpoint: Path) -> Command:
-        cache = self.home / f"{mountpoint.name}-cache"
-        cache.mkdir()
-        places = [f"-dir={mountpoint}", f"-cacheDir={cache}", f"-localSocket={mountpoint.name}.sock"]
-        return [self.program, "mount", f"-filer={self.network.metadata.address}:8888", *places]
 
 
 class HadoopService(System):
     """A system whose client is one JVM that runs Workload.java."""
 
+    slow_start = True
     client: Server
 
     def work(self, *arguments: str | int | float) -> Sample:
-        """Runs an operation of Workload.java."""
-        requests, replies = self.client.process.stdin, self.client.process.stdout
-        assert requests and replies
-
-        def work() -> int:
-            requests.write(" ".join(map(str, arguments)).encode() + b"\n")
-            requests.flush()
-            if not select.select([replies], [], [], COMMAND_TIMEOUT)[0]:
-                self.client.stop(0)
-            if not (reply := replies.readline()):
-                raise Failed(f"the HDFS client failed or hung:\n{tail(self.client.logged())}")
-            return int(reply)
-
-        return measure(work)
+        """Runs an operation of Workload.java. The CPU time is that of the servers."""
+        with excluding([self.client.process.pid, os.getsid(0)]):
+            return measure(lambda: int(self.client.ask(*arguments)))
 
 
 class QuarryHdfs(HadoopService, Quarry):
