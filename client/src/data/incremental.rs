@@ -3,18 +3,20 @@
 //! A long sequential write keeps its chunk open across commits. A short one may be [staged](super::staging).
 
 use super::DataLink;
-use super::assembler::{Assembler, Written};
+use super::assembler::{Assembler, Written, window_of};
 use super::staging::RecentCommits;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::ids::ShardId;
-use quarry_common::limits::STAGED_LEN_MAX;
+use quarry_common::limits::{INLINE_LEN_MAX, STAGED_LEN_MAX};
+use quarry_common::wire::Revision;
 use std::sync::Arc;
 use std::time::Instant;
 
 /// The writes to one file. Those of the same step must not overlap.
 pub struct IncrementalWriter {
     link: Arc<DataLink>,
+    shard: ShardId,
     assembler: Assembler,
     /// The writes of this step, while they are short enough to be staged.
     held: Vec<Write>,
@@ -49,6 +51,7 @@ impl IncrementalWriter {
         IncrementalWriter {
             assembler: Assembler::new(link.clone(), shard),
             link,
+            shard,
             held: Vec::new(),
             step_len: 0,
             recent: RecentCommits::default(),
@@ -87,10 +90,24 @@ impl IncrementalWriter {
         let held = std::mem::take(&mut self.held);
         let mut assembler = self.assembler.split_off(expects_more);
         let (offsets, now) = (held.iter().map(|write| write.offset), Instant::now());
-        if self.recent.record(offsets, now) && self.link.staging.is_allowed(now) {
+        let is_hot = self.recent.record(offsets, now);
+        if self.link.staging.is_allowed(now) && (is_hot || self.stages_for_distance(&held, now)) {
             assembler.stage_writes();
         }
         Step { assembler, held }
+    }
+
+    /// Decides whether to stage the short step of a file that is not synced often.
+    fn stages_for_distance(&self, held: &[Write], now: Instant) -> bool {
+        let len: usize = held.iter().map(|write| write.bytes.len()).sum();
+        // The leader limits its moves by counting files, so a file must not need one for each of many windows.
+        if len <= INLINE_LEN_MAX || held.iter().any(|write| window_of(write.offset) > 0) {
+            return false;
+        }
+        // An older leader has no such limit.
+        let leader = self.link.shards.get(self.shard).meta.distant_link();
+        leader.is_some_and(|link| link.revision >= Revision::V4)
+            && self.link.staging.take_distant(now)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Decides which short writes are staged: sent inline with their commit, for the leader to move to a chunk later.
 //!
 //! That saves the writer one of two waits. A move costs several commands per window of 64 MiB, so staging pays only
-//! where short commits are frequent.
+//! where short commits are frequent, or where the cluster is distant.
 
 use super::assembler::{Written, window_of};
 use quarry_common::error::{Code, Error};
@@ -21,6 +21,9 @@ const RECENT_MAX: usize = 512;
 /// The pause after a leader's budget was exhausted, and after a leader did not accept staged writes at all.
 const PAUSE_OVER_BUDGET: Duration = Duration::from_secs(1);
 const PAUSE_UNSUPPORTED: Duration = Duration::from_secs(60);
+
+/// The commits per second that are staged only for the distance. A client with more of them overlaps its waits.
+const DISTANT_PER_SECOND_MAX: u32 = 100;
 
 /// The windows of a file's latest short commits, oldest first.
 #[derive(Default)]
@@ -46,13 +49,26 @@ impl RecentCommits {
     }
 }
 
-/// The time until which a client stages nothing.
+/// The limits on the staged writes of a client.
 #[derive(Default)]
-pub struct StagingPause(Mutex<Option<Instant>>);
+pub struct StagingLimits {
+    paused_until: Mutex<Option<Instant>>,
+    /// The end of the current second, and the commits that it has staged for the distance.
+    distant: Mutex<Option<(Instant, u32)>>,
+}
 
-impl StagingPause {
+impl StagingLimits {
     pub(super) fn is_allowed(&self, now: Instant) -> bool {
-        lock(&self.0).is_none_or(|until| until <= now)
+        lock(&self.paused_until).is_none_or(|until| until <= now)
+    }
+
+    /// Counts a commit to a distant leader, and returns whether it may be staged.
+    pub(super) fn take_distant(&self, now: Instant) -> bool {
+        let mut distant = lock(&self.distant);
+        distant.take_if(|(end, _)| *end <= now);
+        let (_, count) = distant.get_or_insert((now + Duration::from_secs(1), 0));
+        *count += 1;
+        *count <= DISTANT_PER_SECOND_MAX
     }
 
     /// Handles a failed commit. Returns whether it was refused for staged data, which must then go to chunks.
@@ -67,7 +83,7 @@ impl StagingPause {
         );
         if has_staged {
             tracing::debug!(%error, "pausing staged writes");
-            *lock(&self.0) = Some(Instant::now() + pause);
+            *lock(&self.paused_until) = Some(Instant::now() + pause);
         }
         has_staged
     }
@@ -76,6 +92,14 @@ impl StagingPause {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn staging_for_the_distance_is_limited_per_second() {
+        let (limits, now) = (StagingLimits::default(), Instant::now());
+        assert!((0..DISTANT_PER_SECOND_MAX).all(|_| limits.take_distant(now)));
+        assert!(!limits.take_distant(now));
+        assert!(limits.take_distant(now + Duration::from_secs(1)));
+    }
 
     #[test]
     fn only_frequent_commits_to_the_same_window_are_staged() {
