@@ -115,6 +115,8 @@ impl MountState {
         let mut attr = None;
         if let Some(size) = change.size {
             attr = Some(self.set_size(requester, inode, handle, size).await?);
+        } else if let Some(attr) = self.setattr_redundant(requester, inode, &set) {
+            return Ok(attr);
         }
         match attr {
             Some(attr) if set == SetAttr::default() => Ok(attr),

@@ -9,6 +9,7 @@ mod lock;
 mod names;
 pub mod open;
 mod owner;
+mod redundant;
 mod requests;
 mod xattr;
 

@@ -101,6 +101,14 @@ impl PermissionMode {
         self.only_kernel_checks() || self.kernel_checks() && requester.is_root()
     }
 
+    /// Whether the cluster gives a caller the rights of a file's owner.
+    pub fn acts_as_owner(&self, requester: Requester, attr: &Attr) -> bool {
+        match self {
+            PermissionMode::SingleUser(one) => one.user.superuser || one.user.uid == attr.uid,
+            _ => self.is_trusted(requester) || requester.uid == attr.uid.0,
+        }
+    }
+
     /// Whether the mount itself is a superuser, so that reads need no permission check by the cluster.
     pub fn is_admin(&self) -> bool {
         match self {

@@ -3,20 +3,23 @@
 
 mod entries;
 mod evicted;
+mod last_change;
 
 pub(super) use entries::Capacity;
 pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
 pub(super) use evicted::Item;
 
 use self::evicted::Evicted;
+use self::last_change::LastChange;
 use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{
     Attr, Changes, MetaAnswer, MetaBody, MetaReply, Watched, left_by_op, shown_by_op, shown_by_read,
 };
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -82,6 +85,7 @@ pub struct SharedCache {
     pub(crate) evicted: Evicted,
     /// Set by each cacheable reply, and cleared by the stream, which pings less often without them.
     pub(super) is_active: AtomicBool,
+    last_change: Mutex<Option<LastChange>>,
 }
 
 /// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables
@@ -169,6 +173,13 @@ impl SharedCache {
         self.entries().attr(inode, Instant::now()).cloned()
     }
 
+    /// Returns the cached attributes of an inode if this client's latest mutation has just set their ctime.
+    pub(crate) fn just_changed(&self, inode: InodeId) -> Option<Attr> {
+        let last = (*lock(&self.last_change))?;
+        let attr = self.attr(inode)?;
+        last.is_current(&attr, Instant::now()).then_some(attr)
+    }
+
     /// Returns whether an inode is unchanged since a generation, or `None` if the stream did not cover the whole
     /// interval.
     pub fn is_unchanged(&self, since: Option<CacheGeneration>, inode: InodeId) -> Option<bool> {
@@ -192,6 +203,9 @@ impl SharedCache {
             }
             return;
         };
+        if let (MetaBody::Mutate { op, .. }, Ok(MetaReply::Done(reply))) = (body, &answer.result) {
+            *lock(&self.last_change) = LastChange::new(op, reply, Instant::now());
+        }
         let shown = match (body, &answer.result) {
             (MetaBody::Read(read), Ok(MetaReply::Read(reply))) => shown_by_read(read, Ok(reply)),
             (MetaBody::Read(read), Err(error)) => shown_by_read(read, Err(error)),

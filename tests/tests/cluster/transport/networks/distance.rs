@@ -2,12 +2,17 @@
 
 use super::{METASERVERS, isolate, put_and_get, wait_for_metaservers};
 use anyhow::{Context, Result, ensure};
+use quarry_client::{Client, ClientFile, Place};
+use quarry_tests::mounts::Mount;
 use quarry_tests::processes::{Net, Processes};
 use quarry_tests::run::wait_until;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::fs::{File, Permissions};
+use std::io::Write;
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
@@ -95,6 +100,54 @@ fn the_defaults_serve_and_fail_over_at_110_ms_each_way() -> Result<()> {
     let leader = wait_for_metaservers(&cluster)?;
     cluster.kill(&leader)?;
     put_and_get(&cluster, "/after")
+}
+
+#[test]
+fn a_distant_mount_saves_requests_with_the_same_results() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let mut cluster = init(scratch.path(), |_| Duration::from_millis(4))?;
+    start_metaservers(&mut cluster, &[])?;
+    cluster.start("dataserver-1")?;
+    put_and_get(&cluster, "/ready")?;
+    let mount = Mount::new(cluster.quarry(["mount"]), &scratch.path().join("mount"))?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let other = runtime.block_on(Client::connect(ClientFile::load(&cluster.client_file())?))?;
+    let chmod = |file: &File, mode| file.set_permissions(Permissions::from_mode(mode));
+    let create = || File::create(mount.at("file"));
+    let stat = || runtime.block_on(other.stat(b"/file"));
+
+    // A sweep may move the data before it is located.
+    wait_until("a small file needs no dataserver", || {
+        create()?.write_all(&[7; 4_096])?;
+        let extents = runtime.block_on(other.locate(b"/file"))?;
+        Ok(!matches!(extents[0].at, Place::Chunk { .. }))
+    })?;
+    ensure!(cluster.ok(["cat", "/file"])?.stdout == [7; 4_096]);
+
+    let mut file = create()?;
+    wait_until("a redundant chown is not sent", || {
+        file.set_modified(std::time::UNIX_EPOCH)?;
+        let before = file.metadata()?.ctime_nsec();
+        fchown(&file, Some(0), None)?;
+        Ok(file.metadata()?.ctime_nsec() == before)
+    })?;
+    // This round trip outlasts the time for which a ctime is current.
+    let before = stat()?.ctime;
+    fchown(&file, Some(0), None)?;
+    ensure!(stat()?.ctime > before);
+
+    chmod(&file, 0o4700)?;
+    fchown(&file, Some(0), None)?;
+    ensure!(stat()?.mode == 0o700);
+
+    // The last mode equals the committed one, but must undo a deferred one.
+    chmod(&file, 0o600)?;
+    file.write_all(b"data")?;
+    chmod(&file, 0o644)?;
+    chmod(&file, 0o600)?;
+    drop(file);
+    ensure!(stat()?.mode == 0o600);
+    mount.end()
 }
 
 #[test]
