@@ -1,5 +1,6 @@
 //! Opens, syncs and closes files.
 
+use crate::coherence::dir_refs::DirRef;
 use crate::coherence::inodes::{ContentVersion, PageState};
 use crate::coherence::mappings::Mappable;
 use crate::fuse::errno::FsResult;
@@ -51,6 +52,8 @@ pub struct OpenFile {
     pub has_appended: AtomicBool,
     /// Set if the file can be mapped for writing through this open.
     _mappable: Option<Mappable>,
+    /// Set if the live file can be read through this open.
+    _readable: Option<DirRef>,
     /// Set if this open created the file as mkstemp(3) does.
     _new: Option<NewFile>,
     /// Set if this open created the file in a delegated tree.
@@ -79,6 +82,7 @@ impl OpenFile {
             lockers: Mutex::default(),
             has_appended: AtomicBool::new(false),
             _mappable: None,
+            _readable: None,
             _new: None,
             _queued: None,
         }
@@ -144,6 +148,7 @@ impl MountState {
         let is_mappable = open.is_read && open.is_written;
         OpenFile {
             _mappable: is_mappable.then(|| self.mappable.add(attr.inode)),
+            _readable: open.is_read.then(|| self.readable.mark(attr.inode, None)),
             is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
             reading: counts.then(|| self.client.begin_read(attr)),
             ..open
@@ -173,6 +178,9 @@ impl MountState {
             });
         }
         let inode = self.inodes.inode(number);
+        // Before the attributes are fetched, so that any later invalidation refreshes the pages.
+        let _readable =
+            (flags & libc::O_ACCMODE != libc::O_WRONLY).then(|| self.readable.mark(inode, None));
         let is_for_change = AccessMask::of_open(flags) != AccessMask::READ;
         if let Some(cache) = self.writeback.as_ref().filter(|_| !is_for_change)
             && let Some(attr) = Box::pin(cache.open_to_read(inode)).await?
