@@ -17,6 +17,7 @@ import java.util.List;
 import java.util.Random;
 import java.util.Set;
 import java.util.concurrent.Callable;
+import java.util.function.IntFunction;
 import java.util.stream.Collectors;
 import org.apache.hadoop.conf.Configuration;
 import org.apache.hadoop.crypto.CryptoProtocolVersion;
@@ -54,6 +55,7 @@ import org.junit.jupiter.api.TestInfo;
 import org.junit.jupiter.api.TestMethodOrder;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.function.Executable;
+import org.junit.jupiter.api.function.ThrowingConsumer;
 
 /**
  * What the contract tests leave out: several gateways, several users, failures and bad peers. Run them with Suite.
@@ -67,6 +69,7 @@ import org.junit.jupiter.api.function.Executable;
 public class Scenarios {
   private static final List<String> GATEWAYS = List.of(System.getenv("GATEWAYS").split(","));
   private static final Configuration CONF = new HdfsConfiguration();
+  private static final String ALL = "read|write";
   private static final int BLOCK = 1 << 20;
   private static final byte[] DATA = new byte[3 * BLOCK];
   private static final List<Socket> SLOW_PEERS = new ArrayList<>();
@@ -95,6 +98,23 @@ public class Scenarios {
     dir = new Path("/" + test.getTestMethod().orElseThrow().getName());
     file = new Path(dir, "file");
     first.mkdirs(dir);
+  }
+
+  @Test
+  void namespaceCallsTakeOneRequestEach() throws Throwable {
+    IntFunction<Path> made = n -> new Path(dir, n + "/file");
+    IntFunction<Path> moved = n -> new Path(dir, "moved" + n);
+    // Create and complete, although the directory is missing.
+    assertEquals(2, requestsPer(ALL, n -> first.create(made.apply(n)).close()));
+    assertEquals(1, requestsPer(ALL, n -> first.getFileStatus(made.apply(n))));
+    assertEquals(1, requestsPer(ALL, n -> first.setPermission(made.apply(n), new FsPermission("600"))));
+    assertEquals(1, requestsPer(ALL, n -> first.setOwner(made.apply(n), null, "crew")));
+    assertEquals(1, requestsPer(ALL, n -> first.setTimes(made.apply(n), 1, 1)));
+    assertEquals(1, requestsPer(ALL, n -> assertEquals(BLOCK, first.listStatus(made.apply(n).getParent())[0].getBlockSize())));
+    assertEquals(1, requestsPer(ALL, n -> assertTrue(first.rename(made.apply(n), moved.apply(n)))));
+    assertEquals(1, requestsPer(ALL, n -> assertTrue(first.delete(moved.apply(n), true))));
+    assertEquals(1, requestsPer(ALL, n -> first.mkdirs(new Path(moved.apply(n), "a/b"))));
+    assertEquals(0, requestsPer("write", n -> first.mkdirs(moved.apply(n))));
   }
 
   @Test
@@ -484,20 +504,24 @@ public class Scenarios {
     return AclEntry.parseAclSpec(entries, true);
   }
 
-  /** The metaserver's reads per call, rounded down because the gateways also send some of their own. */
   private static long readsPer(Executable call) throws Throwable {
-    long calls = 50;
-    long before = metaserverReads();
-    for (int n = 0; n < calls; n++) {
-      call.execute();
-    }
-    return (metaserverReads() - before) / calls;
+    return requestsPer("resolve|extents|other_read", n -> call.execute());
   }
 
-  private static long metaserverReads() throws IOException {
+  /** The metaserver's requests with these labels per call, rounded down because the gateways also send their own. */
+  private static long requestsPer(String labels, ThrowingConsumer<Integer> call) throws Throwable {
+    long calls = 50;
+    long before = metaserverRequests(labels);
+    for (int n = 0; n < calls; n++) {
+      call.accept(n);
+    }
+    return (metaserverRequests(labels) - before) / calls;
+  }
+
+  private static long metaserverRequests(String labels) throws IOException {
     try (var in = URI.create("http://" + System.getenv("METRICS") + "/metrics").toURL().openStream()) {
       return new String(in.readAllBytes()).lines()
-          .filter(line -> line.matches("quarry_metaserver_request_duration_seconds_count.*\"(resolve|extents|other_read)\".*"))
+          .filter(line -> line.matches("quarry_metaserver_request_duration_seconds_count.*\"(" + labels + ")\".*"))
           .mapToLong(line -> Long.parseLong(line.substring(line.lastIndexOf(' ') + 1)))
           .sum();
     }

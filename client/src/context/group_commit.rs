@@ -130,6 +130,7 @@ pub(super) fn is_groupable(op: &Op) -> bool {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::MkdirInShard { .. }
         | Op::SetQuota { .. } => false,

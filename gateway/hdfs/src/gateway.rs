@@ -5,7 +5,7 @@ use crate::auth::{Signer, policy};
 use crate::config::Config;
 use crate::datanode;
 use crate::error::{Class, Result};
-use crate::namenode::SafeMode;
+use crate::namenode::{ExistingDirectories, SafeMode, direct};
 use crate::peers::Peers;
 use crate::users::Users;
 use crate::writes::RecentLeases;
@@ -14,7 +14,7 @@ use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::roles::Claim;
 use quarry_monitor::gateway::Metrics;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {
@@ -29,6 +29,8 @@ pub(crate) struct Gateway {
     pub kerberos: Option<Arc<Acceptor>>,
     pub datanode: datanode::State,
     pub recent_leases: RecentLeases,
+    pub direct_refusals: direct::Refusals,
+    pub existing_directories: Mutex<ExistingDirectories>,
     pub safe_mode: SafeMode,
     pub metrics: Arc<Metrics>,
     pub stop: Stop,

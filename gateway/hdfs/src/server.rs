@@ -107,6 +107,8 @@ impl Server {
             kerberos,
             datanode: datanode::State::default(),
             recent_leases: Default::default(),
+            direct_refusals: Default::default(),
+            existing_directories: Default::default(),
             safe_mode: SafeMode::default(),
             metrics: Metrics::new(),
             stop: Stop::new(),

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::meta::{expect_reply, unexpected};
-use quarry_common::error::{Code, Kind, Result};
+use quarry_common::error::Result;
 use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::wire::meta::{
     Attr, CallKey, GatewayAnswer, GatewayOp, GatewayRead, GatewayReply, Layout, LeaseOp, NewMode,
@@ -35,51 +35,6 @@ impl Client {
             call,
         })
         .await
-    }
-
-    /// Like [`Client::create_leased`], at an absolute path. Returns `None` if that is refused for any reason. The caller
-    /// then resolves the path itself.
-    ///
-    /// # Errors
-    /// The cluster is unavailable.
-    #[doc(hidden)]
-    pub async fn try_create_leased_at(
-        &self,
-        path: &[u8],
-        mode: NewMode,
-        replace: bool,
-        layout: Option<Layout>,
-        (holder, call): (&str, CallKey),
-    ) -> Result<Option<(Attr, WriteLease)>> {
-        let support = &self
-            .context
-            .shared
-            .shards
-            .of(InodeId::ROOT)
-            .meta
-            .leases_by_path;
-        if !support.is_likely() {
-            return Ok(None);
-        }
-        let (path, holder) = (path.to_vec(), holder.to_owned());
-        match self
-            .leased(LeaseOp::CreatePath {
-                path,
-                mode,
-                replace,
-                layout,
-                holder,
-                call,
-            })
-            .await
-        {
-            Err(error) if matches!(error.code, Code::NotSupported | Code::CrossDevice) => {
-                support.handle_refused();
-                Ok(None)
-            }
-            Err(error) if matches!(error.kind(), Kind::Posix(_)) => Ok(None),
-            created => created.map(Some),
-        }
     }
 
     /// Acquires the write lease of a file. Repeating `call` while the lease lasts returns the same lease.

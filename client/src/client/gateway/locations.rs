@@ -8,7 +8,7 @@ use quarry_common::error::{Code, Result};
 use quarry_common::ids::{ChunkId, Epoch, PoolId};
 use quarry_common::map::ClusterMap;
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::gateway::{Description, Detail};
+use quarry_common::wire::meta::gateway::{Description, Detail, Listing};
 use quarry_common::wire::meta::{FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayRead};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -105,6 +105,45 @@ impl Client {
                 blocks,
             })
         })
+    }
+
+    /// Like [`Client::describe_path`] for the target of a path, with a page of the directory if the same request can
+    /// return one.
+    ///
+    /// # Errors
+    /// Those of [`Client::stat`] and [`Client::list_page`].
+    #[doc(hidden)]
+    pub async fn describe_and_list(
+        &self,
+        path: &[u8],
+        after: Option<&[u8]>,
+        limit: u32,
+    ) -> Result<(Description<HostShare>, Option<Listing>)> {
+        let (base, rest) = self.begin(path)?;
+        let read = GatewayRead::Listing {
+            base,
+            path: rest.to_vec(),
+            after: after.map(<[u8]>::to_vec),
+            limit,
+        };
+        let (attr, layout, listing) = match self.gateway_read(read).await {
+            Ok(GatewayAnswer::Listing(listed)) => (listed.0, None, Some(listed.1)),
+            Ok(GatewayAnswer::Describe(found)) => (found.attr, found.layout, None),
+            Ok(_) => return Err(unexpected("a listing")),
+            Err(error) if error.code == Code::NotSupported => {
+                return Ok((self.describe_path(path, Detail::Target).await?, None));
+            }
+            Err(error) => return Err(error.context(shown(path))),
+        };
+        let blocks = Vec::new();
+        Ok((
+            Description {
+                attr,
+                layout,
+                blocks,
+            },
+            listing,
+        ))
     }
 
     /// For metaservers before release 0.3.0.

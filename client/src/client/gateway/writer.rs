@@ -57,7 +57,7 @@ impl Client {
     /// bytes are written again.
     pub fn leased_writer(&self, inode: InodeId, generation: Version, offset: u64) -> LeasedWriter {
         LeasedWriter {
-            writer: IncrementalWriter::new(self.context.shared.data.clone(), inode.shard()),
+            writer: IncrementalWriter::new(self.context.data(), inode.shard()),
             part: Part::new(self.clone(), inode, generation),
             end: offset,
             previous: None,
@@ -120,7 +120,7 @@ impl Part {
     }
 
     async fn commit(self, step: Step, previous: Option<Commit>) -> Result<()> {
-        let link = &self.client.context.shared.data;
+        let link = self.client.context.data();
         let mut written = step.finish().await?;
         if let Some(mut previous) = previous {
             previous.wait().await?;

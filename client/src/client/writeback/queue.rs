@@ -89,6 +89,7 @@ pub fn payload_len(op: &Op) -> u64 {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)

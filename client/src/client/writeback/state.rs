@@ -281,6 +281,7 @@ impl State {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)
@@ -359,6 +360,7 @@ impl State {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)

@@ -316,6 +316,7 @@ impl Tree {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)

@@ -19,6 +19,8 @@ pub use cluster::{recovery, servers, upgrade, workers};
 pub use history::mirror;
 pub use history::snapshot;
 #[doc(hidden)]
+pub use namespace::direct;
+#[doc(hidden)]
 pub use namespace::settings;
 pub use namespace::{attr, files, key_listing, object, quota, transaction};
 #[doc(hidden)]
@@ -229,7 +231,7 @@ impl MetaBody {
             MetaBody::Poll(_) | MetaBody::Unconfirmed { .. } => Revision::V4,
             MetaBody::MapDiff(_) => Revision::V4,
             MetaBody::Read(Read::Gateway {
-                read: GatewayRead::Entries { .. },
+                read: GatewayRead::Entries { .. } | GatewayRead::Listing { .. },
                 ..
             }) => Revision::V4,
             MetaBody::Read(Read::Gateway {

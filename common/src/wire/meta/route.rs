@@ -37,6 +37,7 @@ impl Read {
                 | GatewayRead::Leases { after: inode }
                 | GatewayRead::Entries { dir: inode, .. }
                 | GatewayRead::Describe { base: inode, .. }
+                | GatewayRead::Listing { base: inode, .. }
                 | GatewayRead::LeaseForBlock { inode, .. } => Some(*inode),
                 GatewayRead::Applied(_) => None,
                 GatewayRead::Layouts(inodes) => inodes.first().copied(),

@@ -3,8 +3,11 @@
 //! It has three parts, so that a slow client cannot hold what others must wait for. Apart from them, a stream has a
 //! few buffers of up to [`FREE_LEN`] bytes, with which it always makes progress.
 
+use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Refusals};
+use quarry_common::ids::Uid;
 use quarry_common::machine::Machine;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The largest buffer that needs no permit. It holds a packet of the usual size.
@@ -28,34 +31,44 @@ pub(crate) type Permit = OwnedSemaphorePermit;
 /// A handle to the budget.
 #[derive(Clone)]
 pub(crate) struct Budget {
-    uncommitted: Arc<Semaphore>,
+    share: ClientId,
+    uncommitted: Part,
     read_ahead: Arc<Semaphore>,
-    large_packets: Arc<Semaphore>,
-    uploads: Arc<Semaphore>,
+    large_packets: Part,
+    uploads: Part,
 }
 
 impl Default for Budget {
     fn default() -> Budget {
         let scale = Machine::current().scale();
         Budget {
-            uncommitted: Arc::new(Semaphore::new(UNCOMMITTED_LEN * scale)),
+            share: ClientId::unique(),
+            uncommitted: Part::new(UNCOMMITTED_LEN * scale),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_LEN * scale)),
-            large_packets: Arc::new(Semaphore::new(LARGE_PACKETS_LEN)),
-            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
+            large_packets: Part::new(LARGE_PACKETS_LEN),
+            uploads: Part::new(UPLOADS_MAX),
         }
     }
 }
 
 impl Budget {
+    /// The handle for one stream of a user.
+    pub fn of_user(&self, uid: Uid) -> Budget {
+        Budget {
+            share: ClientId::unique().of_user(uid),
+            ..self.clone()
+        }
+    }
+
     /// Waits for memory for the data of one commit.
     pub async fn for_commit(&self, len: usize) -> Permit {
-        acquire(&self.uncommitted, len).await
+        self.uncommitted.acquire(self.share, len).await
     }
 
     /// Waits for memory for a packet, if it needs a permit.
     pub async fn for_packet(&self, len: usize) -> Option<Permit> {
         match len > FREE_LEN {
-            true => Some(acquire(&self.large_packets, len).await),
+            true => Some(self.large_packets.acquire(self.share, len).await),
             false => None,
         }
     }
@@ -63,7 +76,7 @@ impl Budget {
     /// Waits until a commit of `len` bytes may start. Small ones, such as the flushes of a log, never wait.
     pub async fn for_upload(&self, len: usize) -> Option<Permit> {
         match len > FREE_LEN {
-            true => Some(acquire(&self.uploads, 1).await),
+            true => Some(self.uploads.acquire(self.share, 1).await),
             false => None,
         }
     }
@@ -75,7 +88,30 @@ impl Budget {
     }
 }
 
-async fn acquire(part: &Arc<Semaphore>, len: usize) -> Permit {
-    let permit = part.clone().acquire_many_owned(len as u32).await;
-    permit.expect("the semaphore is never closed")
+/// A part of the budget for which users wait in turns.
+#[derive(Clone)]
+struct Part {
+    free: Arc<Semaphore>,
+    /// Lets one stream at a time wait for `free`.
+    turns: FairQueue,
+}
+
+impl Part {
+    fn new(size: usize) -> Part {
+        let capacity = Capacity {
+            slots: 1,
+            waiting: usize::MAX,
+        };
+        Part {
+            free: Arc::new(Semaphore::new(size)),
+            turns: FairQueue::new("the gateway", "writes", capacity, &Refusals::default()),
+        }
+    }
+
+    async fn acquire(&self, share: ClientId, len: usize) -> Permit {
+        // Never refused, because neither the queue nor the time is limited.
+        let _turn = self.turns.admit(share, 1, Duration::MAX).await;
+        let permit = self.free.clone().acquire_many_owned(len as u32).await;
+        permit.expect("the semaphore is never closed")
+    }
 }

@@ -4,8 +4,15 @@ use super::frame::{self, Close, Frame, PING_ID, SMALL_LEN};
 use super::{Backend, Execution, Shared};
 use crate::error::{Class, Result};
 use crate::proto::RpcRequestHeader;
+use quarry_common::fair_queue::ClientId;
+use quarry_common::sync::lock;
+use quarry_common::task::BoxFuture;
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -25,6 +32,36 @@ struct Intake<'a> {
     slots: Arc<Semaphore>,
     request_memory: Arc<Semaphore>,
     responses: UnboundedSender<Response>,
+    /// The responses of calls that ran in the connection's task. The channel would wake that task, and a thread with it.
+    own_responses: &'a Mutex<VecDeque<Response>>,
+}
+
+/// A call that runs in the connection's task. If it is dropped before its end, it continues in a task of its own.
+struct Inline<'a> {
+    call: Option<BoxFuture<'static, Response>>,
+    intake: &'a Intake<'a>,
+}
+
+impl Inline<'_> {
+    async fn finish(&mut self) {
+        if let Some(call) = &mut self.call {
+            let response = call.await;
+            self.call = None;
+            lock(self.intake.own_responses).push_back(response);
+        }
+    }
+}
+
+impl Drop for Inline<'_> {
+    fn drop(&mut self) {
+        if let Some(call) = self.call.take() {
+            let responses = self.intake.responses.clone();
+            self.intake.shared.stop.spawn("hdfs call", async move {
+                // This fails only if the connection has ended.
+                let _ = responses.send(call.await);
+            });
+        }
+    }
 }
 
 /// Returns when no more calls are read and all responses are sent. A call runs to its end even if the peer is gone.
@@ -36,11 +73,13 @@ pub(super) async fn run<B: Backend>(
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> Result<(), Close> {
     let (responses, queue) = unbounded_channel();
+    let own_responses = &Mutex::default();
     let intake = Intake {
         shared,
         slots: Arc::new(Semaphore::new(shared.limits.calls_per_connection)),
         request_memory: Arc::new(Semaphore::new(2 * shared.limits.request_len as usize)),
         responses,
+        own_responses,
     };
     let reading = async move {
         let outcome = tokio::select! {
@@ -50,15 +89,24 @@ pub(super) async fn run<B: Backend>(
         drop(intake);
         Ok::<_, io::Error>(outcome)
     };
-    let (outcome, ()) = tokio::try_join!(reading, send_responses(queue, writer))?;
+    let sending = send_responses(queue, own_responses, writer);
+    // Nothing wakes the sender for `own_responses`, so it must be polled after the reader.
+    let (outcome, ()) = tokio::try_join!(biased; reading, sending)?;
     outcome
 }
 
 async fn send_responses(
     mut queue: UnboundedReceiver<Response>,
+    own: &Mutex<VecDeque<Response>>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    while let Some(response) = queue.recv().await {
+    let mut next = |cx: &mut std::task::Context<'_>| match queue.poll_recv(cx) {
+        ready @ Poll::Ready(Some(_)) => ready,
+        none => lock(own)
+            .pop_front()
+            .map_or(none, |response| Poll::Ready(Some(response))),
+    };
+    while let Some(response) = poll_fn(&mut next).await {
         timeout_at(response.deadline, writer.write_all(&response.bytes)).await??;
         timeout_at(response.deadline, writer.flush()).await??;
     }
@@ -78,6 +126,7 @@ impl Intake<'_> {
         reader: &mut (impl AsyncBufRead + Unpin),
     ) -> Result<(), Close> {
         let (limits, connection_id) = (&self.shared.limits, rand::random());
+        let connection = ClientId::unique();
         while self.wait_for_input(reader).await? {
             let slot = acquire(&self.slots, 1).await;
             let len = frame::read_len(reader, limits.request_len);
@@ -101,15 +150,26 @@ impl Intake<'_> {
                 Err(error) if error.is_transient() => Box::pin(std::future::ready(Err(error))),
                 Err(error) => return Err(Close::unauthorized(frame.header.call_id, error)),
             };
-            let (shared, responses) = (Arc::clone(self.shared), self.responses.clone());
-            let header = frame.header;
-            self.shared.stop.spawn("hdfs call", async move {
-                let running = shared.calls.acquire().await;
-                let outcome = execution.await;
-                drop((running, memory));
-                // This fails only if the connection has ended.
-                let _ = responses.send(respond(&shared, &header, &outcome, slot));
+            let shared = Arc::clone(self.shared);
+            let (header, share) = (frame.header, connection.of_user(B::user(&session)));
+            let call = Box::pin(async move {
+                let outcome = match shared.calls.admit(share, 1, Duration::MAX).await {
+                    Ok(_running) => execution.await,
+                    Err(error) => Err(error.into()),
+                };
+                drop(memory);
+                respond(&shared, &header, &outcome, slot)
             });
+            // Most clients wait for the response, so the call needs no task unless more input arrives.
+            let mut inline = Inline {
+                call: Some(call),
+                intake: self,
+            };
+            tokio::select! {
+                biased;
+                input = reader.fill_buf() => input.map(drop)?,
+                () = inline.finish() => {}
+            }
         }
         Ok(())
     }

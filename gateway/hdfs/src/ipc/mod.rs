@@ -16,6 +16,8 @@ use crate::sasl::rejected;
 use crate::sasl::stream::Streams;
 use bytes::Bytes;
 use frame::Close;
+use quarry_common::fair_queue::{Capacity, FairQueue, Refusals};
+use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::CallKey;
 use std::io;
@@ -29,6 +31,9 @@ use tokio::time::timeout;
 /// How long a closing connection waits for the peer to close its side. Closing with unread input sends a reset, which
 /// can destroy the last responses.
 const LINGER: Duration = Duration::from_secs(1);
+
+/// While several users are active, each gets one in this many call slots. Those are enough to keep the gateway busy.
+const CONTENDED_PART: usize = 4;
 
 /// A call that yields the encoded response message.
 pub(crate) type Execution = Pin<Box<dyn Future<Output = Result<Vec<u8>>> + Send>>;
@@ -64,6 +69,9 @@ pub(crate) trait Backend {
     /// Runs before each call. An error that is not transient closes the connection.
     async fn check(&self, session: &mut Self::Session) -> Result<()>;
 
+    /// The user whose share the calls of a session use.
+    fn user(session: &Self::Session) -> Uid;
+
     fn call(&self, session: &Self::Session, request: Request) -> Execution;
 }
 
@@ -72,16 +80,22 @@ pub(crate) trait Backend {
 pub(crate) struct Shared {
     limits: Limits,
     stop: Stop,
-    /// Held only while a call executes, so that no peer can keep one.
-    calls: Semaphore,
+    /// Held only while a call executes, so that no peer can keep one. The limits of connections bound the waiting.
+    calls: FairQueue,
     request_memory: Arc<Semaphore>,
     response_memory: Arc<Semaphore>,
 }
 
 impl Shared {
     pub fn new(limits: Limits, stop: Stop) -> Shared {
+        let capacity = Capacity {
+            slots: limits.calls,
+            waiting: usize::MAX,
+        };
+        let calls = FairQueue::new("the gateway", "calls", capacity, &Refusals::default());
+        calls.set_contended_limit(limits.calls.div_ceil(CONTENDED_PART));
         Shared {
-            calls: Semaphore::new(limits.calls),
+            calls,
             request_memory: Arc::new(Semaphore::new(limits.request_memory as usize)),
             response_memory: Arc::new(Semaphore::new(limits.response_memory as usize)),
             limits,

@@ -57,6 +57,10 @@ impl Backend for Mock {
         }
     }
 
+    fn user(session: &&'static str) -> Uid {
+        Uid((*session == "anna").into())
+    }
+
     fn call(&self, &user: &&'static str, request: Request) -> Execution {
         let started = Arc::clone(&self.started);
         Box::pin(async move {
@@ -351,7 +355,8 @@ async fn peers_that_hold_the_memory_budgets_delay_no_ordinary_call_and_lose_them
 #[tokio::test(start_paused = true)]
 async fn calls_beyond_the_total_limit_wait_and_a_shutdown_answers_them() {
     let harness = Harness::new(Limits {
-        calls: 3,
+        // One connection gets three quarters.
+        calls: 4,
         ..Limits::default()
     });
     let mut peer = harness.log_in().await;
@@ -363,6 +368,26 @@ async fn calls_beyond_the_total_limit_wait_and_a_shutdown_answers_them() {
         peer.success(1).await;
     }
     assert_eq!(peer.until_closed().await, (Duration::ZERO, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_connections_of_one_user_leave_slots_for_others() {
+    let harness = Harness::new(Limits {
+        calls: 16,
+        ..Limits::default()
+    });
+    let mut peers = Vec::new();
+    for _ in 0..20 {
+        let mut peer = harness.log_in().await;
+        peer.send(&call(1, "slow")).await;
+        peers.push(peer);
+    }
+    sleep(HOUR / 2).await;
+    assert_eq!(harness.mock.started.load(SeqCst), 14);
+    // A call runs to its end even if its peer is gone.
+    drop(peers);
+    sleep(3 * HOUR).await;
+    assert_eq!(harness.mock.started.load(SeqCst), 20);
 }
 
 #[test]
@@ -415,7 +440,7 @@ proptest! {
             ours.write_all(&bytes).await.unwrap();
             let serving = serve(&harness.shared, &*harness.mock, Streams::new(tokio::io::split(theirs)), || ());
             assert!(timeout(2 * limits.idle_timeout, Box::pin(serving)).await.is_ok());
-            assert_eq!(harness.shared.calls.available_permits(), limits.calls);
+            assert_eq!(Arc::strong_count(&harness.shared), 1, "a call is still running");
             assert_eq!(harness.shared.request_memory.available_permits(), limits.request_memory as usize);
         });
     }

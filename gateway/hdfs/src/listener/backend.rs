@@ -7,6 +7,7 @@ use crate::gateway::Gateway;
 use crate::ipc::{Backend, Execution, Offer, Request};
 use crate::namenode;
 use crate::sasl::digest::{DigestResponse, Verified};
+use quarry_common::ids::Uid;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -55,6 +56,10 @@ impl Backend for GatewayBackend {
 
     async fn check(&self, session: &mut Session) -> Result<()> {
         session.check(&self.gateway).await
+    }
+
+    fn user(session: &Session) -> Uid {
+        session.caller.uid
     }
 
     fn call(&self, session: &Session, request: Request) -> Execution {

@@ -1,12 +1,13 @@
 //! Sets modes, owners, times, replication and lengths, and checks access.
 
-use super::{once, paths, status};
+use super::{direct, once, paths, status};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
 use crate::{blocks, writes};
 use quarry_client::Client;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::direct::{Change, keeping_set_group_id};
 use quarry_common::wire::meta::{
     Attr, Expectation, FileKind, LAYOUT_XATTR, Layout, Op, Read, SetAttr, SetTime, XattrMode,
 };
@@ -14,43 +15,50 @@ use quarry_common::wire::meta::{
 /// The default limit of HDFS.
 const REPLICATION_MAX: u16 = 512;
 
-const SET_GROUP_ID: u16 = 0o2000;
-
-async fn set(call: &Call, path: &str, attr: &Attr, set: SetAttr) -> Result<()> {
-    let done = call.client.set_attr_inode(attr.inode, set).await;
-    done.map(drop)
-        .map_err(|error| RemoteError::from(error).context(path))
+async fn set(call: &Call, shown: &str, set: SetAttr) -> Result<()> {
+    let path = paths::live_path(call, shown).await?;
+    let done = if let Some(done) = direct::apply(call, &path, Change::SetAttr(set.clone())).await {
+        done.map(drop)
+    } else {
+        let old = Box::pin(paths::find_live(call, shown)).await?;
+        let set = keeping_set_group_id(&set, &old);
+        call.client.set_attr_inode(old.inode, set).await.map(drop)
+    };
+    let done = paths::if_present(done).map_err(|error| error.context(shown))?;
+    done.ok_or_else(|| paths::not_found(shown))
 }
 
 pub(super) async fn set_permission(
     call: &Call,
     request: SetPermissionRequest,
 ) -> Result<SetPermissionResponse> {
-    let attr = paths::find_live(call, &request.src).await?;
-    // Hadoop cannot see or set this bit, which makes a directory pass on its group.
-    let kept = match attr.kind {
-        FileKind::Directory => attr.mode & SET_GROUP_ID,
-        _ => 0,
-    };
     let change = SetAttr {
-        mode: Some(status::mode(&request.permission) | kept),
+        mode: Some(status::mode(&request.permission)),
         ..SetAttr::default()
     };
-    set(call, &request.src, &attr, change).await?;
+    set(call, &request.src, change).await?;
     Ok(SetPermissionResponse {})
 }
 
 pub(super) async fn set_owner(call: &Call, request: SetOwnerRequest) -> Result<SetOwnerResponse> {
-    let attr = paths::find_live(call, &request.src).await?;
-    let mut change = SetAttr::default();
-    if let Some(name) = request.username.filter(|name| !name.is_empty()) {
-        change.uid = Some(call.uid_of(&name).await?);
+    let change = new_owner(call, &request).await;
+    if change.is_err() {
+        // A bad path is reported before an unknown name.
+        paths::find_live(call, &request.src).await?;
     }
-    if let Some(name) = request.groupname.filter(|name| !name.is_empty()) {
-        change.gid = Some(call.gid_of(&name).await?);
-    }
-    set(call, &request.src, &attr, change).await?;
+    set(call, &request.src, change?).await?;
     Ok(SetOwnerResponse {})
+}
+
+async fn new_owner(call: &Call, request: &SetOwnerRequest) -> Result<SetAttr> {
+    let mut change = SetAttr::default();
+    if let Some(name) = request.username.as_ref().filter(|name| !name.is_empty()) {
+        change.uid = Some(call.uid_of(name).await?);
+    }
+    if let Some(name) = request.groupname.as_ref().filter(|name| !name.is_empty()) {
+        change.gid = Some(call.gid_of(name).await?);
+    }
+    Ok(change)
 }
 
 /// A time that is negative in Java is left unchanged.
@@ -60,13 +68,12 @@ fn given_time(millis: u64) -> Option<SetTime> {
 }
 
 pub(super) async fn set_times(call: &Call, request: SetTimesRequest) -> Result<SetTimesResponse> {
-    let attr = paths::find_live(call, &request.src).await?;
     let change = SetAttr {
         mtime: given_time(request.mtime),
         atime: given_time(request.atime),
         ..SetAttr::default()
     };
-    set(call, &request.src, &attr, change).await?;
+    set(call, &request.src, change).await?;
     Ok(SetTimesResponse {})
 }
 

@@ -1,10 +1,11 @@
 //! Deletes files and trees.
 
-use super::{once, paths};
+use super::{direct, once, paths};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
 use quarry_common::Code;
+use quarry_common::wire::meta::direct::Change;
 use quarry_common::wire::meta::{Removal, Step};
 
 pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<DeleteResponse> {
@@ -16,15 +17,11 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
         }
         return Ok(DeleteResponse { result: false });
     }
-    let step = Step::Remove {
-        path: path.clone(),
-        what: match request.recursive {
-            true => Removal::Tree,
-            false => Removal::FileOrEmptyDirectory,
-        },
-        force: false,
+    let what = match request.recursive {
+        true => Removal::Tree,
+        false => Removal::FileOrEmptyDirectory,
     };
-    let result = match once::transact(call, &[&path], None, step).await {
+    let result = match remove(call, &path, what).await {
         Ok(()) => true,
         Err(error)
             if matches!(
@@ -37,7 +34,7 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
         Err(error)
             if matches!(error.code, Code::TooBig | Code::CrossDevice) && request.recursive =>
         {
-            delete_large_tree(call, &path).await?;
+            Box::pin(delete_large_tree(call, &path)).await?;
             true
         }
         // A transaction empties every directory first, so only snapshots can be left in one.
@@ -49,6 +46,18 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
         }
     };
     Ok(DeleteResponse { result })
+}
+
+async fn remove(call: &Call, path: &[u8], what: Removal) -> quarry_common::Result<()> {
+    if let Some(result) = direct::apply(call, path, Change::Remove(what)).await {
+        return result.map(drop);
+    }
+    let step = Step::Remove {
+        path: path.to_vec(),
+        what,
+        force: false,
+    };
+    Box::pin(once::transact(call, &[path], None, step)).await
 }
 
 /// Deletes a tree that exceeds a transaction, in batches. It stays in place meanwhile: a retry then continues the work,

@@ -10,9 +10,11 @@ use crate::call::Call;
 use crate::error::{Class, Result};
 use crate::proto::*;
 use quarry_client::Client;
-use quarry_common::wire::meta::gateway::Detail;
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::gateway::{Detail, Listing};
 use quarry_common::wire::meta::object::uploader;
-use quarry_common::wire::meta::{Attr, FileKind};
+use quarry_common::wire::meta::{Attr, FileKind, Layout};
+use std::collections::HashMap;
 
 /// Entries per response, as in HDFS.
 const PAGE_ENTRIES: usize = 1_000;
@@ -21,6 +23,8 @@ const PAGE_ENTRIES: usize = 1_000;
 struct Page {
     entries: Vec<(Vec<u8>, Attr)>,
     more: bool,
+    /// The stored layouts of all files, if they came with the entries.
+    layouts: Option<HashMap<InodeId, Layout>>,
 }
 
 pub(super) async fn get_listing(
@@ -29,18 +33,23 @@ pub(super) async fn get_listing(
 ) -> Result<GetListingResponse> {
     let after = std::str::from_utf8(&request.start_after).ok();
     let after = after.and_then(from_hadoop).unwrap_or(request.start_after);
-    let dir_list = match paths::lookup(call, &request.src, Detail::Target).await? {
+    let start = (!after.is_empty()).then_some(after.as_slice());
+    let wanted = Some((start, PAGE_ENTRIES as u32));
+    let node = paths::lookup_with_page(call, &request.src, Detail::Target, wanted).await?;
+    let dir_list = match node {
         None => None,
         Some(Node::SnapshotFolder(directory)) => {
             Some(list_snapshots(call, &directory.attr, &after).await?)
         }
-        Some(Node::Entry(found)) => {
+        Some(Node::Entry(mut found)) => {
+            let first = found.listing.take();
             let page = match found.attr.kind {
-                FileKind::Directory => read_page(call, &found, after).await?,
+                FileKind::Directory => read_page(call, &found, after, first).await?,
                 // A file lists itself, without a name.
                 _ => Page {
                     entries: vec![(Vec::new(), found.attr.clone())],
                     more: false,
+                    layouts: Some([(found.attr.inode, found.layout)].into()),
                 },
             };
             Some(describe(call, &found.client, page, request.need_location).await?)
@@ -51,13 +60,20 @@ pub(super) async fn get_listing(
 
 /// Reads the visible entries after a name. Only the last page can be empty, since clients continue from a page's last
 /// name.
-async fn read_page(call: &Call, directory: &Found, mut after: Vec<u8>) -> Result<Page> {
+async fn read_page(
+    call: &Call,
+    directory: &Found,
+    mut after: Vec<u8>,
+    mut first: Option<Listing>,
+) -> Result<Page> {
     let (client, inode) = (&directory.client, directory.attr.inode);
     loop {
         let start = (!after.is_empty()).then_some(after.as_slice());
-        let page = client
-            .list_page(inode, start, PAGE_ENTRIES as u32, true)
-            .await?;
+        let limit = PAGE_ENTRIES as u32;
+        let (page, mut layouts) = match first.take() {
+            Some(Listing { page, layouts }) => (page, Some(layouts.into_iter().collect())),
+            None => (client.list_page(inode, start, limit, true).await?, None),
+        };
         let mut entries = Vec::with_capacity(page.entries.len());
         for entry in page.entries {
             let Some(attr) = entry.attr else {
@@ -69,6 +85,8 @@ async fn read_page(call: &Call, directory: &Found, mut after: Vec<u8>) -> Result
                 // Unfinished S3 uploads are not data, and most users may not read them.
                 _ if uploader(&entry.name).is_some() => None,
                 FileKind::Symlink => {
+                    // The layout of its target is not among them.
+                    layouts = None;
                     Box::pin(links::listed(call, directory, &entry.name, attr)).await?
                 }
                 kind => paths::is_visible(kind).then_some(attr),
@@ -80,7 +98,11 @@ async fn read_page(call: &Call, directory: &Found, mut after: Vec<u8>) -> Result
         }
         if !entries.is_empty() || !page.more {
             let more = page.more;
-            return Ok(Page { entries, more });
+            return Ok(Page {
+                entries,
+                more,
+                layouts,
+            });
         }
     }
 }
@@ -93,7 +115,12 @@ async fn describe(
     is_located: bool,
 ) -> Result<DirectoryListing> {
     let attrs: Vec<&Attr> = page.entries.iter().map(|(_, attr)| attr).collect();
-    let layouts = blocks::layouts(client, &attrs).await?;
+    let layouts = match &page.layouts {
+        Some(stored) => (attrs.iter())
+            .map(|attr| blocks::reported_layout(stored.get(&attr.inode).copied()))
+            .collect(),
+        None => blocks::layouts(client, &attrs).await?,
+    };
     let files: Vec<_> = attrs.into_iter().zip(layouts).collect();
     let locations = match is_located && !files.is_empty() {
         true => blocks::located_listing(call, client, &files).await?,

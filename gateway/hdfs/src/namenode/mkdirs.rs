@@ -1,27 +1,20 @@
 //! Creates directories, with all missing parents in one transaction.
 
 use super::status::new_mode;
-use super::{links, paths};
+use super::{direct, links, paths};
 use crate::call::Call;
-use crate::error::{Class, Result};
+use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
+use quarry_common::Code;
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::direct::{Change, parent_mode};
 use quarry_common::wire::meta::{FileKind, NewMode, Op, OpReply, Outcome, Step, Transaction};
-
-/// The bits that an implicit parent always gets, so that its owner can create the next entry.
-const OWNER_WRITE_SEARCH: u16 = 0o300;
 
 fn mkdir_all(path: &[u8], mode: NewMode) -> Step {
     Step::Mkdir {
         path: path.to_vec(),
         mode,
         parents: true,
-    }
-}
-
-fn implicit(mode: NewMode) -> NewMode {
-    NewMode {
-        bits: mode.bits | OWNER_WRITE_SEARCH,
-        umask: mode.umask & !OWNER_WRITE_SEARCH,
     }
 }
 
@@ -42,31 +35,50 @@ pub(super) async fn mkdirs(call: &Call, request: MkdirsRequest) -> Result<Mkdirs
     let Some((parent, _)) = paths::split(&path) else {
         return Ok(MkdirsResponse { result: true });
     };
-    // Jobs often ask for directories that exist, and a read costs much less than a command.
-    let found = links::resolve_entry(&call.client, &path).await;
+    let known = &call.gateway.existing_directories;
+    let mode = new_mode(&request.masked, request.unmasked.as_ref());
+    let parents = request.create_parent;
+    let reads_first = lock(known).is_likely(&path);
+    let result = match reads_first {
+        true => None,
+        false => direct::apply(call, &path, Change::Mkdir { mode, parents }).await,
+    };
+    let existed = match result {
+        Some(Err(error)) if error.code == Code::Exists => return Err(not_a_directory(&request)),
+        Some(reply) => matches!(reply?, OpReply::Attr(_)),
+        None if exists(call, &request, &path).await? => true,
+        None => {
+            let steps = vec![mkdir_all(parent, parent_mode(mode)), mkdir_all(&path, mode)];
+            transact(call, steps).await?;
+            false
+        }
+    };
+    lock(known).record(&path, existed);
+    Ok(MkdirsResponse { result: true })
+}
+
+fn not_a_directory(request: &MkdirsRequest) -> RemoteError {
+    Class::FileAlreadyExists.error(format!("Path is not a directory: {}", request.src))
+}
+
+/// Whether the directory exists. Fails if its path rules out creating it.
+async fn exists(call: &Call, request: &MkdirsRequest, path: &[u8]) -> Result<bool> {
+    let found = links::resolve_entry(&call.client, path).await;
     let entry = match request.create_parent {
         true => paths::if_present(found)?.and_then(|found| found.attr),
         false => found?.attr,
     };
     let existing = match entry {
         Some(link) if link.kind == FileKind::Symlink => {
-            paths::if_present(call.client.stat(&path).await)?.or(Some(link))
+            paths::if_present(call.client.stat(path).await)?.or(Some(link))
         }
         entry => entry,
     };
     match existing {
-        Some(attr) if attr.kind == FileKind::Directory => {}
-        Some(_) => {
-            let text = format!("Path is not a directory: {}", request.src);
-            return Err(Class::FileAlreadyExists.error(text));
-        }
-        None => {
-            let mode = new_mode(&request.masked, request.unmasked.as_ref());
-            let steps = vec![mkdir_all(parent, implicit(mode)), mkdir_all(&path, mode)];
-            transact(call, steps).await?;
-        }
+        Some(attr) if attr.kind == FileKind::Directory => Ok(true),
+        Some(_) => Err(not_a_directory(request)),
+        None => Ok(false),
     }
-    Ok(MkdirsResponse { result: true })
 }
 
 /// Creates the missing parents of a new file. As in HDFS, they get the mode of the nearest existing one.
@@ -78,7 +90,7 @@ pub(crate) async fn make_parents(call: &Call, path: &[u8]) -> Result<()> {
     while let Some((above, _)) = paths::split(nearest) {
         nearest = above;
         if let Some(attr) = paths::if_present(call.client.stat(nearest).await)? {
-            let mode = implicit((attr.mode & 0o777).into());
+            let mode = parent_mode((attr.mode & 0o777).into());
             return transact(call, vec![mkdir_all(parent, mode)]).await;
         }
     }

@@ -8,7 +8,9 @@ mod cluster;
 mod concat;
 mod delete;
 mod diff;
+pub(crate) mod direct;
 mod erasure;
+mod existing;
 pub(crate) mod links;
 mod listing;
 mod mkdirs;
@@ -25,6 +27,7 @@ pub(crate) mod trash;
 mod usage;
 mod xattrs;
 
+pub(crate) use existing::ExistingDirectories;
 pub(crate) use mkdirs::make_parents;
 pub(crate) use safe_mode::SafeMode;
 

@@ -12,7 +12,7 @@ use quarry_client::{Client, HostShare, SNAPSHOT_FOLDER};
 use quarry_common::byte_path::{self, join};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
-use quarry_common::wire::meta::gateway::{Description, Detail};
+use quarry_common::wire::meta::gateway::{Description, Detail, Listing};
 use quarry_common::wire::meta::{Attr, FileKind, FileRange, Layout, Read, ReadReply, View};
 use quarry_common::{Code, Error};
 
@@ -26,6 +26,8 @@ pub(crate) struct Found {
     pub layout: Layout,
     /// The hosts of those blocks that came with the attributes.
     pub blocks: Vec<(FileRange, Vec<HostShare>)>,
+    /// The page that came with the attributes of a directory.
+    pub listing: Option<Listing>,
 }
 
 /// The result of resolving a path.
@@ -141,6 +143,16 @@ pub(crate) fn not_found(path: &str) -> RemoteError {
 
 /// Resolves a path for reading. With `Detail::Entry`, the entry can also be a symbolic link.
 pub(super) async fn lookup(call: &Call, path: &str, detail: Detail) -> Result<Option<Node>> {
+    lookup_with_page(call, path, detail, None).await
+}
+
+/// Like [`lookup`]. `page` asks for up to a number of entries after a name too, if that takes no further request.
+pub(super) async fn lookup_with_page(
+    call: &Call,
+    path: &str,
+    detail: Detail,
+    page: Option<(Option<&[u8]>, u32)>,
+) -> Result<Option<Node>> {
     let mut parsed = parse(path)?;
     let is_folder = (parsed.names.pop_if(|name| *name == SNAPSHOT_FOLDER)).is_some();
     let Some(path) = parsed.absolute(&call.client).await? else {
@@ -150,15 +162,18 @@ pub(super) async fn lookup(call: &Call, path: &str, detail: Detail) -> Result<Op
         return Ok(None);
     };
     let detail = if is_folder { Detail::Target } else { detail };
-    let described = if_present(client.describe_path(&path, detail).await)?;
-    let Some(Description {
+    let described = match page.filter(|_| !is_folder) {
+        Some((after, limit)) => Box::pin(client.describe_and_list(&path, after, limit)).await,
+        None => (client.describe_path(&path, detail).await).map(|described| (described, None)),
+    };
+    let Some((described, listing)) = if_present(described)? else {
+        return Ok(None);
+    };
+    let Description {
         mut attr,
         layout,
         blocks,
-    }) = described
-    else {
-        return Ok(None);
-    };
+    } = described;
     let was_replaced =
         parsed.names.is_empty() && parsed.base.is_some_and(|inode| inode != attr.inode);
     if was_replaced || !(is_visible(attr.kind) || attr.kind == FileKind::Symlink) {
@@ -177,6 +192,7 @@ pub(super) async fn lookup(call: &Call, path: &str, detail: Detail) -> Result<Op
         attr,
         layout: reported_layout(layout),
         blocks,
+        listing,
     };
     Ok(match is_folder {
         true => has_folder.then_some(Node::SnapshotFolder(found)),

@@ -1,15 +1,23 @@
-//! Both renames of HDFS. Each is one transaction, and looks for the cause only after a failure.
+//! Both renames of HDFS. Each is one command, and looks for the cause only after a failure.
 
-use super::{once, paths, trash};
+use super::{direct, once, paths, trash};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::proto::*;
 use quarry_common::byte_path;
+use quarry_common::wire::meta::direct::Change;
 use quarry_common::wire::meta::{Attr, Destination, FileKind, Step};
 use quarry_common::{Code, Error};
 
 /// Moves an entry. Unless `replace` is set, it fails with `Changed` if the destination exists.
 async fn move_entry(call: &Call, from: &[u8], to: &[u8], replace: bool) -> Result<(), Error> {
+    let change = Change::Rename {
+        to: to.to_vec(),
+        replace,
+    };
+    if let Some(result) = direct::apply(call, from, change).await {
+        return result.map(drop);
+    }
     let step = Step::Rename {
         from: from.to_vec(),
         to: Destination {
@@ -17,7 +25,8 @@ async fn move_entry(call: &Call, from: &[u8], to: &[u8], replace: bool) -> Resul
             name_in_directory: None,
         },
     };
-    once::transact(call, &[from, to], (!replace).then_some(to), step).await
+    let absent = (!replace).then_some(to);
+    Box::pin(once::transact(call, &[from, to], absent, step)).await
 }
 
 async fn entry(call: &Call, path: &[u8]) -> Result<Option<Attr>> {

@@ -207,7 +207,8 @@ pub(super) async fn upload(request: Request, is_new: bool, body: Body) -> Result
 
 async fn receive(request: &Request, writer: &mut LeasedWriter, body: Body) -> Result<()> {
     let gateway = &request.call.gateway;
-    let (budget, idle_timeout) = (&gateway.datanode.budget, gateway.config.limits.idle_timeout);
+    let budget = gateway.datanode.budget.of_user(request.call.caller.uid);
+    let idle_timeout = gateway.config.limits.idle_timeout;
     let broken = |cause: String| Class::Io.error(format!("the upload is incomplete: {cause}"));
     let (mut body, mut previous) = (
         body.into_data_stream()

@@ -5,12 +5,13 @@ use crate::blocks::{self, Access, BLOCK_SIZES, BlockId, Nodes, located_block};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::namenode::status::{file_status, new_mode};
-use crate::namenode::{links, make_parents, paths};
+use crate::namenode::{direct, links, make_parents, paths};
 use crate::proto::{
     AppendRequest, AppendResponse, CreateFlag, CreateRequest, CreateResponse, FileStatus,
 };
-use quarry_common::Code;
-use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved};
+use quarry_common::wire::meta::direct::Change;
+use quarry_common::wire::meta::{Attr, FileKind, Layout, OpReply, Resolved};
+use quarry_common::{Code, Error};
 
 /// The largest replication that HDFS accepts.
 const REPLICATION_MAX: u32 = 512;
@@ -35,39 +36,61 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
     let mode = new_mode(&request.masked, request.unmasked.as_ref());
     let path = paths::live_path(call, src).await?;
     let replace = request.create_flag & CreateFlag::Overwrite as u32 != 0;
-    let holder = (request.client_name.as_str(), call.key);
-    let place = find_place(call, &request, &path).await?;
-    if let Some(other) = place.attr.as_ref().filter(|old| old.kind != FileKind::File) {
-        let what = match other.kind {
-            FileKind::Directory => "a directory",
-            _ => "a special file",
-        };
-        return Err(Class::FileAlreadyExists.error(format!("{src} already exists as {what}")));
-    }
-    // An existing file is left to the metaserver, which recognizes one that an earlier attempt of this call created.
-    let created = call.client.create_leased(
-        (place.parent.inode, &place.name),
+    let change = Change::Create {
         mode,
+        parents: request.create_parent,
         replace,
-        Some(layout),
-        holder,
-    );
-    match created.await {
+        layout,
+        holder: request.client_name.clone(),
+        call: call.key,
+    };
+    let created = match direct::apply(call, &path, change).await {
+        Some(Ok(OpReply::Leased { attr, lease })) => Ok((attr, *lease)),
+        Some(Ok(_)) => Err(Error::bug("the metaserver did not lease a new file")),
+        Some(Err(error)) if error.code == Code::NotFound => return Err(no_parent(src)),
+        Some(Err(error)) => Err(error),
+        None => {
+            let place = Box::pin(find_place(call, &request, &path)).await?;
+            check_replaceable(src, place.attr.as_ref())?;
+            // An existing file is left to the metaserver, which recognizes one that an earlier attempt created.
+            let at = (place.parent.inode, place.name.as_slice());
+            let holder = (request.client_name.as_str(), call.key);
+            call.client
+                .create_leased(at, mode, replace, Some(layout), holder)
+                .await
+        }
+    };
+    match created {
         Ok((attr, lease)) => {
             call.gateway.recent_leases.insert(attr.inode, lease);
             let fs = Some(status_for_writer(call, &attr, layout, false));
             Ok(CreateResponse { fs })
         }
         Err(error) if error.code == Code::Exists => {
-            if let Some(old) = &place.attr
-                && let Ok(Some(lease)) = live_lease(call, old.inode).await
-            {
-                return Err(being_written(src, &lease));
+            // The entry only refines the error, and may be gone by now.
+            if let Ok(old) = call.client.lstat(&path).await {
+                check_replaceable(src, Some(&old))?;
+                if let Ok(Some(lease)) = Box::pin(live_lease(call, old.inode)).await {
+                    return Err(being_written(src, &lease));
+                }
             }
             Err(Class::FileAlreadyExists.error(format!("{src} already exists")))
         }
         Err(error) => Err(RemoteError::from(error).context(src)),
     }
+}
+
+fn check_replaceable(src: &str, old: Option<&Attr>) -> Result<()> {
+    let what = match old.map(|old| old.kind) {
+        None | Some(FileKind::File) => return Ok(()),
+        Some(FileKind::Directory) => "a directory",
+        Some(_) => "a special file",
+    };
+    Err(Class::FileAlreadyExists.error(format!("{src} already exists as {what}")))
+}
+
+fn no_parent(src: &str) -> RemoteError {
+    Class::FileNotFound.error(format!("{src}: the parent directory does not exist"))
 }
 
 fn requested_layout(request: &CreateRequest) -> Result<Layout> {
@@ -96,10 +119,7 @@ async fn find_place(call: &Call, request: &CreateRequest, path: &[u8]) -> Result
             make_parents(call, path).await?;
             Ok(links::resolve_file(&call.client, path).await?)
         }
-        Err(error) if error.code == Code::NotFound => Err(Class::FileNotFound.error(format!(
-            "{}: the parent directory does not exist",
-            request.src
-        ))),
+        Err(error) if error.code == Code::NotFound => Err(no_parent(&request.src)),
         found => Ok(found?),
     }
 }

@@ -113,6 +113,7 @@ impl Hints<'_> {
             | Op::PurgeRemoved { .. }
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::PublishPath(_)
             | Op::MkdirInShard { .. }
             | Op::SetQuota { .. }

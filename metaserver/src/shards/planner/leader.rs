@@ -491,6 +491,7 @@ fn names_other_shard(shard: ShardId, op: &Op) -> bool {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::PublishPath(_)
         | Op::Object(_)
         | Op::SetQuota { .. } => false,

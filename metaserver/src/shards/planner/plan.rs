@@ -260,6 +260,7 @@ impl Job<'_> {
             | Op::PurgeRemoved { .. }
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::PublishPath(_)
             | Op::Object(_)
             | Op::MkdirInShard { .. }

@@ -45,7 +45,7 @@ impl Member {
         match op {
             Op::Rename { .. } | Op::Unlink { .. } | Op::RemoveTree { .. } => Member::Name,
             Op::List { .. } => Member::List,
-            Op::Transact(_) => Member::Transaction,
+            Op::Transact(_) | Op::Direct(_) => Member::Transaction,
             Op::Delegation(_) => Member::Delegation,
             Op::AddSchedule { .. }
             | Op::GrantRange { .. }

@@ -157,6 +157,7 @@ impl Lowering<'_, '_> {
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::Transact(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)

@@ -173,6 +173,7 @@ pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpRep
         Op::Transact(transaction) => {
             transaction::run(txn, actor, transaction).map(OpReply::Transacted)
         }
+        Op::Direct(op) => transaction::run_direct(txn, actor, op),
         Op::Delegation(op) => delegation::run(txn, actor, op),
         Op::Lease(LeaseOp::CreatePath {
             path,

@@ -56,6 +56,7 @@ fn is_allowed(op: &Op) -> bool {
         | Op::Clone(_)
         | Op::TakeSnapshot { .. }
         | Op::ChangeSnapshot { .. }
+        | Op::Direct(_)
         | Op::Transact(_) => true,
         Op::Create { .. }
         | Op::MakeNode { .. }

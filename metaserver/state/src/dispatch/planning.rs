@@ -60,6 +60,7 @@ pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpR
         | Op::PurgeRemoved { .. }
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::MkdirInShard { .. }
         | Op::SetQuota { .. } => lower(txn, actor, op),
     };
@@ -95,6 +96,7 @@ fn needs_one_shard(txn: &Txn<'_>, op: &Op) -> Option<&'static str> {
         },
         Op::CommitExtents { .. } | Op::Append { .. } => Some(WRITES),
         Op::Clone(_) => Some(SHARES),
+        Op::Direct(_) => Some("use a direct path: resolve the path first"),
         Op::Lease(LeaseOp::Create { parent, .. }) if parent.shard() == txn.shard() => None,
         Op::Delegation(DelegationOp::Mkdir { .. }) => None,
         Op::Lock { .. }
@@ -174,6 +176,7 @@ fn load_snapshots(txn: &mut Txn<'_>, op: &Op) -> OpResult<()> {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)

@@ -5,12 +5,14 @@
 use super::command::{Action, Command};
 use quarry_common::codec;
 use quarry_common::limits::STAGED_LEN_MAX;
+use quarry_common::wire::meta::direct::Change;
 use quarry_common::wire::meta::{LeaseOp, Op, Removal, Step};
 use quarry_metaserver_store::entry::Entry;
 
 /// The limits on a light entry. A larger one amortizes the change of threads, and is not worth decoding twice.
 const LEN_MAX: usize = 2 << 10;
 const STAGED_ENTRY_LEN_MAX: usize = LEN_MAX + STAGED_LEN_MAX;
+const DEPTH_MAX: usize = 16;
 const COMMANDS_MAX: usize = 8;
 
 /// Whether an encoded entry holds only a few changes of single files.
@@ -51,6 +53,11 @@ fn is_light_op(op: &Op) -> bool {
             };
             transaction.steps.len() + transaction.conditions.len() <= COMMANDS_MAX
                 && !transaction.steps.iter().any(is_tree)
+        }
+        Op::Direct(op) => {
+            // Each name may be a directory to create.
+            let depth = op.path.split(|byte| *byte == b'/').count();
+            depth <= DEPTH_MAX && op.change != Change::Remove(Removal::Tree)
         }
         Op::List { ops, .. } | Op::Once { ops, .. } => {
             ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op)

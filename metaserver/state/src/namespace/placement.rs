@@ -96,6 +96,7 @@ pub fn keep_local(state: &dyn KvRead, op: &mut Op) -> Result<()> {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)

@@ -17,7 +17,7 @@ use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::limits::CHUNK_LEN_MAX;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::wire::meta::border::Goal;
-use quarry_common::wire::meta::gateway::{Description, Detail};
+use quarry_common::wire::meta::gateway::{Description, Detail, Listing};
 use quarry_common::wire::meta::{
     Attr, FileKind, FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, PathEntry,
     ReadReply, SAMPLED_EXTENTS_MAX,
@@ -66,6 +66,14 @@ impl Reader<'_> {
             }
             GatewayRead::Describe { base, path, detail } => {
                 return self.description(Walk::new(*base, path), *detail);
+            }
+            GatewayRead::Listing {
+                base,
+                path,
+                after,
+                limit,
+            } => {
+                return self.listing(Walk::new(*base, path), after.as_deref(), *limit);
             }
             GatewayRead::Keys(query) => {
                 return self.list_keys(Walk::new(query.base, &query.path), query);
@@ -117,6 +125,28 @@ impl Reader<'_> {
             };
             Ok(ReadReply::Gateway(GatewayAnswer::Describe(Box::new(found))))
         })
+    }
+
+    fn listing(&self, walk: Walk<'_>, after: Option<&[u8]>, limit: u32) -> Result<ReadReply> {
+        let described = self.description(walk, Detail::Target)?;
+        let ReadReply::Gateway(GatewayAnswer::Describe(found)) = &described else {
+            return Ok(described);
+        };
+        let dir = &found.attr;
+        if dir.kind != FileKind::Directory || !self.found(dir.inode)?.shadowed_by().is_empty() {
+            return Ok(described);
+        }
+        let ReadReply::Page(page) = self.list(dir.inode, after, limit, true)? else {
+            return Ok(described);
+        };
+        let mut layouts = Vec::new();
+        for attr in page.entries.iter().filter_map(|entry| entry.attr.as_ref()) {
+            if attr.kind == FileKind::File && attr.has_xattrs {
+                layouts.extend(self.layout(attr.inode)?.map(|layout| (attr.inode, layout)));
+            }
+        }
+        let listed = Box::new((dir.clone(), Listing { page, layouts }));
+        Ok(ReadReply::Gateway(GatewayAnswer::Listing(listed)))
     }
 
     fn layout(&self, inode: InodeId) -> Result<Option<Layout>> {

@@ -99,6 +99,8 @@ pub enum PathEnd {
     Existing { follow: bool },
     /// The last name, which need not exist, and its directory.
     Name,
+    /// The same, and `TooManySymlinks` for a symbolic link before the last name.
+    Direct,
 }
 
 /// Resolves an absolute path in the live tree. Fails with `CrossDevice` if it leads through another shard.
@@ -109,11 +111,13 @@ pub fn resolve(state: &dyn KvRead, caller: &Caller, path: &[u8], end: PathEnd) -
         caller,
         snapshot: None,
     };
-    let last = match end {
-        PathEnd::Existing { follow } => Last::existing(follow),
-        PathEnd::Name => Last::Parent,
+    let walk = Walk::new(InodeId::ROOT, path);
+    let (walk, last) = match end {
+        PathEnd::Existing { follow } => (walk, Last::existing(follow)),
+        PathEnd::Name => (walk, Last::Parent),
+        PathEnd::Direct => (walk.without_links(), Last::Parent),
     };
-    reader.resolve(Walk::new(InodeId::ROOT, path), last)?.here()
+    reader.resolve(walk, last)?.here()
 }
 
 /// The snapshot that is being read.

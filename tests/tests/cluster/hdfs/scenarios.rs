@@ -35,7 +35,7 @@ fn java_clients_get_what_hdfs_promises() -> Result<()> {
         .env("GATEWAY_PIDS", list(|gateway| gateway.pid().to_string()))
         .env("METRICS", METRICS)
         .env("TOKEN_FILE", &token_file);
-    run_suite(&mut suite, 17, &[])?;
+    run_suite(&mut suite, 18, &[])?;
 
     // What Hadoop wrote is an ordinary file of the cluster.
     let path = "/aTokenFileIdentifiesItsUserWhereSimpleIsRefused/file";

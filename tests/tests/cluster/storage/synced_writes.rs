@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, LeasedWriter, Place, SharedFile};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::CallKey;
+use quarry_common::wire::meta::{CallKey, LeaseOp, Op, OpReply};
 use quarry_tests::processes::Processes;
 use rand::RngCore;
 use std::collections::BTreeSet;
@@ -41,9 +41,16 @@ impl Logs {
         let (attr, lease) = client
             .create_leased(place, 0o644, false, None, holder)
             .await?;
-        // The same call by path finds the file that it has created.
-        let again = client.try_create_leased_at(b"/leased", 0o644.into(), false, None, holder);
-        assert_eq!(again.await?.map(|(attr, _)| attr.inode), Some(attr.inode));
+        // The same call by path, as a gateway of release 0.3.0 sends it, finds the file that it has created.
+        let again = client.mutate(Op::Lease(LeaseOp::CreatePath {
+            path: b"/leased".to_vec(),
+            mode: 0o644.into(),
+            replace: false,
+            layout: None,
+            holder: holder.0.to_owned(),
+            call: holder.1,
+        }));
+        ensure!(matches!(again.await?, OpReply::Leased { lease: same, .. } if *same == lease));
         Ok(Logs {
             written: client.open_shared(written).await?.0,
             appended: client.open_shared(appended).await?.0,

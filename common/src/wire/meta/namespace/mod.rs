@@ -1,6 +1,8 @@
 //! Messages about files and directories.
 
 pub mod attr;
+#[doc(hidden)]
+pub mod direct;
 pub mod files;
 pub mod key_listing;
 pub mod object;

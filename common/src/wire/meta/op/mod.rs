@@ -239,6 +239,9 @@ pub enum Op {
         dir: InodeId,
         change: super::quota::QuotaChange,
     },
+    /// A change at a path without symbolic links. Its reply depends on the change.
+    #[doc(hidden)]
+    Direct(Box<super::direct::DirectOp>),
 }
 
 /// What `MakeNode` makes.

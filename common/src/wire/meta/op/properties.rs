@@ -10,6 +10,7 @@ use crate::token::Receipt;
 use crate::version::FeatureLevel;
 use crate::wire::Revision;
 use crate::wire::meta::delegation::DelegationOp;
+use crate::wire::meta::direct::Change;
 use crate::wire::meta::object::ObjectOp;
 use crate::wire::meta::{LeaseOp, Staged, Step};
 
@@ -46,6 +47,13 @@ impl Op {
             Op::Transact(_) => ("transaction", None),
             Op::Delegation(_) => ("writeback", None),
             Op::Lease(_) => ("lease", None),
+            Op::Direct(op) => match op.change {
+                Change::Create { .. } => ("lease", None),
+                Change::Mkdir { .. } => ("mkdir", None),
+                Change::Rename { .. } => ("rename", None),
+                Change::Remove(_) => ("unlink", None),
+                Change::SetAttr(_) => ("setattr", None),
+            },
             Op::Lock { inode, .. } => ("lock", Some(*inode)),
             Op::Unlock { inode, .. } => ("unlock", Some(*inode)),
             Op::TakeSnapshot { dir, .. } => ("snapshot_create", Some(*dir)),
@@ -63,6 +71,7 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Op::Direct(_) => FeatureLevel::V4,
             Op::Object(ObjectOp::DeleteWithUmask { .. } | ObjectOp::PutWithAccess(..))
             | Op::Lease(LeaseOp::CreatePath { .. }) => FeatureLevel::V3,
             Op::ReleaseUnnamed { .. }
@@ -117,7 +126,8 @@ impl Op {
         match self.level() {
             FeatureLevel::V1 => Revision::V1,
             FeatureLevel::V2 => Revision::V2,
-            _ => Revision::V3,
+            FeatureLevel::V3 => Revision::V3,
+            _ => Revision::V4,
         }
     }
 
@@ -167,7 +177,7 @@ impl Op {
             Op::Delegation(DelegationOp::Batch(batch)) => Some(batch.root),
             Op::Delegation(DelegationOp::Return { roots }) => roots.first().copied(),
             Op::Publish(file) | Op::PublishPath(file) => Some(file.parent),
-            Op::Lease(LeaseOp::CreatePath { .. }) => Some(InodeId::ROOT),
+            Op::Lease(LeaseOp::CreatePath { .. }) | Op::Direct(_) => Some(InodeId::ROOT),
             Op::Clone(range) => Some(range.to),
             Op::GrantRange { .. } => None,
             Op::List { expectations, ops }
@@ -244,6 +254,7 @@ impl Op {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::Object(_)
             | Op::MkdirInShard { .. }
@@ -288,6 +299,7 @@ impl Op {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::PublishPath(_)
             | Op::Object(_)
             | Op::MkdirInShard { .. }
@@ -329,6 +341,7 @@ impl Op {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)
@@ -373,6 +386,7 @@ impl Op {
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::PublishPath(_)
             | Op::Object(_)
             | Op::MkdirInShard { .. }
@@ -461,6 +475,7 @@ impl Op {
                 | DelegationOp::Reserve { .. }
                 | DelegationOp::Return { .. },
             )
+            | Op::Direct(_)
             | Op::Once { .. } => Box::new(std::iter::empty()),
         }
     }
@@ -501,6 +516,7 @@ pub fn left_by_op(op: &Op) -> Vec<InodeId> {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::PublishPath(_)
         | Op::Object(_)
         | Op::MkdirInShard { .. }

@@ -12,7 +12,7 @@ use crate::token::Receipt;
 use crate::wire::bounds;
 use crate::wire::meta::convert::RedundancyPolicy;
 use crate::wire::meta::key_listing::{KeyPage, KeyQuery};
-use crate::wire::meta::{Attr, Caller, NewExtent, NewMode};
+use crate::wire::meta::{Attr, Caller, NewExtent, NewMode, Page};
 use serde::{Deserialize, Serialize};
 
 /// The longest name of a lease holder, a protocol or a host, in bytes.
@@ -159,6 +159,23 @@ pub enum GatewayRead {
     /// protocol revision 4.
     #[doc(hidden)]
     Entries { dir: InodeId, path: Vec<u8> },
+    /// Resolves a path, and returns a page of the directory. The answer is that of `Describe` for a file, and where
+    /// another shard is involved. Needs protocol revision 4.
+    #[doc(hidden)]
+    Listing {
+        base: InodeId,
+        path: Vec<u8>,
+        after: Option<Vec<u8>>,
+        limit: u32,
+    },
+}
+
+/// A page of a directory, with the layouts of those files that have one.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Listing {
+    pub page: Page,
+    pub layouts: Vec<(InodeId, Layout)>,
 }
 
 /// A directory entry on a path, and how it came there.
@@ -221,6 +238,8 @@ pub enum GatewayAnswer {
     Leases(Vec<(InodeId, WriteLease)>),
     #[doc(hidden)]
     Entries(Vec<PathEntry>),
+    #[doc(hidden)]
+    Listing(Box<(Attr, Listing)>),
 }
 
 /// A running gateway.

@@ -292,6 +292,7 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
+            | Op::Direct(_)
             | Op::Once { .. }
             | Op::PublishPath(_)
             | Op::Object(_)

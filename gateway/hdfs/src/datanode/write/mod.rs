@@ -35,7 +35,7 @@ pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -
         block_start: token.block.start,
         crcs: Crcs::of(&op.requested_checksum)?,
         nodes: 1 + op.targets.len(),
-        budget: connection.gateway.datanode.budget.clone(),
+        budget: connection.gateway.datanode.budget.of_user(token.uid),
         idle_timeout: limits.idle_timeout,
         stall_timeout: limits.stall_timeout,
     };

@@ -137,6 +137,7 @@ fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)

@@ -5,6 +5,7 @@
 
 mod conditions;
 mod counter;
+mod direct;
 mod object;
 mod paths;
 mod publish_path;
@@ -14,6 +15,7 @@ mod steps;
 mod tests;
 mod update;
 
+pub(super) use direct::run_direct;
 pub use object::change_object;
 pub use publish_path::publish_path;
 pub(super) use publish_path::run_at_path;

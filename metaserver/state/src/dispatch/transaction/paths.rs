@@ -86,8 +86,17 @@ pub(super) fn check_no_slash(path: &[u8]) -> OpResult<()> {
     Err(Error::new(Code::NotDirectory, text).into())
 }
 
+/// Refuses the root directory as an entry to change.
+pub(super) fn check_not_root(path: &[u8]) -> OpResult<()> {
+    if !path.is_empty() && path.iter().all(|byte| *byte == b'/') {
+        let text = "'/' cannot be created, replaced, moved or removed";
+        return Err(Error::new(Code::Invalid, text).into());
+    }
+    Ok(())
+}
+
 impl Run<'_, '_> {
-    fn walk(&mut self, path: &[u8], end: read::PathEnd) -> OpResult<Resolved> {
+    pub(super) fn walk(&mut self, path: &[u8], end: read::PathEnd) -> OpResult<Resolved> {
         self.check_effort()?;
         if !path.starts_with(b"/") {
             let text = format!("'{}': the path must start with '/'", quoted(path));
@@ -129,10 +138,7 @@ impl Run<'_, '_> {
 
     /// The last name of a path, which need not exist, and its directory.
     pub(super) fn entry(&mut self, path: &[u8]) -> OpResult<Resolved> {
-        if !path.is_empty() && path.iter().all(|byte| *byte == b'/') {
-            let text = "'/' cannot be created, replaced, moved or removed";
-            return Err(Error::new(Code::Invalid, text).into());
-        }
+        check_not_root(path)?;
         self.walk(path, read::PathEnd::Name)
     }
 

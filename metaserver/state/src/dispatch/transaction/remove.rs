@@ -10,7 +10,7 @@ use crate::format::records::DentryRecord;
 use crate::format::text::quoted;
 use crate::namespace::acls;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{FileKind, Op, Removal};
+use quarry_common::wire::meta::{FileKind, Op, Removal, Resolved};
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::{Family, after_prefix};
 use std::ops::ControlFlow;
@@ -26,6 +26,16 @@ struct Entry {
 impl Run<'_, '_> {
     pub(super) fn remove(&mut self, path: &[u8], what: Removal, force: bool) -> OpResult<()> {
         let found = if_present(self.entry(path))?;
+        self.remove_found(path, found, what, force)
+    }
+
+    pub(super) fn remove_found(
+        &mut self,
+        path: &[u8],
+        found: Option<Resolved>,
+        what: Removal,
+        force: bool,
+    ) -> OpResult<()> {
         let entry = found.and_then(|found| {
             let attr = found.attr?;
             Some(Entry {

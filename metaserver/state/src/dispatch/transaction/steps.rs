@@ -143,7 +143,7 @@ impl Run<'_, '_> {
         self.op(Op::Mkdir { parent, name, mode }).map(drop)
     }
 
-    fn mkdir_all(&mut self, path: &[u8], mode: NewMode) -> OpResult<()> {
+    pub(super) fn mkdir_all(&mut self, path: &[u8], mode: NewMode) -> OpResult<()> {
         let is_name_end =
             |end: &usize| path[*end - 1] != b'/' && path.get(*end).is_none_or(|byte| *byte == b'/');
         let ends: Vec<usize> = (1..=path.len()).filter(is_name_end).collect();
@@ -171,18 +171,29 @@ impl Run<'_, '_> {
 
     fn rename(&mut self, from: &[u8], to: &Destination) -> OpResult<()> {
         let source = self.entry(from)?;
-        let moved = source.attr.as_ref().ok_or_else(|| not_found(from))?;
+        if source.attr.is_none() {
+            return Err(not_found(from));
+        }
         let path = self.destination(to)?;
         let target = self.entry(&path)?;
+        self.rename_found((from, source), (&path, target))
+    }
+
+    pub(super) fn rename_found(
+        &mut self,
+        (from, source): (&[u8], Resolved),
+        (path, target): (&[u8], Resolved),
+    ) -> OpResult<()> {
+        let moved = source.attr.as_ref().ok_or_else(|| not_found(from))?;
         if moved.kind != FileKind::Directory && target.attr.is_none() {
-            check_no_slash(&path)?;
+            check_no_slash(path)?;
         }
         // rename(2) would succeed and leave the source in place.
         if (target.attr.as_ref()).is_some_and(|old| old.inode == moved.inode) {
             let text = format!(
                 "'{}' and '{}' are the same file",
                 quoted(from),
-                quoted(&path)
+                quoted(path)
             );
             return Err(Error::new(Code::Invalid, text).into());
         }

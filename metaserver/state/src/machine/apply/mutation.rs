@@ -115,6 +115,7 @@ fn stores_usage(op: &Op) -> bool {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)

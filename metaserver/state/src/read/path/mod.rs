@@ -81,6 +81,12 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// The same walk, which fails where it would follow a symbolic link.
+    pub(super) fn without_links(mut self) -> Walk<'a> {
+        self.links_left = 0;
+        self
+    }
+
     /// A walk that another shard began.
     pub(super) fn resume(cursor: &'a PathCursor) -> Walk<'a> {
         Walk {
