@@ -2,6 +2,7 @@
 //! about each inode.
 
 use crate::coherence::eviction::InodeCache;
+use crate::coherence::page_invalidator::PAGE_LEN;
 use crate::restart::entry::{Entry, SavedInode};
 use crate::restart::store::Store;
 use fuser::INodeNo;
@@ -10,6 +11,8 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -36,6 +39,7 @@ pub struct InodeTable {
     hasher: RandomState,
     /// How often dentries were evicted from the kernel to free space.
     dentry_evictions: AtomicU64,
+    short_reads: AtomicU64,
 }
 
 /// What the kernel was sent about a cached inode.
@@ -60,6 +64,10 @@ struct CachedInode {
     pages: PageState,
     /// The largest size that the kernel was given since the last local truncation.
     size_bound: u64,
+    /// The largest size that the kernel was given, or left with, since the pages were last refreshed.
+    recent_size: u64,
+    /// The padding of the last short read, until its page has been invalidated.
+    padding: Option<Padding>,
     /// Whether the kernel has ever read pages of the file.
     was_read: bool,
     /// Whether another client has changed the inode since the kernel cached it.
@@ -76,6 +84,14 @@ impl CachedInode {
         self.owners
             .take_if(|(told, at)| (attr.uid, attr.gid) != *told && attr.modified_at > *at);
     }
+}
+
+/// The zeros that follow the data of a short read in its page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Padding {
+    pub offset: u64,
+    /// Distinguishes reads that ended at the same offset.
+    read: NonZeroU64,
 }
 
 /// A hash of a dentry, valid for one invalidation stream. A collision costs one extra request.
@@ -132,6 +148,7 @@ impl InodeTable {
             cached: Mutex::default(),
             hasher: RandomState::new(),
             dentry_evictions: AtomicU64::new(0),
+            short_reads: AtomicU64::new(0),
         }
     }
 
@@ -382,13 +399,34 @@ impl InodeTable {
     pub fn raise_size_bound(&self, inode: InodeId, size: u64) {
         if let Some(cached) = self.cached().get_mut(&inode) {
             cached.size_bound = cached.size_bound.max(size);
+            cached.recent_size = cached.recent_size.max(size);
         }
     }
 
-    /// Records that the kernel replaces its size of a file.
+    /// Records that the kernel replaces its size of a file, and discards the pages.
     pub fn set_size_bound(&self, inode: InodeId, size: u64) {
         if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.size_bound = size;
+            (cached.size_bound, cached.recent_size) = (size, size);
+            cached.padding = None;
+        }
+    }
+
+    /// Whether a reply with this size could lower the kernel's size of a file that others change, or expose its padding.
+    pub fn is_unsafe_size(&self, inode: InodeId, size: u64) -> bool {
+        let cached = self.cached();
+        let cached = cached.get(&inode);
+        cached.is_some_and(|cached| {
+            let exposes = cached.padding.is_some_and(|padding| padding.offset < size);
+            cached.is_shared && (exposes || size < cached.recent_size)
+        })
+    }
+
+    /// Records that a refresh is about to lower the kernel's size to `size`, if it is higher.
+    pub fn begin_shrink(&self, inode: InodeId, size: u64) {
+        if let Some(cached) = self.cached().get_mut(&inode)
+            && size < cached.recent_size
+        {
+            (cached.recent_size, cached.pages) = (size, PageState::Mixed);
         }
     }
 
@@ -403,6 +441,29 @@ impl InodeTable {
     pub fn was_read(&self, inode: InodeId) -> bool {
         let cached = self.cached();
         cached.get(&inode).is_some_and(|cached| cached.was_read)
+    }
+
+    /// Records that the kernel pads a page with zeros from `offset` on.
+    pub fn record_padding(&self, inode: InodeId, offset: u64) {
+        if let Some(cached) = self.cached().get_mut(&inode) {
+            let read =
+                NonZeroU64::MIN.saturating_add(self.short_reads.fetch_add(1, Ordering::Relaxed));
+            cached.padding = Some(Padding { offset, read });
+        }
+    }
+
+    /// The padding in the pages that `range` touches.
+    pub fn padding(&self, inode: InodeId, range: &Range<u64>) -> Option<Padding> {
+        let pages = range.start / PAGE_LEN..range.end.div_ceil(PAGE_LEN);
+        let padding = self.cached().get(&inode)?.padding;
+        padding.filter(|padding| pages.contains(&(padding.offset / PAGE_LEN)))
+    }
+
+    /// Records that the page with this padding was invalidated.
+    pub fn forget_padding(&self, inode: InodeId, padding: Padding) {
+        if let Some(cached) = self.cached().get_mut(&inode) {
+            cached.padding.take_if(|known| *known == padding);
+        }
     }
 
     /// Records that a file's pages are being invalidated, or just were.

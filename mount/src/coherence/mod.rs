@@ -84,3 +84,4 @@ pub mod search_permission;
 pub mod size_probe;
 pub mod sizes;
 pub mod ttl;
+pub mod zeroing;

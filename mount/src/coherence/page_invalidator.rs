@@ -174,6 +174,11 @@ impl PageInvalidator {
         }
     }
 
+    /// Whether any page of a file is being read.
+    pub fn is_reading(&self, inode: InodeId) -> bool {
+        self.reads().in_flight.contains_key(&inode)
+    }
+
     /// Sends the invalidation on a blocking thread, where it waits for locked pages. The result is
     /// whether the kernel has the file cached.
     fn notify(&self, inode: InodeId, ranges: Vec<Range<u64>>, record: bool) -> JoinHandle<bool> {
@@ -190,11 +195,15 @@ impl PageInvalidator {
             note();
             let number = inodes.number(inode);
             let all = ranges.into_iter().all(|Range { start, end }| {
+                let padding = inodes.padding(inode, &(start..end));
                 // A length of 0 means "to the end of the file".
                 let len = if end == END { 0 } else { end - start };
                 let dropped = notifier.inval_inode(number, start as i64, len as i64);
                 if let Err(error) = &dropped {
                     tracing::debug!("cannot invalidate the pages of inode {inode}: {error}");
+                }
+                if let Some(padding) = padding {
+                    inodes.forget_padding(inode, padding);
                 }
                 dropped.is_ok()
             });

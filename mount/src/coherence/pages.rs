@@ -13,7 +13,7 @@
 //!
 //! The kernel's size of an open file changes right after such an invalidation ([`super::sizes`]).
 
-use crate::coherence::inodes::{ContentVersion, PageState};
+use crate::coherence::inodes::{ContentVersion, Padding, PageState};
 use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
 use crate::coherence::sizes::RETRY_INTERVAL;
@@ -40,6 +40,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time within which a reply usually reaches the kernel.
 const REPLY_DELAY: Duration = Duration::from_millis(1);
+
+/// The longest wait to invalidate a padded page for a write. If the kernel has evicted that page, the write has locked
+/// a new one.
+const PADDING_TIMEOUT: Duration = Duration::from_millis(30);
 
 impl MountState {
     /// The content version that these attributes describe.
@@ -84,6 +88,8 @@ impl MountState {
     fn pages_match(&self, attr: &Attr) -> bool {
         match self.inodes.pages(attr.inode) {
             PageState::None => self.inodes.has_seen_only(attr.inode, attr.data_version),
+            // The size includes buffered writes, so it can change without a new version.
+            _ if self.inodes.is_unsafe_size(attr.inode, attr.size) => false,
             pages => pages == PageState::Of(self.contents(attr)),
         }
     }
@@ -123,6 +129,7 @@ impl MountState {
             if !pages.invalidate_pages(inode, ALL, true).await {
                 return false;
             }
+            self.inodes.begin_shrink(inode, size);
             let file = self.client.shared_if_open(inode);
             let mut state = PageState::Of(contents);
             if let Some(file) = file.as_ref().filter(|_| self.size_bound(inode) > size)
@@ -190,6 +197,13 @@ impl MountState {
             return;
         }
         let end = offset + u64::from(len);
+        if let Some(Padding { offset: at, .. }) = self.inodes.padding(inode, &(offset..end)) {
+            // The reply raises the kernel's size, which would expose the padding.
+            let dropping = self
+                .page_invalidator
+                .invalidate_pages(inode, at..at + 1, false);
+            timeout(PADDING_TIMEOUT, dropping).await.ok();
+        }
         let whole = offset.next_multiple_of(PAGE_LEN)..end - end % PAGE_LEN;
         let mut parts = [offset..end, end..end];
         if !whole.is_empty() {

@@ -5,6 +5,7 @@
 //! locked. The descriptor that the thread gets shows the size that the kernel has.
 
 use crate::coherence::resizes::Resize;
+use crate::coherence::zeroing::{PageUse, Zeroings};
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use fuser::Errno;
@@ -17,10 +18,10 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::hash::{BuildHasher, RandomState};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use std::{io, thread};
 use tokio::sync::oneshot;
@@ -34,11 +35,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest wait for a probe. Its path leads through the root, which may be locked or in a shard that is down.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long a result is held back for [`Probe::wait_for_writers`]. The probe's own caller may hold the file's lock.
+const WRITERS_DELAY: Duration = Duration::from_millis(5);
+
+/// The prefix of the attribute that a probe removes. The kernel checks no permissions in this namespace.
+const XATTR_PREFIX: &str = "system";
+
 /// The probes of a mount.
 pub struct SizeProbes {
     dir: PathBuf,
     running: Arc<Mutex<HashMap<Vec<u8>, Arc<Probe>>>>,
     turns: [tokio::sync::Mutex<()>; TURNS],
+    pub zeroings: Arc<Zeroings>,
 }
 
 /// One attempt to lower a size.
@@ -47,7 +55,19 @@ pub struct Probe {
     size: u64,
     step: Mutex<Step>,
     /// Set once the size was sent. The kernel may zero the page at that size until the lookup returns.
-    limit: OnceLock<Resize>,
+    limit: Mutex<Option<Resize>>,
+    /// Kept until every write that the kernel may have zeroed has arrived.
+    zeroing: Mutex<Option<PageUse>>,
+}
+
+/// A report from a probe's thread.
+enum Event {
+    /// The size is low enough, but the lookup is waiting for a locked page.
+    Blocked,
+    /// The lookup has returned. Says whether the size is low enough.
+    Returned(io::Result<bool>),
+    /// No write from before the lookup is left.
+    Settled,
 }
 
 /// The purpose of a probe's next lookup.
@@ -66,6 +86,7 @@ impl SizeProbes {
             dir: place.join(OsStr::from_bytes(SNAPSHOT_FOLDER)),
             running: Arc::default(),
             turns: Default::default(),
+            zeroings: Arc::default(),
         }
     }
 
@@ -78,6 +99,13 @@ impl SizeProbes {
     pub fn find(&self, name: &[u8]) -> Option<Arc<Probe>> {
         lock(&self.running).get(name).cloned()
     }
+
+    /// Handles the removal of an attribute if [`Probe::wait_for_writers`] requested it, and returns whether it did.
+    pub fn handle_removexattr(&self, name: &[u8]) -> bool {
+        let name = name.strip_prefix(XATTR_PREFIX.as_bytes());
+        let probe = name.and_then(|name| self.find(name));
+        probe.map(|probe| lock(&probe.zeroing).take()).is_some()
+    }
 }
 
 impl Probe {
@@ -87,12 +115,11 @@ impl Probe {
         Ok(rustix::fs::open(path, flags, Mode::empty())?)
     }
 
-    /// Returns whether the kernel's size is low enough. Calls `on_blocked` if it is, but the lookup is still waiting.
-    fn run(&self, path: &Path, on_blocked: impl Fn()) -> io::Result<bool> {
-        let file = self.look_up(path, Step::Open)?;
+    /// Returns whether the kernel's size is low enough. Calls `on_blocked` repeatedly while it is, but the lookup is still waiting.
+    fn shrink(&self, file: &OwnedFd, path: &Path, on_blocked: impl Fn()) -> io::Result<bool> {
         let fits = || {
             let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-            let found = rustix::fs::statx(&file, c"", flags, StatxFlags::SIZE)?;
+            let found = rustix::fs::statx(file, c"", flags, StatxFlags::SIZE)?;
             io::Result::Ok(found.stx_size <= self.size)
         };
         if fits()? {
@@ -105,16 +132,43 @@ impl Probe {
             while ended.recv_timeout(POLL_INTERVAL).is_err() {
                 if fits()? {
                     on_blocked();
-                    return Ok(true);
                 }
             }
             fits()
         })
     }
 
+    /// Waits for the kernel's lock of the file, which every buffered write holds.
+    fn wait_for_writers(file: &OwnedFd, path: &Path) {
+        let name = path.file_name().unwrap_or_default().display();
+        let link = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+        // The attribute does not exist. The call only takes the lock.
+        rustix::fs::removexattr(link, format!("{XATTR_PREFIX}{name}")).ok();
+    }
+
+    fn run(&self, path: &Path, report: impl Fn(Event)) {
+        let file = match self.look_up(path, Step::Open) {
+            Ok(file) => file,
+            Err(error) => return report(Event::Returned(Err(error))),
+        };
+        let fits = self.shrink(&file, path, || report(Event::Blocked));
+        let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(PageUse::finish);
+        report(Event::Returned(fits));
+        if has_zeroed {
+            Probe::wait_for_writers(&file, path);
+        }
+        report(Event::Settled);
+    }
+
     /// Runs the probe on a thread without the process's descriptors. If the process is killed, that thread keeps
     /// waiting for its reply, and only closing the FUSE device ends the wait.
-    fn run_isolated(&self, path: &Path, result: oneshot::Sender<io::Result<bool>>) {
+    fn run_isolated(
+        &self,
+        path: &Path,
+        result: oneshot::Sender<io::Result<bool>>,
+        is_reading: impl Fn() -> bool,
+        on_returned: impl Fn(),
+    ) {
         let (send, receive) = mpsc::channel();
         let run = move || {
             // SAFETY: the call gives this thread a descriptor table of its own before it closes anything, and the
@@ -127,14 +181,29 @@ impl Probe {
                     libc::CLOSE_RANGE_UNSHARE,
                 )
             };
-            let fits = self.run(path, || drop(send.send(Ok(true))));
+            self.run(path, |event| drop(send.send(event)));
             self.look_up(path, Step::Remove).ok();
-            send.send(fits).ok();
         };
         thread::scope(|scope| {
-            let spawned = thread::Builder::new().spawn_scoped(scope, run);
-            let fits = spawned.and_then(|_| receive.recv().map_err(io::Error::other)?);
-            result.send(fits).ok();
+            let mut result = Some(result);
+            // The caller may have stopped waiting.
+            let mut answer = |fits| drop(result.take().map(|result| result.send(fits)));
+            if let Err(error) = thread::Builder::new().spawn_scoped(scope, run) {
+                return answer(Err(error));
+            }
+            for event in &receive {
+                match event {
+                    // That read may be the caller, or be waiting for it.
+                    Event::Blocked if is_reading() => answer(Ok(true)),
+                    Event::Returned(fits) => {
+                        on_returned();
+                        // A write that follows the caller's reply should not be taken for one from before.
+                        receive.recv_timeout(WRITERS_DELAY).ok();
+                        answer(fits);
+                    }
+                    Event::Blocked | Event::Settled => {}
+                }
+            }
         });
     }
 }
@@ -152,19 +221,21 @@ impl MountState {
             file,
             size,
             step: Mutex::new(Step::Open),
-            limit: OnceLock::new(),
+            limit: Mutex::default(),
+            zeroing: Mutex::new(Some(self.probes.zeroings.plan(inode, size))),
         });
         lock(&running).insert(name.clone().into_bytes(), probe.clone());
         let ((send, result), pages) = (oneshot::channel(), self.page_invalidator.clone());
         task::spawn_blocking(move || {
-            probe.run_isolated(&path, send);
+            let is_reading = || pages.is_reading(inode);
+            probe.run_isolated(&path, send, is_reading, || {
+                if lock(&probe.limit).take().is_some() {
+                    // The kernel may have zeroed what a read had just added to the last page.
+                    let (pages, last) = (pages.clone(), size..size + 1);
+                    task::spawn(async move { pages.invalidate_pages(inode, last, true).await });
+                }
+            });
             lock(&running).remove(name.as_bytes());
-            if probe.limit.get().is_some() {
-                // The kernel may have zeroed what a local write had just added to the last page.
-                task::spawn(
-                    async move { pages.invalidate_pages(inode, size..size + 1, true).await },
-                );
-            }
         });
         match tokio::time::timeout(TIMEOUT, result).await {
             Ok(result) => result.map_err(io::Error::other)?,
@@ -180,9 +251,11 @@ impl MountState {
             return Err(Errno::EINVAL.into());
         }
         let attr = probe.file.attr_placed().await?;
-        if step == Step::Shrink && attr.size == probe.size {
-            let limit = || self.resizes.limit(attr.inode, attr.size);
-            probe.limit.get_or_init(limit);
+        if step == Step::Shrink
+            && attr.size == probe.size
+            && lock(&probe.zeroing).as_ref().is_some_and(PageUse::try_send)
+        {
+            *lock(&probe.limit) = Some(self.resizes.limit(attr.inode, attr.size));
         } else {
             // This makes the kernel ignore the reply's attributes.
             self.invalidate_attrs_bounded(attr.inode).await;

@@ -13,6 +13,7 @@ use crate::coherence::inodes::{PageState, REPLY_GRACE};
 use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
 use crate::coherence::resizes::Resize;
+use crate::coherence::zeroing::PageUse;
 use crate::fs::data::BytesRead;
 use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
@@ -92,6 +93,7 @@ impl MountState {
         if size > at_most {
             return Ok(Shrink::Outdated);
         }
+        self.inodes.raise_size_bound(inode, size.min(bound));
         if size >= bound {
             return Ok(Shrink::Done(None));
         }
@@ -130,6 +132,7 @@ impl MountState {
         if self.uses_invalidations
             && let Ok(attr) = file.attr_placed().await
             && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
+            && !self.can_refresh_at_open(attr.inode)
         {
             // A takeover waits for this request, and meanwhile reads none of those that a refresh needs.
             let takeover = async {
@@ -162,6 +165,10 @@ impl MountState {
             let found = self.read(open, offset, len).await?;
             let found_len: u64 = found.0.iter().map(|piece| piece.len() as u64).sum();
             let end = offset + found_len;
+            if !end.is_multiple_of(PAGE_LEN) {
+                // A concurrent write sees this record, or else this read sees the write's bound.
+                self.inodes.record_padding(inode, end);
+            }
             if found_len == u64::from(len) || self.size_bound(inode) <= end {
                 break (found, None);
             }
@@ -194,6 +201,30 @@ impl MountState {
         let turn = self.probes.turn(inode);
         if turn.try_lock().is_err() {
             timeout(WRITE_DELAY_MAX, turn.lock()).await.ok();
+        }
+    }
+
+    /// Orders a write at an offset with the probes that zero its page. Keep the result until the write is buffered.
+    ///
+    /// # Errors
+    /// `EINTR` if the caller must repeat the write.
+    pub async fn admit_write(&self, inode: InodeId, offset: u64, data: &[u8]) -> FsResult<PageUse> {
+        let range = offset..offset + data.len() as u64;
+        let (write, begun) = (self.probes.zeroings.write(inode, range), Instant::now());
+        let mut last_read = begun;
+        // Unless a read delays the probe, it is probably waiting for a page that this write has locked.
+        while write.must_wait()
+            && last_read.elapsed() < WRITE_DELAY_MAX
+            && begun.elapsed() < PAGES_TIMEOUT
+        {
+            sleep(RETRY_INTERVAL).await;
+            if self.page_invalidator.is_reading(inode) {
+                last_read = Instant::now();
+            }
+        }
+        match write.must_wait() || write.may_be_damaged(data) {
+            true => Err(Errno::EINTR.into()),
+            false => Ok(write),
         }
     }
 

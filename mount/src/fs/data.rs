@@ -63,6 +63,10 @@ impl MountState {
         // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let (inode, end) = (open.file.inode(), offset + u64::from(len));
+        let admitted = match is_page || open.bypasses_page_cache(open_flags) {
+            true => None,
+            false => Some(self.admit_write(inode, offset, &bytes).await?),
+        };
         self.yield_to_probe(inode).await;
         if let Some(cache) = &self.writeback {
             open.file.check()?;
@@ -95,6 +99,7 @@ impl MountState {
             }
             false => {
                 open.file.write_at(offset, bytes).await?;
+                drop(admitted);
                 self.inodes.raise_size_bound(inode, end);
                 match open.bypasses_page_cache(open_flags) {
                     // The kernel keeps these pages while it writes them back.

@@ -247,6 +247,9 @@ impl MountState {
         number: INodeNo,
         name: &[u8],
     ) -> FsResult<()> {
+        if self.probes.handle_removexattr(name) {
+            return Err(Errno::ENODATA.into());
+        }
         let _busy = self.mark_busy(number, None);
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;

@@ -27,7 +27,12 @@ macro_rules! scripted {
     )*};
 }
 
-scripted! { "sizes.py": a_remote_truncation_leaves_no_zeros }
+scripted! { "sizes.py":
+    a_remote_truncation_leaves_no_zeros
+    a_remote_truncation_zeroes_no_local_write
+}
+
+scripted! { "contention.py": contending_mounts_stay_coherent }
 
 scripted! { "restore.py": a_restore_fails_all_that_was_open }
 

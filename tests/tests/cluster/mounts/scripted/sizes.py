@@ -3,9 +3,11 @@
 import fcntl
 import mmap
 import os
+import random
 import signal
+import time
 
-from rig import mount, opened, quarry, run
+from rig import background, mount, opened, quarry, run
 
 
 def spliced(file, length, offset):
@@ -70,6 +72,41 @@ def a_remote_truncation_leaves_no_zeros():
     quarry("umount", "--lazy", one)
     os.truncate(other / "detached", 5)
     assert os.pread(file, 4096, 0) == b"xxxxx"
+
+
+def a_remote_truncation_zeroes_no_local_write():
+    one, other = mount("one"), mount("other")
+
+    def pause():
+        time.sleep(random.uniform(0, 0.005))
+
+    def read(file):
+        assert 0 not in os.pread(file, 4096, 0)
+
+    def write(file, uncached):
+        pause()
+        os.pwrite(file, b"w" * random.choice([468, 5000]), 0)
+        read(uncached)
+        os.fsync(file)
+
+    def truncate(file):
+        os.pwrite(file, b"t" * 14_000, 0)
+        os.fsync(file)
+        pause()
+        os.ftruncate(file, 65)
+        pause()
+
+    def repeat(step, *files):
+        end = time.monotonic() + 5
+        while time.monotonic() < end:
+            step(*files)
+
+    racers = []
+    for name in "abc":
+        here, uncached, there = opened(one / name), opened(one / name, os.O_DIRECT), opened(other / name)
+        racers += [background(repeat, *work) for work in [(read, here), (write, here, uncached), (truncate, there)]]
+    for racer in racers:
+        racer.result()
 
 
 run(globals())
