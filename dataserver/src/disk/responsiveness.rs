@@ -2,6 +2,7 @@
 
 use super::Disk;
 use super::directory::watchdog::Watchdog;
+use quarry_common::small_work::SmallWork;
 use quarry_common::{Code, Error, Result};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
@@ -10,6 +11,11 @@ impl Disk {
     /// The record of the disk's unfinished IO.
     pub(crate) fn watchdog(&self) -> &Watchdog {
         &self.0.shared.health.watchdog
+    }
+
+    /// The marks of small work on the disk's file system.
+    pub(crate) fn small_work(&self) -> &SmallWork {
+        &self.0.shared.bulk.small_work
     }
 
     /// Returns `Overloaded` while the disk is hung. Unlike a failure, a hang may be temporary.

@@ -14,6 +14,7 @@ use super::format::name::ChunkName;
 use super::format::segment_format::SegmentId;
 use super::index::Index;
 use super::reclaim::trash::Trash;
+use super::writes::bulk::BulkWrites;
 use super::writes::open_chunks::OpenChunks;
 use quarry_common::limits::CHUNK_LEN_MAX;
 use quarry_common::sync::lock;
@@ -46,6 +47,7 @@ pub struct Shared {
     pub trash: Trash,
     pub preallocated: Preallocated,
     pub buffers: Buffers,
+    pub bulk: Arc<BulkWrites>,
     pub stopping: AtomicBool,
     /// The segment that is being written.
     pub active: Mutex<Option<SegmentId>>,

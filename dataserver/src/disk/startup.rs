@@ -11,6 +11,7 @@ use super::reclaim::hold;
 use super::reclaim::trash::Trash;
 use super::recovery::{Recovered, Recovery};
 use super::shared::Shared;
+use super::writes::bulk::BulkWrites;
 use super::writes::open_chunks::OpenChunks;
 use super::writes::segment::{self, SegmentWriter};
 use super::{Disk, DiskInner, DiskOptions, OPEN_CHUNKS_MAX, SMALL_ROOM_LEN};
@@ -95,6 +96,7 @@ impl Disk {
             missing: Missing::new(missing),
             trash,
             buffers,
+            bulk: Arc::new(BulkWrites::open(path, cluster, root_id.0)),
             stopping: AtomicBool::new(false),
             active: Mutex::default(),
             retired: Default::default(),

@@ -11,7 +11,7 @@ use quarry_common::trace::{self, Phase};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Limit on concurrent operations per disk. Others queue.
 const WORK_MAX: usize = 64;
@@ -19,6 +19,9 @@ const WORK_MAX: usize = 64;
 /// The timeout of an operation, including its time in the queue. After it, the disk counts as hung
 /// and the caller tries another.
 const WORK_WAIT: Duration = Duration::from_secs(30);
+
+/// A small request that takes this long has waited for the device, so bulk writes should leave its queue shorter.
+const DELAYED_AFTER: Duration = Duration::from_millis(5);
 
 /// Limits concurrent blocking operations on each disk.
 pub struct DiskIoLimiter {
@@ -78,7 +81,15 @@ impl DiskIoLimiter {
         work: impl FnOnce(&Disk) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (id, own) = (disk.identity().disk, disk.clone());
-        let working = self.take_within(WORK_WAIT, id, cost, move || work(&own));
+        let is_small = Requester::current().is_brief && cost == 1;
+        let working = self.take_within(WORK_WAIT, id, cost, move || {
+            let began = Instant::now();
+            let done = work(&own);
+            if is_small && began.elapsed() >= DELAYED_AFTER {
+                own.small_work().note_served();
+            }
+            done
+        });
         disk.unless_hung(Box::pin(working)).await
     }
 

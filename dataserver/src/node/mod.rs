@@ -1,11 +1,13 @@
 //! The state that all parts of a running dataserver share.
 
+mod bulk_clients;
 pub mod caller;
 pub mod disks;
 pub mod io_limiter;
 pub mod membership;
 pub(crate) mod notices;
 pub mod overload;
+pub(crate) mod users;
 
 use crate::budget::Budgets;
 use crate::config::DataserverOptions;
@@ -86,6 +88,8 @@ pub struct Node {
     pub confirms: Semaphore,
     /// One permit for each chunk that is being converted to erasure coding.
     pub(crate) conversions: Semaphore,
+    /// The owners of the shares of the queues.
+    pub(crate) users: users::Users,
     /// Throttles repair traffic.
     pub pace: RepairThrottle,
     /// Repair statistics.
@@ -110,7 +114,7 @@ pub struct Node {
     pub queues: overload::ClientQueues,
     /// Paces backfill that restores no redundancy.
     pub moves: crate::repair::moves::MoveThrottle,
-    /// Each disk's time for moves and conversion.
+    /// Each disk's time for moves, merging and conversion.
     pub(crate) budgets: Budgets,
     /// The groups that each disk backfills.
     pub(crate) filling: crate::repair::filling::FillingGroups,
@@ -118,6 +122,7 @@ pub struct Node {
     pub workers: quarry_common::worker::Workers,
     /// Counts requests and data.
     pub(crate) metrics: crate::metrics::Metrics,
+    bulk_clients: Mutex<bulk_clients::BulkClients>,
     options: Mutex<Arc<DataserverOptions>>,
 }
 
@@ -142,6 +147,7 @@ impl Node {
             write_streams: Semaphore::new(WRITE_STREAMS_MAX * stream_scale(Machine::current())),
             read_streams: Semaphore::new(READ_STREAMS_MAX * stream_scale(Machine::current())),
             repair_streams: Semaphore::new(REPAIR_STREAMS_MAX * stream_scale(Machine::current())),
+            users: users::Users::default(),
             confirms: Semaphore::new(CONFIRMS_MAX),
             conversions: Semaphore::new(conversions_max(Machine::current())),
             pace: RepairThrottle::default(),
@@ -161,6 +167,7 @@ impl Node {
             notices: Default::default(),
             comparisons: Default::default(),
             turns,
+            bulk_clients: Mutex::default(),
             options: Mutex::default(),
         }
     }

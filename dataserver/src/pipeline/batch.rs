@@ -52,6 +52,7 @@ pub async fn write(
     let _busy = node.budgets.request(id);
     let writing = async { Ok(disk.write_small_batch(accepted).await) };
     let mut written = io_limiter::wait_for(id, writing).await?.into_iter();
+    node.note_small_write(id);
     let sign = |placed: Result<Durable>| -> Result<MemberMac> {
         let durable = placed?;
         let unanswered = || Error::bug("the disk returned too few results");

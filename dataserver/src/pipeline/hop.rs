@@ -14,7 +14,7 @@ use crate::node::overload::TransferTurn;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::DiskId;
-use quarry_common::limits::{FLUSHES_MAX, STREAM_SILENCE_MAX};
+use quarry_common::limits::{FLUSHES_MAX, FRAME_LEN_MAX, STREAM_SILENCE_MAX};
 use quarry_common::net::{BulkReader, BulkWriter, Peer, StreamType};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::frame::{self, HEAD_LEN, Head};
@@ -178,6 +178,7 @@ impl Hop {
             work,
             frame: Incoming::default(),
             busy: None,
+            unsynced: 0,
         };
         let others = async {
             tokio::join!(
@@ -343,6 +344,8 @@ struct Owner<'a> {
     frame: Incoming,
     /// Set while a frame or a sync is in progress. An idle stream is no load on the disk.
     busy: Option<crate::budget::Busy<'a>>,
+    /// The bytes received since the latest acknowledgement.
+    unsynced: usize,
 }
 
 /// The part that has stalled.
@@ -502,6 +505,10 @@ impl Owner<'_> {
                 let frame = std::mem::take(&mut self.frame);
                 let len: usize = frame.data.iter().map(Bytes::len).sum();
                 self.node.metrics.written_bytes.add(len as u64);
+                self.unsynced += len;
+                if self.is_head && self.unsynced >= FRAME_LEN_MAX {
+                    self.node.note_bulk_write();
+                }
                 let work = self.work.clone();
                 let append = DiskWork::Append(frame.data, frame.crcs);
                 let sending = tokio::time::timeout(SYNC_WAIT, work.send(append));
@@ -528,6 +535,10 @@ impl Owner<'_> {
                 }
             }
             Action::Acknowledge { point, macs } => {
+                // Only the head knows the client.
+                if std::mem::take(&mut self.unsynced) > 0 && self.is_head {
+                    self.node.note_small_write(self.core.place().disk);
+                }
                 // The state machine emits this only after this disk and all downstream members have synced.
                 let reply = WriteReply::Ack {
                     len: point.len,

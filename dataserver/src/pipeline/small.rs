@@ -49,6 +49,7 @@ pub async fn write(
         tokio::join!(write, pass_on(node, &admitted, &target, data.clone(), crc));
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;
     node.metrics.written_bytes.add(len.into());
+    node.note_small_write(place.disk);
     let words = passed_on?;
     // The chunk is durable here and downstream. Recheck the lease and the epoch before signing: if the members have
     // changed, a backfill may already have listed this disk without the chunk.

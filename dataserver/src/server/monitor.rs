@@ -21,6 +21,7 @@ const BUSY_IO_EVERY_MS: u64 = 30;
 pub(super) async fn run(node: Arc<Node>, disk: Disk, stop: CancellationToken) {
     tokio::join!(
         stop.run_until_cancelled(tick(&node, &disk)),
+        stop.run_until_cancelled(node.budgets.follow_small_work(&disk)),
         time_syncs(&node, &disk, &stop)
     );
 }

@@ -9,6 +9,7 @@ mod integrity;
 mod long;
 mod model;
 pub(crate) mod mounts;
+mod neighbours;
 mod open;
 mod power;
 mod recovery;

@@ -1,5 +1,6 @@
 //! A chunk file that is being written. Tracks which bytes are received, in flight and durable.
 
+use super::bulk::BulkWrites;
 use crate::disk::directory::data_file::{BUFFER_LEN, Buffer, Buffers, DataFile, is_aligned};
 use crate::disk::directory::health::Health;
 use crate::disk::directory::preallocation::Preallocation;
@@ -10,7 +11,9 @@ use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 use quarry_common::{Code, Error, Result};
+use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 /// The zeros that follow the data of an open file. The first half lets a full disk seal it. The second is where recovery
 /// looks for a footer, and must find neither data nor the footer of an unfinished seal.
@@ -102,6 +105,7 @@ pub struct ChunkFile {
     /// The length of the footer if the chunk reaches its capacity.
     footer_len: u64,
     preallocation: Preallocation,
+    bulk: Option<Arc<BulkWrites>>,
 }
 
 impl ChunkFile {
@@ -137,6 +141,7 @@ impl ChunkFile {
             file_len: SECTOR_LEN as u64,
             footer_len,
             preallocation,
+            bulk: None,
         };
         this.write_sector(0, &Header { owner, capacity }.encode(), health)?;
         this.buffer_at = DATA_AT;
@@ -166,7 +171,13 @@ impl ChunkFile {
             file_len,
             footer_len: 0,
             preallocation: Preallocation::default(),
+            bulk: None,
         })
+    }
+
+    /// Makes the writes of whole frames yield to small work.
+    pub fn pace_with(&mut self, bulk: Arc<BulkWrites>) {
+        self.bulk = Some(bulk);
     }
 
     /// Allocates space for the next `len` bytes, and for more if the disk's `free` bytes allow it.
@@ -206,7 +217,9 @@ impl ChunkFile {
             && pieces.iter().all(|piece| is_aligned(piece))
         {
             // The same write that the buffer would make, without the copy.
-            self.file.write_pieces(self.buffer_at, pieces, health)?;
+            self.write_paced(len, health, |at, range| {
+                self.file.write_pieces(at, &slice(pieces, range), health)
+            })?;
             self.buffer_at += len as u64;
             return Ok(());
         }
@@ -351,12 +364,27 @@ impl ChunkFile {
 
     fn write_out(&mut self, health: &Health) -> Result<()> {
         if self.buffer.len() > 0 {
-            self.file
-                .write(self.buffer_at, self.buffer.bytes(), health)?;
+            self.write_paced(self.buffer.len(), health, |at, range| {
+                self.file.write(at, &self.buffer.bytes()[range], health)
+            })?;
             self.buffer_at += self.buffer.len() as u64;
             self.buffer.clear();
         }
         Ok(())
+    }
+
+    /// Writes the next `len` bytes by calling `write` with a file offset and a range of those bytes.
+    fn write_paced(
+        &self,
+        len: usize,
+        health: &Health,
+        write: impl Fn(u64, Range<usize>) -> Result<()>,
+    ) -> Result<()> {
+        let write = |range: Range<usize>| write(self.buffer_at + range.start as u64, range);
+        match &self.bulk {
+            Some(bulk) if len == BUFFER_LEN => bulk.write(len, write, || self.file.sync(health)),
+            _ => write(0..len),
+        }
     }
 
     /// Writes a record into a sector of its own.
@@ -368,6 +396,19 @@ impl ChunkFile {
         self.buffer.clear();
         Ok(())
     }
+}
+
+/// The parts of `pieces` that hold this range of their bytes.
+fn slice(pieces: &[Bytes], range: Range<usize>) -> Vec<Bytes> {
+    let (mut at, mut parts) = (0, Vec::new());
+    for piece in pieces {
+        let (start, end) = (range.start.max(at), range.end.min(at + piece.len()));
+        if start < end {
+            parts.push(piece.slice(start - at..end - at));
+        }
+        at += piece.len();
+    }
+    parts
 }
 
 #[cfg(test)]

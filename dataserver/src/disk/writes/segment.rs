@@ -242,7 +242,11 @@ impl SegmentWriter {
         }
         self.buffer.pad_to(SECTOR_LEN);
         let end = active.at + self.buffer.len() as u64;
+        let small_work = &self.shared.bulk.small_work;
+        let has_clients = batch.iter().any(|write| !write.replaces);
+        let sync = has_clients.then(|| small_work.begin_sync());
         let mut written = active.put(self.buffer.bytes(), end, &self.shared);
+        drop(sync);
         if written.is_ok() && batch.iter().any(|write| write.replaces) {
             // Verify the copies before the index points to them, because their sources may be deleted afterwards.
             written = active.read_back(self.buffer.bytes(), &self.shared);

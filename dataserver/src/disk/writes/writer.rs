@@ -212,6 +212,7 @@ impl Task {
             &shared.buffers,
             &shared.health,
         )?;
+        file.pace_with(Arc::clone(&shared.bulk));
         match self.purpose {
             // The directory entry must be durable before the first acknowledgement. Syncing it now overlaps with
             // receiving the first data.
@@ -231,6 +232,14 @@ impl Task {
             file.allocate(len, space.free, health)?;
         }
         file.append(pieces, crcs, health)
+    }
+
+    /// Runs a flush or a seal at `len` bytes. It is small work if a client has added less than a frame since the last.
+    fn sync<T>(&self, file: &mut ChunkFile, len: u32, sync: impl FnOnce(&mut ChunkFile) -> T) -> T {
+        let added = len.saturating_sub(file.durable().map_or(0, |durable| durable.len));
+        let is_small = self.purpose == Purpose::New && (added as usize) < FRAME_LEN_MAX;
+        let _sync = is_small.then(|| self.shared.bulk.small_work.begin_sync());
+        sync(file)
     }
 
     /// Runs commands until the chunk is sealed, and returns the seal's reply channel. Returns `None` if the write
@@ -253,7 +262,8 @@ impl Task {
                     }
                 }
                 Command::Flush { len, crc, reply } => {
-                    let result = usable.and_then(|()| file.flush(len, crc, health));
+                    let result = usable
+                        .and_then(|()| self.sync(file, len, |file| file.flush(len, crc, health)));
                     match &result {
                         Ok(()) => {
                             if let Some(durable) = file.durable() {
@@ -271,7 +281,7 @@ impl Task {
                 }
                 Command::Seal { len, crc, reply } => {
                     let result = usable
-                        .and_then(|()| file.seal(len, crc, health))
+                        .and_then(|()| self.sync(file, len, |file| file.seal(len, crc, health)))
                         .and_then(|entry| self.make_readable(entry));
                     match result {
                         Ok(()) => return Some(reply),

@@ -3,3 +3,4 @@
 pub mod apply;
 pub mod command;
 pub(crate) mod light;
+mod small;

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use mutation::mutate;
 use quarry_common::ids::{Epoch, Version};
 use quarry_common::map::Topology;
+use quarry_common::small_work::SmallWork;
 use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result, codec};
@@ -44,8 +45,7 @@ pub trait Listener: Send + Sync {
     fn handle_delegations(&self, _table: Arc<delegations::Table>, _is_written: bool) {}
 }
 
-/// The state machine. Apart from its listener, it keeps nothing in memory between entries that is not also in the
-/// state.
+/// The state machine. Its results depend on nothing in memory that is not also in the state.
 #[derive(Default)]
 pub struct Machine {
     listener: Option<Arc<dyn Listener>>,
@@ -60,6 +60,8 @@ pub struct Machine {
     /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
     audit: Option<Arc<dyn Sink>>,
+    small_work: Arc<SmallWork>,
+    uploaders: Mutex<super::small::Uploaders>,
     /// Kept between entries for its caches.
     journal: Mutex<Option<Box<Journal>>>,
 }
@@ -81,6 +83,12 @@ impl Machine {
     /// Passes a record of every change of the namespace to `audit`, if that is set.
     pub fn with_audit(self, audit: Option<Arc<dyn Sink>>) -> Machine {
         Machine { audit, ..self }
+    }
+
+    /// Announces clients' small changes to the dataservers that share this replica's file system.
+    #[doc(hidden)]
+    pub fn with_small_work(self, small_work: Arc<SmallWork>) -> Machine {
+        Machine { small_work, ..self }
     }
 
     fn journal(&self) -> MutexGuard<'_, Option<Box<Journal>>> {
@@ -145,18 +153,23 @@ impl Apply for Machine {
         self.begin_audit(&mut txn, last)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
+        let mut has_small = false;
         for bytes in &entry.commands {
             // The leader encoded these commands itself, so an undecodable one is corrupt or from a newer release. That
             // must stop the state machine instead of becoming a reply.
             let command: Command = codec::decode("a command", bytes)?;
             last = next_version(last, entry.time_us, command.seen);
             txn.begin(last);
+            has_small |= lock(&self.uploaders).is_small(&command.action, entry.time_us);
             let (answer, ran) = run(&mut txn, command.action)?;
             answers.push(answer);
             all_ran.extend(ran);
             // A command can use several versions, for example a list that truncates a file or removes a name that it
             // created.
             last = txn.version();
+        }
+        if has_small {
+            self.small_work.note_served();
         }
         self.end_audit(&mut txn, last)?;
         txn.set_number(SystemKey::LastVersion, last.0);
