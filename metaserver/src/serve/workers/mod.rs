@@ -2,6 +2,7 @@
 
 pub(super) mod admission;
 mod backups;
+mod claims;
 pub(super) mod clock;
 pub(super) mod conversion;
 pub(super) mod gc;

@@ -2,7 +2,7 @@
 //!
 //! Until that command the source is untouched, so a failure at any step leaves only garbage.
 
-use super::claims::{Claims, Orders};
+use super::claims::{Claims, Orders, reads_of};
 use super::{Chunk, address_of, pool_of};
 use crate::serve::ShardService;
 use crate::serve::workers::merging::replicated_pool;
@@ -49,15 +49,9 @@ impl Work {
 
     /// The chunks that it reads, and how many bytes of each.
     pub fn reads(&self) -> Vec<(Chunk, u32)> {
-        let read = |part: &MergePart| match *part {
-            MergePart::Chunk {
-                pool, chunk, len, ..
-            } => Some(((pool, chunk), len)),
-            MergePart::Inline(_) => None,
-        };
         match self {
             Work::Convert(chunk) => vec![(chunk.location.stored, chunk.location.len)],
-            Work::Pack(pack) => pack.job.parts.iter().filter_map(read).collect(),
+            Work::Pack(pack) => reads_of(&pack.job.parts),
         }
     }
 

@@ -1,11 +1,10 @@
 //! Conversion between replicas and erasure coding, on the leader of each shard.
 //!
 //! This file answers the leaders' queries about policies. `pass` is the background task that works through the due
-//! chunks, and `run` keeps its jobs going in the order that `queue` decides. A job waits for its disks in `claims`, and
+//! chunks, and `run` keeps its jobs going in the order that `queue` decides. A job waits for its disks, and
 //! then has the dataservers do the work in `chunk`. `report` has the figures.
 
 mod chunk;
-mod claims;
 mod pass;
 #[doc(hidden)]
 pub mod queue;
@@ -14,12 +13,13 @@ mod run;
 
 pub(in crate::serve) use pass::convert;
 
+use super::claims::{self, Chunk, address_of};
 use crate::serve::ShardService;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::{self, Request, reply};
 use bytes::Bytes;
 use quarry_common::erasure::Scheme;
-use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerAddress, ShardId};
+use quarry_common::ids::{PoolId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::contents::policies::{
@@ -30,15 +30,6 @@ use serde::de::DeserializeOwned;
 
 /// The pause after a page of the scan, as a multiple of the time that it took.
 const SCAN_PAUSE: u32 = 9;
-
-/// A chunk with its pool.
-type Chunk = (PoolId, ChunkId);
-
-/// The dataserver of a disk.
-fn address_of(map: &ClusterMap, disk: DiskId) -> Result<ServerAddress> {
-    let (disk, server) = map.disk(disk)?;
-    Ok((disk.server, &server.address).into())
-}
 
 fn erasure_pools(map: &ClusterMap) -> impl Iterator<Item = (PoolId, Scheme)> {
     let pools = map.topology.pools.iter();

@@ -10,7 +10,7 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Access, Capability, MemberMac};
 use quarry_common::wire::data::{DataReply, DataRequest, MergeChunk, MergePart};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_state::contents::extents::{Job, Overwritten};
+use quarry_metaserver_state::contents::extents::{Job, Overwritten, Urgency};
 use quarry_metaserver_state::contents::merge::Merged;
 use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
@@ -51,6 +51,7 @@ impl ShardService {
         inode: InodeId,
         live: u64,
         job: Job,
+        urgency: Urgency,
     ) -> Result<()> {
         let pool = replicated_pool(&self.map())?;
         let mut old = replaced_by(inode, live, &job);
@@ -60,6 +61,13 @@ impl ShardService {
             Ok(taken) => taken,
             Err(error) => return ids.give_back(self).await.and(Err(error)),
         };
+        if urgency == Urgency::Background {
+            let admitting = Box::pin(self.admit_merge(inode, &job, (pool, chunk)));
+            let admitted = self.renewing(session, admitting).await;
+            if !matches!(admitted, Ok(true)) {
+                return ids.give_back(self).await.and(admitted.map(drop));
+            }
+        }
         let merged = match self.prepare_merge(session, (pool, chunk), inode, job).await {
             Ok(action) => self.propose(Version::default(), action).await.map(drop),
             Err(error) => Err(error),

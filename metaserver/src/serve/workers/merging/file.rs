@@ -1,6 +1,6 @@
 //! Merges one file from its start to its end, in batches of concurrent merges.
 
-use super::{LEDGER_EVERY, Merger, joined};
+use super::{LEDGER_EVERY, Merger, joined, pacing};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::sync::lock;
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// The limit on a listed file's batches before the next file's turn.
-const BATCHES_MAX: usize = 64;
+/// A listed file begins no further batch after this long, so that the next files get their turn.
+const TURN: Duration = Duration::from_secs(10);
 
 /// The length of a pause, as a multiple of the work that preceded it, and its limit.
 const PAUSE: u32 = 2;
@@ -53,26 +53,33 @@ impl FileMerge {
         })
     }
 
-    /// Merges with pauses. Returns the file's data version if it needs no merging, now or later.
+    /// Merges for one turn, within the disks' budgets. Returns the file's data version if it needs no merging, now or later.
     pub async fn defragment(mut self) -> Result<Option<(InodeId, Version)>> {
-        for number in 0..BATCHES_MAX {
-            let begun = Instant::now();
-            let Some(batch) = blocking(|| self.next_batch(Urgency::Background))? else {
-                break;
+        self.offset = lock(&self.merger.resume_at)
+            .remove(&self.inode)
+            .unwrap_or(0);
+        let turn_ends = Instant::now() + TURN;
+        loop {
+            let (begun, is_first) = (Instant::now(), self.offset == 0);
+            let Some(mut batch) = blocking(|| self.next_batch(Urgency::Background))? else {
+                return Ok(None);
             };
+            // No disk's budget covers the scan, and a long file stays listed while it is written.
+            self.pause_after(begun).await;
             if batch.jobs.is_empty() {
-                // Scanning a long file is work too, and it stays listed while it is written.
-                self.pause_after(begun).await;
-                let is_whole = number == 0 && !batch.later;
+                let is_whole = is_first && !batch.later;
                 return Ok(is_whole.then_some((self.inode, batch.file.data_version)));
             }
-            self.run(batch).await?;
-            self.pause_after(begun).await;
+            batch.jobs = batch.jobs.into_iter().flat_map(pacing::split).collect();
+            self.run(batch, Urgency::Background).await?;
             if self.due_debt().is_some() {
-                break;
+                return Ok(None);
+            }
+            if Instant::now() >= turn_ends {
+                lock(&self.merger.resume_at).insert(self.inode, self.offset);
+                return Ok(None);
             }
         }
-        Ok(None)
     }
 
     /// Frees the file's dead space without pauses.
@@ -93,7 +100,7 @@ impl FileMerge {
             && !batch.jobs.is_empty()
         {
             let size = batch.file.size;
-            self.run(batch).await?;
+            self.run(batch, Urgency::Immediate).await?;
             let left = scale(total, size.saturating_sub(self.offset), size).min(*debt);
             self.settle(*debt - left);
             *debt = left;
@@ -154,14 +161,21 @@ impl FileMerge {
     }
 
     /// Runs the merges of a batch, and then collects the file's garbage if there is enough.
-    async fn run(&self, batch: Batch) -> Result<()> {
+    async fn run(&self, batch: Batch, urgency: Urgency) -> Result<()> {
         let (inode, live) = (self.inode, batch.file.stored);
         let mut running = JoinSet::new();
         for job in batch.jobs {
             let merger = Arc::clone(&self.merger);
             running.spawn(async move {
-                let _slot = merger.slots.acquire().await;
-                merger.service.merge_job(inode, live, job).await
+                let _slot = match urgency {
+                    Urgency::Immediate => merger.slots.acquire().await,
+                    Urgency::Background => tokio::select! {
+                        biased;
+                        superseded = merger.service.until_superseded(inode) => return superseded,
+                        slot = merger.paced_slots.acquire() => slot,
+                    },
+                };
+                merger.service.merge_job(inode, live, job, urgency).await
             });
         }
         let mut outcome = Ok(());

@@ -1,10 +1,12 @@
 //! Extent merging on the leader: combines ranges that were written in small pieces, and frees overwritten data.
 //!
-//! Files come from two sources. The state lists those that may be fragmented, which are merged with pauses. The leader's
-//! ledger names those with much dead space, which are merged at once, because their writers would have to wait.
+//! Files come from two sources. The state lists those that may be fragmented, which are merged within the disks'
+//! budgets. The leader's ledger names those with much dead space, which are merged at once, because their writers would
+//! have to wait.
 
 mod chunk;
 mod file;
+mod pacing;
 mod staged;
 
 pub(super) use chunk::replaced_by;
@@ -13,10 +15,11 @@ use self::file::FileMerge;
 use crate::serve::{ShardService, lookup};
 use quarry_common::ids::{InodeId, PoolId, Version};
 use quarry_common::map::ClusterMap;
+use quarry_common::sync::lock;
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Error, Result};
 use quarry_metaserver_state::machine::command::Action;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -35,8 +38,11 @@ const AT_ONCE_MAX: usize = 256;
 /// The shared state of a shard's merges.
 struct Merger {
     service: Arc<ShardService>,
-    /// One permit per concurrent merge.
+    /// One permit per concurrent merge. Paced merges have their own, because they hold them while they wait.
     slots: Semaphore,
+    paced_slots: Semaphore,
+    /// Where the listed files whose turn ended early continue.
+    resume_at: Mutex<HashMap<InodeId, u64>>,
     /// The files that have a [`FileMerge`].
     claimed: Mutex<HashSet<InodeId>>,
 }
@@ -49,6 +55,8 @@ pub async fn merge(service: Arc<ShardService>) {
     let merger = Arc::new(Merger {
         service,
         slots: Semaphore::new(0),
+        paced_slots: Semaphore::new(0),
+        resume_at: Mutex::default(),
         claimed: Mutex::default(),
     });
     tokio::join!(
@@ -85,7 +93,11 @@ impl Merger {
             return Ok(());
         }
         let mut files = lookup::fragmented(&*self.service.kv.view(), *after, AT_ONCE_MAX)?;
-        *after = files.get(AT_ONCE_MAX - 1).copied().unwrap_or(InodeId(0));
+        let last = files.get(AT_ONCE_MAX - 1).copied();
+        lock(&self.resume_at).retain(|inode, _| {
+            *inode <= *after || last.is_some_and(|last| *inode > last) || files.contains(inode)
+        });
+        *after = last.unwrap_or(InodeId(0));
         let (mut running, mut whole, mut outcome) = (JoinSet::new(), Vec::new(), Ok(()));
         loop {
             while running.len() < self.width()
@@ -111,11 +123,16 @@ impl Merger {
 
     /// Starts a round for each file that is due, and keeps the slots in step with the dataservers.
     async fn follow_ledger(self: &Arc<Self>, worker: &Worker) {
-        let (mut running, mut slots) = (JoinSet::<Result<()>>::new(), 0);
+        let (mut running, mut counts) = (JoinSet::<Result<()>>::new(), [0; 2]);
         loop {
             let width = self.width();
-            self.slots.add_permits(width.saturating_sub(slots));
-            slots = slots.max(width) - self.slots.forget_permits(slots.saturating_sub(width));
+            for (slots, count) in [&self.slots, &self.paced_slots]
+                .into_iter()
+                .zip(&mut counts)
+            {
+                slots.add_permits(width.saturating_sub(*count));
+                *count = width.max(*count) - slots.forget_permits(count.saturating_sub(width));
+            }
             let grace = self.service.settings.doom_grace;
             let due = self
                 .service

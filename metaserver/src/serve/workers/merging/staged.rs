@@ -5,8 +5,8 @@
 use super::{AFTER_FAILURE, Merger, joined};
 use quarry_common::Result;
 use quarry_common::worker::Pace;
-use quarry_metaserver_state::contents::extents::Job;
 use quarry_metaserver_state::contents::extents::staged::{self, StagedWindow};
+use quarry_metaserver_state::contents::extents::{Job, Urgency};
 use quarry_metaserver_state::engine::txn::load;
 use quarry_metaserver_state::format::keys;
 use quarry_metaserver_state::format::records::InodeRecord;
@@ -68,7 +68,11 @@ impl Merger {
                     joined(done)?;
                 }
                 let service = Arc::clone(&self.service);
-                running.spawn(async move { service.merge_job(window.inode, live, job).await });
+                running.spawn(async move {
+                    service
+                        .merge_job(window.inode, live, job, Urgency::Immediate)
+                        .await
+                });
             }
         }
         Ok(())

@@ -1,13 +1,12 @@
 //! Waits until the disks of a job have admitted it to their budgets for background work.
 
-use super::{Chunk, address_of};
 use crate::serve::ShardService;
 use crate::shards::link::join_all;
-use quarry_common::ids::DiskId;
+use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerAddress};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
 use quarry_common::wire::Revision;
-use quarry_common::wire::data::{BudgetClaim, DataReply, DataRequest};
+use quarry_common::wire::data::{BudgetClaim, DataReply, DataRequest, MergePart};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,6 +20,26 @@ const SOURCE_LEN_MIN: u32 = 1 << 20;
 
 /// The assumed duration of a job on a dataserver of release 0.3.0 or older, which has no budgets.
 const UNMEASURED_JOB: Duration = Duration::from_secs(1);
+
+/// A chunk with its pool.
+pub(super) type Chunk = (PoolId, ChunkId);
+
+/// The dataserver of a disk.
+pub(super) fn address_of(map: &ClusterMap, disk: DiskId) -> Result<ServerAddress> {
+    let (disk, server) = map.disk(disk)?;
+    Ok((disk.server, &server.address).into())
+}
+
+/// The chunks that a merge reads, and how many bytes of each.
+pub(super) fn reads_of(parts: &[MergePart]) -> Vec<(Chunk, u32)> {
+    let read = |part: &MergePart| match *part {
+        MergePart::Chunk {
+            pool, chunk, len, ..
+        } => Some(((pool, chunk), len)),
+        MergePart::Inline(_) => None,
+    };
+    parts.iter().filter_map(read).collect()
+}
 
 /// The current settings for the jobs that wait for their disks.
 #[derive(Clone, Copy, Debug)]
@@ -39,12 +58,21 @@ pub(super) struct Claims {
 impl Claims {
     /// The claims of a job that reads these bytes of chunks, and stores them as `new`.
     pub fn of(map: &ClusterMap, reads: &[(Chunk, u32)], new: Chunk) -> Result<Claims> {
+        Claims::storing(map, reads, reads.iter().map(|(_, len)| len).sum(), new)
+    }
+
+    /// The claims of a merge, which also stores inline parts.
+    pub fn of_merge(map: &ClusterMap, parts: &[MergePart], new: Chunk) -> Result<Claims> {
+        let total = parts.iter().map(|part| part.len() as u32).sum();
+        Claims::storing(map, &reads_of(parts), total, new)
+    }
+
+    fn storing(map: &ClusterMap, reads: &[(Chunk, u32)], total: u32, new: Chunk) -> Result<Claims> {
         let members = Vec::from_iter(map.locate(new.0, new.1)?.1.chain());
         let server_of = |disk: &DiskId| map.topology.disks.get(disk).map(|disk| disk.server);
         let worker = members.first().and_then(server_of);
-        let (mut lens, mut total) = (BTreeMap::<DiskId, u32>::new(), 0);
+        let mut lens = BTreeMap::<DiskId, u32>::new();
         for &((pool, chunk), len) in reads {
-            total += len;
             let mut sources = map.locate(pool, chunk)?.1.sources();
             let count = match map.pool(pool)?.redundancy.scheme() {
                 Some(scheme) => scheme.data(),
@@ -83,12 +111,31 @@ impl Claims {
     ) -> Result<(), (DiskId, Error)> {
         let mut claims = Vec::new();
         for (disk, len) in &self.lens {
-            claims.push(Box::pin(claim(service, *disk, *len, orders)));
+            claims.push(Box::pin(claim(
+                service,
+                *disk,
+                *len,
+                orders,
+                Instant::now(),
+            )));
         }
         let outcomes = join_all(claims).await;
         for (disk, outcome) in self.lens.keys().zip(outcomes) {
             if self.members.contains(disk) {
                 outcome.map_err(|error| (*disk, error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Claims::wait`], but asks one disk after another. Jobs that compete for the same disks would otherwise each
+    /// win one of them, and then start together.
+    pub async fn wait_in_order(&self, service: &ShardService, orders: Orders) -> Result<()> {
+        let (began, (_sender, orders)) = (Instant::now(), watch::channel(orders));
+        for (disk, len) in &self.lens {
+            let outcome = Box::pin(claim(service, *disk, *len, &orders, began)).await;
+            if self.members.contains(disk) {
+                outcome.map_err(|error| error.context(format!("disk {disk}")))?;
             }
         }
         Ok(())
@@ -100,8 +147,8 @@ async fn claim(
     disk: DiskId,
     len: u32,
     orders: &watch::Receiver<Orders>,
+    began: Instant,
 ) -> Result<()> {
-    let began = Instant::now();
     loop {
         let Orders { pace, has_clients } = *orders.borrow();
         if pace == 0 {
