@@ -4,7 +4,7 @@
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::LOCK_WAIT;
-use quarry_common::locks::LockKind;
+use quarry_common::locks::{END, LockKind};
 use quarry_common::wire::meta::Lock;
 use quarry_metaserver_state::format::held_lock::{HeldBy, Holder};
 use quarry_metaserver_state::sessions::locks::blocker;
@@ -39,7 +39,12 @@ impl LockRequest {
         (self.session, self.lock.owner)
     }
 
-    fn line(&self) -> LockQueueId {
+    /// Whether it is for the whole file, through flock(2) or as a range.
+    pub(crate) fn covers_file(&self) -> bool {
+        (self.lock.start, self.lock.end) == (0, END)
+    }
+
+    pub(crate) fn line(&self) -> LockQueueId {
         (self.inode, self.lock.kind)
     }
 }
@@ -157,7 +162,16 @@ impl LockQueues {
         !(is_polite && line[..own.unwrap_or(line.len())].iter().any(excludes))
     }
 
-    /// Wakes the waiters that may take their locks now, after a lock on the file was released.
+    /// Whether the request's session has one of the locks in `held`, or an earlier waiter. A client sends one lock
+    /// operation per file at a time, so holding this request would delay theirs.
+    pub(crate) fn is_behind_own_session(&self, request: &LockRequest, held: &[HeldBy]) -> bool {
+        let waiters = self.lines.get(&request.line()).into_iter().flatten();
+        let mut earlier = waiters.take_while(|waiter| waiter.request != *request);
+        held.iter().any(|lock| lock.holder.0 == request.session)
+            || earlier.any(|waiter| waiter.request.session == request.session)
+    }
+
+    /// Wakes the waiters that may take their locks while only `held` are held.
     pub fn call(&self, line: LockQueueId, held: &[HeldBy], now: Instant) {
         let waiters = self.lines.get(&line).into_iter().flatten();
         for waiter in waiters.filter(|waiter| self.may_have(&waiter.request, held, now)) {
@@ -318,6 +332,20 @@ mod tests {
             waiting.forget_gone(gone);
             assert_eq!(waiting.count, 0);
         }
+    }
+
+    #[test]
+    fn only_the_first_request_of_a_session_without_locks_can_be_held() {
+        let (mut waiting, now) = (LockQueues::default(), Instant::now());
+        let [holder, first, mut second] = [1, 2, 3].map(|owner| request(owner, FILE, Exclusive));
+        second.session = first.session;
+        let held = [has(&holder)];
+        assert!(waiting.is_behind_own_session(&second, &[has(&first)]));
+        assert!(!waiting.is_behind_own_session(&second, &held));
+        waiting.handle_asked(first, now).unwrap();
+        waiting.handle_asked(second, now).unwrap();
+        assert!(!waiting.is_behind_own_session(&first, &held));
+        assert!(waiting.is_behind_own_session(&second, &held));
     }
 
     #[test]

@@ -75,6 +75,7 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)
@@ -84,7 +85,7 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
 }
 
 impl ShardService {
-    fn waiting(&self) -> MutexGuard<'_, LockQueues> {
+    pub(super) fn waiting(&self) -> MutexGuard<'_, LockQueues> {
         lock(&self.handlers.waiting)
     }
 
@@ -161,8 +162,18 @@ impl ShardService {
         Ok(())
     }
 
+    pub(super) fn has_waiters(&self, line: LockQueueId) -> bool {
+        self.waiting().has_line(line)
+    }
+
+    /// Removes a waiter, and wakes those that yielded to it.
+    pub(super) fn leave_lock_queue(&self, wanted: &LockRequest) -> Result<()> {
+        self.waiting().handle_left(wanted);
+        self.call(wanted.line())
+    }
+
     fn call(&self, line: LockQueueId) -> Result<()> {
-        if self.waiting().has_line(line) {
+        if self.has_waiters(line) {
             let held = held(&*self.kv, line.0, line.1)?;
             self.waiting().call(line, &held, Instant::now());
         }
@@ -203,11 +214,9 @@ impl ShardService {
             inode,
             lock,
         };
-        let line = (inode, lock.kind);
         self.check_session(peer, session)?;
         if gives_up {
-            self.waiting().handle_left(&wanted);
-            self.call(line)?;
+            self.leave_lock_queue(&wanted)?;
             return Ok(MetaReply::LockTurn(false));
         }
         self.consensus.read_barrier().await?;
@@ -248,6 +257,10 @@ impl ShardService {
             }
             if tokio::time::timeout_at(until.into(), call).await.is_err() {
                 return Ok(MetaReply::LockTurn(false));
+            }
+            if wanted.covers_file() {
+                // The unlock may not be applied yet. The client's round trip overlaps with it.
+                return Ok(MetaReply::LockTurn(true));
             }
         }
     }

@@ -13,6 +13,7 @@ mod dispatch;
 mod fsck;
 mod holders;
 pub(super) mod invalidation;
+mod lock_handoff;
 pub(super) mod locks;
 mod mutations;
 mod overload;
@@ -32,6 +33,7 @@ use quarry_common::net::Connection;
 use quarry_common::token::Key;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// The state of a shard that only its request handlers use.
 pub(super) struct HandlerState {
@@ -73,6 +75,11 @@ impl HandlerState {
 }
 
 impl ShardService {
+    /// Notes how long a successful commit took.
+    pub(super) fn note_commit(&self, began: Instant) {
+        self.handlers.queues.note_commit(began, Instant::now());
+    }
+
     /// Counts the requests that were refused because of overload.
     pub(super) fn refusals(&self) -> &Refusals {
         &self.handlers.queues.refusals

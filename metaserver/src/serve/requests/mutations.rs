@@ -7,7 +7,7 @@ use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::sync::lock;
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
-use quarry_common::wire::meta::{OpReply, RangeGrant, Shown, Watched, shown_by_op};
+use quarry_common::wire::meta::{Op, OpReply, RangeGrant, Shown, Watched, shown_by_op};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state::pools;
 use quarry_metaserver_state::format::keys::SystemKey;
@@ -30,9 +30,13 @@ impl ShardService {
         let (request, watch) = ((mutation.session, mutation.number), peer.watch());
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
-        let reply = match self.check_lock(peer, request, &mutation.op).await {
-            Ok(()) => self.mutate_anywhere(peer, mutation).await,
-            Err(refused) => Err(refused),
+        let reply = if matches!(mutation.op, Op::Lock { .. } | Op::Unlock { .. }) {
+            Box::pin(self.mutate_lock(peer, mutation)).await
+        } else {
+            match self.check_lock(peer, request, &mutation.op).await {
+                Ok(()) => self.mutate_anywhere(peer, mutation).await,
+                Err(refused) => Err(refused),
+            }
         };
         if reply.is_ok() {
             self.handle_overwritten(overwritten);
