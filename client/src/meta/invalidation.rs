@@ -16,7 +16,7 @@ use quarry_common::task::{self, BoxFuture};
 use quarry_common::test_hooks;
 use quarry_common::wire::meta::{Push, PushReply};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -40,6 +40,10 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of invalidations being handled concurrently.
 const IN_FLIGHT_MAX: usize = 1_024;
+
+/// An invalidation of up to this many items starts on the stream's own task. Most never wait, and take less time than
+/// waking another thread. Larger ones could delay the pings.
+const INLINE_ITEMS_MAX: usize = 16;
 
 /// Keeps an invalidation stream open for as long as the future runs. Cancel-safe.
 pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
@@ -201,7 +205,8 @@ async fn follow(
     tracing::debug!(server = %peer.server, "opened the invalidation stream");
 
     let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
-    let (ack, mut acks) = mpsc::channel(IN_FLIGHT_MAX);
+    let unacknowledged = AtomicUsize::new(0);
+    let sink = tokio::sync::Mutex::new(sink);
     let pings = std::sync::Mutex::new(Pings::new(asked_at));
     let pings = || pings.lock().expect("no holder of this lock panics");
     let reading = async {
@@ -216,7 +221,16 @@ async fn follow(
                     // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
                     meta.cache.entries_mut().handle_changed(&changes);
                     let handler = Arc::clone(handler);
-                    let task = task::spawn(async move { handler.changed(changes).await });
+                    // An acknowledgement covers all earlier invalidations, so it must not overtake one.
+                    let is_inline = changes.len() <= INLINE_ITEMS_MAX
+                        && unacknowledged.load(Ordering::Relaxed) == 0;
+                    let mut handling = Box::pin(async move { handler.changed(changes).await });
+                    if is_inline && task::poll_once(handling.as_mut()).is_ready() {
+                        sink.lock().await.send(PushReply::Told(number)).await?;
+                        continue;
+                    }
+                    unacknowledged.fetch_add(1, Ordering::Relaxed);
+                    let task = task::spawn(handling);
                     let dispatched = dispatch.send((number, task)).await;
                     dispatched.map_err(|_| lost("the invalidation queue was closed"))?;
                 }
@@ -228,25 +242,20 @@ async fn follow(
             task.await.map_err(|error| {
                 Error::bug("the invalidation handler failed").with_source(error)
             })?;
-            let acks = ack.send(PushReply::Told(number)).await;
-            acks.map_err(|_| lost("the invalidation stream's writer stopped"))?;
+            sink.lock().await.send(PushReply::Told(number)).await?;
+            unacknowledged.fetch_sub(1, Ordering::Relaxed);
         }
         Ok(())
     };
-    let writing = async {
+    let pinging = async {
         let mut due = tokio::time::interval(INVALIDATION_PING_INTERVAL);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let reply = tokio::select! {
-                biased;
-                Some(reply) = acks.recv() => Some(reply),
-                _ = due.tick() => {
-                    let is_active = meta.cache.is_active.swap(false, Ordering::Relaxed);
-                    pings().handle_tick(is_active, Instant::now()).map(PushReply::Ping)
-                }
-            };
-            if let Some(reply) = reply {
-                sink.send(reply).await?;
+            due.tick().await;
+            let is_active = meta.cache.is_active.swap(false, Ordering::Relaxed);
+            let ping = pings().handle_tick(is_active, Instant::now());
+            if let Some(number) = ping {
+                sink.lock().await.send(PushReply::Ping(number)).await?;
             }
         }
     };
@@ -264,7 +273,7 @@ async fn follow(
     tokio::select! {
         ended = reading => ended,
         ended = acknowledging => ended,
-        ended = writing => ended,
+        ended = pinging => ended,
         ended = leased => ended,
         () = release::run(meta, &**handler) => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Reference counts that mark directories as busy or stale while any guard is alive.
+//! Reference counts that mark inodes, such as busy or stale directories, while any guard is alive.
 
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Default)]
 pub struct DirRefCounts {
     dirs: Mutex<HashMap<InodeId, u32>>,
+    marked: Notify,
     cleared: Notify,
 }
 
@@ -31,12 +32,24 @@ impl DirRefCounts {
         for dir in dirs.iter().flatten() {
             *self.dirs().entry(*dir).or_default() += 1;
         }
+        self.marked.notify_waiters();
         DirRef { marks, dirs }
     }
 
     /// Whether a directory is referenced.
     pub fn contains(&self, dir: InodeId) -> bool {
         self.dirs().contains_key(&dir)
+    }
+
+    /// Waits until a directory is referenced. Cancel-safe.
+    pub async fn marked(&self, dir: InodeId) {
+        loop {
+            let marked = self.marked.notified();
+            if self.contains(dir) {
+                return;
+            }
+            marked.await;
+        }
     }
 
     /// Waits until a directory is no longer referenced. Cancel-safe.
@@ -71,6 +84,18 @@ impl Drop for DirRef {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::task::poll_once;
+
+    #[test]
+    fn a_wait_for_a_mark_ends_with_a_mark_of_that_directory() {
+        let marks = Arc::<DirRefCounts>::default();
+        let mut marked = std::pin::pin!(marks.marked(InodeId(1)));
+        assert!(poll_once(marked.as_mut()).is_pending());
+        let _other = marks.mark(InodeId(2), None);
+        assert!(poll_once(marked.as_mut()).is_pending());
+        let _own = marks.mark(InodeId(1), None);
+        assert!(poll_once(marked).is_ready());
+    }
 
     #[test]
     fn a_directory_is_marked_until_its_last_mark_goes() {

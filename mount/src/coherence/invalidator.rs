@@ -22,7 +22,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -33,7 +33,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
 /// How often to check again whether the kernel has instantiated an inode, or whether this mount
-/// holds the directory lock that an invalidation waits for.
+/// holds the lock of a stale directory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The longest wait for a dentry invalidation, which still completes once its directory is
@@ -54,6 +54,9 @@ const OWNER_TIMEOUT: Duration = Duration::from_millis(20);
 /// Dentries, each as the kernel's number of the directory and a name.
 type Names = Vec<(INodeNo, Vec<u8>)>;
 
+/// Invalidations that one blocking thread sends in order.
+type Batch = Vec<(Names, DentryAction)>;
+
 /// Converts names from the metadata cache to the kernel's dentries.
 fn dentries(state: &MountState, names: CachedNames) -> Names {
     let of_dir = |(dir, names): (InodeId, Vec<Box<[u8]>>)| {
@@ -61,6 +64,25 @@ fn dentries(state: &MountState, names: CachedNames) -> Names {
         names.into_iter().map(move |name| (parent, name.into()))
     };
     names.into_iter().flat_map(of_dir).collect()
+}
+
+/// Waits up to `limit` for an invalidation of dentries in `dirs`, or until requests of this mount have locked each of them.
+async fn wait_unless_busy(
+    state: &MountState,
+    sending: JoinHandle<()>,
+    dirs: &[InodeId],
+    limit: Duration,
+) {
+    let all_busy = async {
+        for dir in dirs {
+            state.busy_dirs.marked(*dir).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = sending => {}
+        _ = timeout(limit, all_busy) => {}
+    }
 }
 
 /// How to invalidate dentries.
@@ -111,6 +133,15 @@ impl MountState {
         tracing::debug!("invalidating the attributes of inode {inode} failed or timed out");
     }
 
+    /// Whether a file's stale pages can stay until its next open: no descriptor can read them, and the kernel has the
+    /// current size.
+    pub fn can_refresh_at_open(&self, inode: InodeId) -> bool {
+        let cached = self.client.metadata_cache_of(inode);
+        let size = cached.attr(inode, Instant::now()).map(|attr| attr.size);
+        drop(cached);
+        !self.readable.contains(inode) && size == Some(self.size_bound(inode))
+    }
+
     /// Waits until a directory has no stale dentries, before its attributes are returned.
     ///
     /// When the kernel checks permissions, it needs these attributes at each step of a path, so no
@@ -135,6 +166,8 @@ pub struct Invalidator {
     runtime: Handle,
     /// When the metadata cache last evicted names.
     evicted_at: Arc<Mutex<Instant>>,
+    /// The invalidations that wait for each directory that this mount is changing.
+    deferred: Arc<Mutex<HashMap<INodeNo, Batch>>>,
 }
 
 impl Invalidator {
@@ -145,14 +178,13 @@ impl Invalidator {
             notifier,
             runtime,
             evicted_at: Arc::new(Mutex::new(Instant::now())),
+            deferred: Arc::default(),
         }
     }
 
     /// Expires dentries as soon as their directories are unlocked, without waiting.
     pub fn expire_dentries(&self, names: Names) {
-        if !names.is_empty() {
-            self.invalidate_dentries(names, DentryAction::Expire);
-        }
+        self.invalidate_dentries(names, DentryAction::Expire);
     }
 
     /// Invalidates the pages of an open file or directory if another client changed its contents.
@@ -164,6 +196,11 @@ impl Invalidator {
         let Some(file) = open.filter(|_| state.inodes.pages(inode) != PageState::None) else {
             return;
         };
+        if state.awaiting_lock.contains(inode) && !state.readable.contains(inode) {
+            // The end of the wait revalidates the file, and so does an open. Fetching the attributes now would
+            // register them again, so that each holder's write waited for all waiters.
+            return;
+        }
         match timeout(INVALIDATE_TIMEOUT, file.attr_placed()).await {
             Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
             // The file is gone or the metaserver is unreachable, so the version is unknown.
@@ -190,22 +227,35 @@ impl Invalidator {
 
     /// Makes the kernel look changed inodes up again. chmod(2) and similar calls check the cached owner even after the
     /// attributes were invalidated, and would refuse a new owner.
-    async fn expire_names_of(&self, state: &MountState, inodes: &[InodeId]) {
-        let names: Names = inodes
-            .iter()
+    async fn expire_names_of(&self, state: &MountState, changes: &Changes) {
+        let inodes = changes.inodes.iter();
+        let mut names: Names = inodes
             .flat_map(|inode| state.inodes.take_names(*inode))
             .collect();
-        if !names.is_empty() {
-            let expiring = self.invalidate_dentries(names, DentryAction::Expire);
-            timeout(OWNER_TIMEOUT, expiring).await.ok();
+        // Changed names are removed anyway.
+        let removed: HashSet<_> = (changes.names.iter())
+            .map(|(dir, name)| (state.inodes.number(*dir), name.clone()))
+            .collect();
+        names.retain(|name| !removed.contains(name));
+        let mut dirs: Vec<_> = names
+            .iter()
+            .map(|(parent, _)| state.inodes.inode(*parent))
+            .collect();
+        dirs.dedup();
+        if let Some(sending) = self.invalidate_dentries(names, DentryAction::Expire) {
+            wait_unless_busy(state, sending, &dirs, OWNER_TIMEOUT).await;
         }
     }
 
     /// Invalidates dentries on a blocking thread, one directory at a time.
     ///
     /// Dentries in directories that this mount is changing are deferred: a thread that waits for
-    /// such a directory's lock cannot be killed, and blocks unmounting.
-    fn invalidate_dentries(&self, mut names: Names, action: DentryAction) -> JoinHandle<()> {
+    /// such a directory's lock cannot be killed, and blocks unmounting. Returns `None` if no others remain.
+    fn invalidate_dentries(
+        &self,
+        mut names: Names,
+        action: DentryAction,
+    ) -> Option<JoinHandle<()>> {
         if let Some(state) = self.state.upgrade() {
             if !state.caches_dentries() {
                 // The kernel revalidates each dentry on use. A notification would only detach the
@@ -220,19 +270,25 @@ impl Invalidator {
             names = free;
             self.defer_dentries(busy_dirs, action.clone());
         }
+        (!names.is_empty()).then(|| self.notify(vec![(names, action)]))
+    }
+
+    fn notify(&self, batch: Batch) -> JoinHandle<()> {
         let notifier = self.notifier.clone();
         self.runtime.spawn_blocking(move || {
-            for (parent, name) in names {
-                let name = OsStr::from_bytes(&name);
-                let dropped = match &action {
-                    DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
-                    DentryAction::Expire | DentryAction::Release { .. } => {
-                        expire(&notifier, parent, name)
+            for (names, action) in batch {
+                for (parent, name) in names {
+                    let name = OsStr::from_bytes(&name);
+                    let dropped = match &action {
+                        DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
+                        DentryAction::Expire | DentryAction::Release { .. } => {
+                            expire(&notifier, parent, name)
+                        }
+                    };
+                    if let Err(error) = dropped {
+                        // Usually the parent is no longer a directory, or the mount has ended.
+                        tracing::debug!("cannot invalidate a dentry in {parent}: {error}");
                     }
-                };
-                if let Err(error) = dropped {
-                    // Usually the parent is no longer a directory, or the mount has ended.
-                    tracing::debug!("cannot invalidate a dentry in {parent}: {error}");
                 }
             }
         })
@@ -244,13 +300,25 @@ impl Invalidator {
             dirs.entry(parent).or_default().push((parent, name));
         }
         for (parent, names) in dirs {
-            let (invalidator, action) = (self.clone(), action.clone());
-            self.runtime.spawn(async move {
-                if let Some(state) = invalidator.state.upgrade() {
-                    state.busy_dirs.cleared(state.inodes.inode(parent)).await;
-                    invalidator.invalidate_dentries(names, action);
-                }
-            });
+            let mut deferred = lock(&self.deferred);
+            let batch = deferred.entry(parent).or_default();
+            batch.push((names, action.clone()));
+            if batch.len() == 1 {
+                self.runtime.spawn(self.clone().notify_deferred(parent));
+            }
+        }
+    }
+
+    async fn notify_deferred(self, parent: INodeNo) {
+        let state = self.state.upgrade();
+        if let Some(state) = &state {
+            state.busy_dirs.cleared(state.inodes.inode(parent)).await;
+        }
+        let batch = lock(&self.deferred).remove(&parent);
+        if let Some(mut batch) = batch.filter(|_| state.is_some()) {
+            // Paths through the directory wait for the removals.
+            batch.sort_by_key(|(_, action)| !matches!(action, DentryAction::Remove { .. }));
+            self.notify(batch);
         }
     }
 
@@ -266,12 +334,8 @@ impl Invalidator {
         names: Names,
         action: DentryAction,
     ) {
-        let mut dropping = self.invalidate_dentries(names, action);
-        let begun = Instant::now();
-        while timeout(RETRY_INTERVAL, &mut dropping).await.is_err() {
-            if state.busy_dirs.contains(dir) || begun.elapsed() > INVALIDATE_TIMEOUT {
-                return;
-            }
+        if let Some(sending) = self.invalidate_dentries(names, action) {
+            wait_unless_busy(state, sending, &[dir], INVALIDATE_TIMEOUT).await;
         }
     }
 
@@ -299,7 +363,9 @@ impl Invalidator {
         state.inodes.handle_dentries_evicted();
         let expired = self.invalidate_dentries(dentries(state, names), DentryAction::Expire);
         self.invalidate_all(state, &CachedNames::new()).await;
-        if let Err(error) = expired.await {
+        if let Some(expired) = expired
+            && let Err(error) = expired.await
+        {
             tracing::warn!("cannot expire the kernel's cached names: {error}");
         }
     }
@@ -343,7 +409,7 @@ impl InvalidationHandler for Invalidator {
                 self.invalidate_changed_pages(&state, *inode).await;
                 self.invalidate_attrs(&state, *inode).await;
             }
-            self.expire_names_of(&state, &changes.inodes).await;
+            self.expire_names_of(&state, &changes).await;
             let mut dirs: HashMap<InodeId, Names> = HashMap::new();
             for (dir, name) in changes.names {
                 if name == SEARCH_RIGHT {
@@ -381,6 +447,7 @@ impl InvalidationHandler for Invalidator {
             state.invalidate_attrs(change.inode);
             if state.inodes.pages(change.inode) == PageState::Mixed
                 && state.inodes.is_shared(change.inode)
+                && !state.can_refresh_at_open(change.inode)
             {
                 // An append may have landed behind another client's.
                 state.refresh_later(change.inode);

@@ -137,7 +137,15 @@ impl MountState {
                         std::future::pending().await
                     }
                 };
-                (open.file.lock(lock, given_up).await?, Errno::EINTR)
+                let inode = open.file.inode();
+                let awaiting = (!open.is_read).then(|| self.awaiting_lock.mark(inode, None));
+                let got = open.file.lock(lock, given_up).await;
+                drop(awaiting);
+                if !open.is_read && self.uses_invalidations && !matches!(got, Ok(Some(_))) {
+                    // Invalidations have not refreshed the size during the wait.
+                    self.refresh_later(inode);
+                }
+                (got?, Errno::EINTR)
             }
         };
         let attr = got.ok_or(refused)?;

@@ -66,7 +66,7 @@ impl MountState {
             .attr(parent, Instant::now())
             .cloned();
         if dir.is_some_and(|dir| {
-            self.caches_dentries() && self.lookup_stats.should_list(parent, dir.size)
+            self.caches_dentries() && self.lookup_stats.should_list(parent, name, dir.size)
         }) {
             let most = PAGE_ENTRIES.1;
             // A user may have search permission without read permission.
@@ -102,8 +102,8 @@ impl MountState {
                     .attr(inode, now)
                     .cloned())
             }
-            // Answer the first miss from the complete listing. The kernel can cache a negative
-            // dentry only if the leader tracks this exact name, so a repeated miss goes to the
+            // Answer the first few misses from the complete listing. The kernel can cache a negative
+            // dentry only if the leader tracks this exact name, so a later miss goes to the
             // leader.
             None if cached.is_complete(parent, now)
                 && name.len() <= NAME_LEN_MAX

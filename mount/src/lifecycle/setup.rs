@@ -222,6 +222,8 @@ pub async fn new_state(
         lookup_stats: LookupStats::default(),
         busy_dirs: Arc::default(),
         stale_dirs: Arc::default(),
+        readable: Arc::default(),
+        awaiting_lock: Arc::default(),
         invalidator: OnceLock::new(),
         space: SpaceCache::default(),
         atimes: Atimes {

@@ -98,6 +98,10 @@ pub struct MountState {
     pub busy_dirs: Arc<DirRefCounts>,
     /// Directories with stale dentries whose invalidation was acknowledged but is still pending.
     pub stale_dirs: Arc<DirRefCounts>,
+    /// Files that are open for reading, or are being opened. No program can see the pages of any other file.
+    pub readable: Arc<DirRefCounts>,
+    /// Files for whose lock a write-only descriptor is waiting.
+    pub awaiting_lock: Arc<DirRefCounts>,
     /// Set once mounted, if the mount uses an invalidation stream.
     pub invalidator: OnceLock<Invalidator>,
     /// The cluster's capacity and free space.
