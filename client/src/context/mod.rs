@@ -140,6 +140,14 @@ impl RequestContext {
         }
     }
 
+    /// Returns the link for chunk transfers, which use the share of this context's user.
+    pub fn data(&self) -> Arc<DataLink> {
+        match &self.act_as {
+            Some(caller) => self.shared.data.of_user(caller.uid),
+            None => Arc::clone(&self.shared.data),
+        }
+    }
+
     /// Returns the state that reads are served from.
     pub fn view(&self) -> View {
         match self.snapshot_view.as_deref() {

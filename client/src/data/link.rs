@@ -5,9 +5,9 @@ use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
-use crate::data::send_turns::SendTurns;
+use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
-use crate::data::staging::StagingPause;
+use crate::data::staging::StagingLimits;
 use crate::data::trailer_cache::TrailerCache;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::{CachedMap, Coverage, MapCache};
@@ -16,18 +16,24 @@ use crate::meta::shards::Shards;
 use crate::meta::stall_warning::StallWarning;
 use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ShardId};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ServerId, ShardId, Uid};
 use quarry_common::map::ClusterMap;
+use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::wire::meta::MetaBody;
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// The limit on chunks that stay open between commits. Each holds a thread and reserved space on its dataservers.
 const OPEN_CHUNKS_MAX: usize = 32;
+
+/// Beyond this many users, the links of the idle ones are dropped.
+const USERS_KEPT: usize = 128;
 
 /// Timeout for reporting an unresponsive dataserver. A later report is useless.
 const REPORT_WITHIN: Duration = Duration::from_secs(2);
@@ -50,18 +56,36 @@ pub struct DataOptions {
     pub disk_cache: Option<Arc<DiskCache>>,
 }
 
-/// Everything that readers and writers of chunks need.
+/// Everything that one user's readers and writers of chunks need.
 pub struct DataLink {
+    shared: Arc<SharedLink>,
+    /// The user for whom a gateway or a multi-user mount acts.
+    user: Option<Uid>,
+    /// Names that user to the dataservers.
     pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) batches: Batches,
+    /// The links that [`DataLink::of_user`] has derived from this one.
+    users: Mutex<HashMap<Uid, Arc<DataLink>>>,
+}
+
+impl Deref for DataLink {
+    type Target = SharedLink;
+
+    fn deref(&self) -> &SharedLink {
+        &self.shared
+    }
+}
+
+/// The part of a [`DataLink`] that all users of a client have in common.
+pub struct SharedLink {
     pub(crate) meta: Arc<MetaLink>,
     pub(crate) map: Arc<MapCache>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) health: Health,
-    pub(crate) batches: Batches,
-    pub(crate) send_turns: SendTurns,
+    send_turns: SendTurns,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
-    pub(crate) staging: StagingPause,
+    pub(crate) staging: StagingLimits,
     pub(crate) space_wait: SpaceWait,
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
@@ -112,16 +136,14 @@ impl DataLink {
         shards: Arc<Shards>,
         options: DataOptions,
     ) -> DataLink {
-        DataLink {
-            batches: Batches::new(Arc::clone(&transport)),
-            transport,
+        let shared = SharedLink {
             meta,
             map,
             shards,
             health: Health::default(),
             send_turns: SendTurns::default(),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
-            staging: StagingPause::default(),
+            staging: StagingLimits::default(),
             space_wait: SpaceWait::default(),
             stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
@@ -131,7 +153,41 @@ impl DataLink {
             pool: options.pool,
             prefers_own_host: AtomicBool::new(false),
             host: options.host,
+        };
+        DataLink {
+            shared: Arc::new(shared),
+            user: None,
+            batches: Batches::new(Arc::clone(&transport)),
+            transport,
+            users: Mutex::default(),
         }
+    }
+
+    /// Returns the link whose transfers use the share of `uid`, in this client and on the dataservers.
+    pub(crate) fn of_user(&self, uid: Uid) -> Arc<DataLink> {
+        let mut users = lock(&self.users);
+        if let Some(link) = users.get(&uid) {
+            return Arc::clone(link);
+        }
+        if users.len() >= USERS_KEPT {
+            users.retain(|_, link| Arc::strong_count(link) > 1);
+        }
+        let transport = self.transport.on_behalf_of(uid);
+        let transport = transport.unwrap_or_else(|| Arc::clone(&self.transport));
+        let link = Arc::new(DataLink {
+            shared: Arc::clone(&self.shared),
+            user: Some(uid),
+            batches: self.batches.with_own_lanes(Arc::clone(&transport)),
+            transport,
+            users: Mutex::default(),
+        });
+        users.insert(uid, Arc::clone(&link));
+        link
+    }
+
+    /// The turn of a stream of up to `capacity` bytes to `head`. It is not held yet.
+    pub(super) fn send_turn(&self, head: ServerId, capacity: u32) -> SendTurn {
+        self.send_turns.of(head, capacity).on_behalf_of(self.user)
     }
 
     /// Records a successful write on all members of a pipeline.

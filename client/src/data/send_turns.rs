@@ -5,7 +5,7 @@
 //! timeout runs.
 
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
-use quarry_common::ids::ServerId;
+use quarry_common::ids::{ServerId, Uid};
 use quarry_common::limits::{FRAME_LEN_MAX, STREAM_SILENCE_MAX};
 use quarry_common::sync::lock;
 use std::collections::HashMap;
@@ -66,6 +66,12 @@ pub struct SendTurn {
 }
 
 impl SendTurn {
+    /// Makes the stream wait within the share of `user`.
+    pub fn on_behalf_of(mut self, user: Option<Uid>) -> SendTurn {
+        self.class = user.map_or(self.class, |uid| self.class.of_user(uid));
+        self
+    }
+
     /// Waits for the turn, unless the stream has it.
     pub async fn take(&mut self) {
         if self.permit.is_none() {
@@ -97,6 +103,21 @@ mod tests {
     async fn gets_turn(turn: &mut SendTurn) -> bool {
         let taking = tokio::time::timeout(Duration::from_secs(1), turn.take());
         taking.await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_user_of_a_gateway_cannot_take_all_turns() {
+        let turns = SendTurns::default();
+        let of = |uid| {
+            turns
+                .of(ServerId(1), CHUNK_LEN_MAX)
+                .on_behalf_of(Some(Uid(uid)))
+        };
+        let mut greedy = [1; 6].map(of);
+        for (at, turn) in greedy.iter_mut().enumerate() {
+            assert_eq!(gets_turn(turn).await, at < 5);
+        }
+        assert!(gets_turn(&mut of(2)).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,10 +8,11 @@ use crate::meta::retry_policy::{
 };
 use crate::meta::stall_warning::StallWarning;
 use crate::meta::tokens::Credentials;
+use crate::meta::window::Window;
 use crate::transport::{InvalidationStream, Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
-use quarry_common::limits::{LOCK_WAIT, REQUESTS_IN_FLIGHT_MAX};
+use quarry_common::limits::LOCK_WAIT;
 use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
 use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
@@ -19,7 +20,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// A leader that has not replied for this long may be dead, so the client asks the other metaservers who
@@ -36,11 +37,6 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_
 
 /// An overloaded leader is left alone for longer.
 const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-
-/// The limit on reads and mutations in flight. The leader stops reading a request stream that has more than
-/// [`REQUESTS_IN_FLIGHT_MAX`], so a session renewal would wait behind them, and attempts would time out unread. All
-/// shards share the limit, because those with the same leader share a stream.
-const WINDOW: usize = REQUESTS_IN_FLIGHT_MAX - 16;
 
 /// A request that times out at a leader that has served others within this time is retried there. Trying the next
 /// metaserver would abandon and resend all requests in flight, and multiply the load that caused the timeout.
@@ -64,7 +60,7 @@ pub struct MetaLink {
     probing: tokio::sync::Mutex<()>,
     /// Held by the one request that fetches the cluster map from this shard. Waiters reuse its result.
     pub(super) fetching_map: tokio::sync::Mutex<()>,
-    window: Arc<Semaphore>,
+    pub(super) window: Window,
     /// The last server that replied as the leader, and when.
     served: std::sync::Mutex<Option<(ServerId, Instant)>>,
     stall_warning: StallWarning,
@@ -74,8 +70,6 @@ pub struct MetaLink {
     pub(crate) file_reads: Support,
     /// Whether the cluster's feature level allows `Op::PublishPath` and `Contents::Shared`.
     pub(crate) file_ops: Support,
-    /// Whether `LeaseOp::CreatePath` works, which needs feature level 3 and paths in the first shard.
-    pub(crate) leases_by_path: Support,
 }
 
 /// How long a reply may take before the leader is suspected. A healthy leader holds back lock waits.
@@ -101,13 +95,12 @@ impl MetaLink {
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             probing: tokio::sync::Mutex::default(),
             fetching_map: tokio::sync::Mutex::default(),
-            window: Arc::new(Semaphore::new(WINDOW)),
+            window: Window::default(),
             served: std::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
             file_reads: Support::default(),
             file_ops: Support::default(),
-            leases_by_path: Support::default(),
         }
     }
 
@@ -132,6 +125,13 @@ impl MetaLink {
     /// The presumed leader, which gets the next request.
     pub(crate) fn leader(&self) -> Peer {
         self.tracker.borrow().current().clone()
+    }
+
+    /// The connection to the leader, if a round trip on it takes longer than the servers need for a small change.
+    pub(crate) fn distant_link(&self) -> Option<crate::transport::LinkInfo> {
+        const DISTANT: Duration = Duration::from_millis(5);
+        let link = self.transport.metaserver_link_info(&self.leader())?;
+        (link.round_trip >= DISTANT).then_some(link)
     }
 
     fn servers(&self) -> Vec<Peer> {
@@ -228,9 +228,14 @@ impl MetaLink {
             let mut policy = RetryPolicy::new(Instant::now(), deadline);
             let (mut backoff, mut overload_backoff) = (BACKOFF, OVERLOAD_BACKOFF);
             let mut first = Some(body());
+            // A mutation has taken its share before its request number.
+            let reader = credentials
+                .act_as
+                .filter(|_| matches!(first, Some(MetaBody::Read(_))));
+            let _share = self.window.take_share(reader, deadline).await?;
             let _place = match &first {
                 Some(MetaBody::Read(_) | MetaBody::Mutate { .. } | MetaBody::WaitForLock(_)) => {
-                    Some(self.enter_window(deadline).await?)
+                    Some(self.window.enter(deadline).await?)
                 }
                 _ => None,
             };
@@ -284,20 +289,6 @@ impl MetaLink {
                 }
             }
         })
-    }
-
-    /// Waits for a place among the requests in flight. A request keeps it while it backs off.
-    async fn enter_window(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
-        if let Ok(place) = self.window.try_acquire() {
-            return Ok(place);
-        }
-        match tokio::time::timeout_at(deadline.into(), self.window.acquire()).await {
-            Ok(Ok(place)) => Ok(place),
-            _ => {
-                let text = "this client has too many requests in flight";
-                Err(Error::new(Code::Overloaded, text))
-            }
-        }
     }
 
     /// Sends the request once and updates the cache. The outer error means that no reply arrived.

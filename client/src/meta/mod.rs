@@ -15,6 +15,7 @@ pub mod session;
 pub mod shards;
 pub mod stall_warning;
 pub mod tokens;
+mod window;
 
 pub use link::MetaLink;
 pub(crate) use reply::{expect_reply, unexpected};

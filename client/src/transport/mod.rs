@@ -2,6 +2,7 @@
 //! [`Transport`] with an in-memory cluster that injects faults.
 
 pub mod quic;
+mod request_turns;
 pub mod stall_timeout;
 pub mod tcp;
 mod unix;
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::ShardId;
+use quarry_common::ids::{ShardId, Uid};
 use quarry_common::map::Topology;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::Revision;
@@ -22,6 +23,7 @@ use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply};
 use std::fs::File;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The boxed future that transport methods return.
@@ -93,8 +95,20 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Describes the connection to a metaserver, once its round trip is known.
+    #[doc(hidden)]
+    fn metaserver_link_info(&self, _to: &Peer) -> Option<LinkInfo> {
+        None
+    }
+
     /// Returns the endpoint whose certificate the client should renew, if the transport has one.
     fn endpoint(&self) -> Option<Endpoint> {
+        None
+    }
+
+    /// Returns a transport on the same connections that names `user` to the dataservers, if this one can do that.
+    #[doc(hidden)]
+    fn on_behalf_of(&self, _user: Uid) -> Option<Arc<dyn Transport>> {
         None
     }
 
@@ -102,7 +116,7 @@ pub trait Transport: Send + Sync + 'static {
     fn disconnect(&self, _cluster: &Topology) {}
 }
 
-/// The properties of a connection to a dataserver.
+/// The properties of a connection to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkInfo {
     /// The protocol revision that both ends speak.

@@ -1,6 +1,7 @@
 //! The QUIC transport. It also reaches dataservers over TCP for large reads, and those on this host over their Unix
 //! sockets.
 
+use super::request_turns::RequestTurns;
 use super::tcp::{ReadTransport, Reads};
 use super::{
     DataFrame, FrameSink, FrameSource, InvalidationSink, InvalidationStream, Peer, Pending,
@@ -13,14 +14,16 @@ use quarry_common::codec;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::{ClusterId, ShardId};
+use quarry_common::ids::{ClusterId, ShardId, Uid};
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
 use quarry_common::task;
 use quarry_common::wire::Revision;
+use quarry_common::wire::data::batch::Batch;
 use quarry_common::wire::data::fragment::ReadHeader;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
+use quarry_common::wire::data::on_behalf::{self, OnBehalf};
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
@@ -43,7 +46,10 @@ pub struct Quic {
     cluster: ClusterId,
     dial: Arc<Dial>,
     reads: Arc<Reads>,
-    sweeper: Once,
+    sweeper: Arc<Once>,
+    turns: Arc<RequestTurns>,
+    /// The user whose share of the dataservers the requests use, unless it is the certificate's.
+    user: Option<Uid>,
 }
 
 impl Quic {
@@ -75,7 +81,9 @@ impl Quic {
             cluster: file.cluster,
             reads: Arc::new(Reads::new(ReadTransport::from_env()?, endpoint)),
             dial: Arc::new(dial),
-            sweeper: Once::new(),
+            sweeper: Arc::new(Once::new()),
+            turns: Arc::default(),
+            user: None,
         })
     }
 
@@ -182,10 +190,15 @@ impl Transport for Quic {
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
         let needs = match request {
             DataRequest::Inspect(_) => Revision::V2,
+            DataRequest::Batch(Batch::Slices { .. }) => Revision::V4,
             DataRequest::Batch(_) | DataRequest::Fragment(_) => Revision::V2,
             _ => Revision::V1,
         };
-        let request = Bytes::from(codec::encode(request));
+        let request = Bytes::from(codec::encode(&OnBehalf::new(
+            self.user,
+            Revision::LATEST,
+            request,
+        )));
         let call = move |peer: net::Peer| async move {
             if peer.connection.revision() < needs {
                 let text = format!(
@@ -195,11 +208,22 @@ impl Transport for Quic {
                 );
                 return Err(Error::new(Code::NotSupported, text));
             }
+            let request = match peer.connection.revision() < Revision::V4 {
+                true => request.slice_ref(on_behalf::split(&request).1),
+                false => request,
+            };
             let asked = peer.requests.call(request, timeout);
             let answer = peer.while_alive(DataRequest::ping(), asked).await?;
             codec::decode::<Result<DataReply>>("a dataserver reply", &answer)?
         };
-        Box::pin(self.ask(Role::Dataserver, to.clone(), timeout, call))
+        let asking = Box::pin(self.ask(Role::Dataserver, to.clone(), timeout, call));
+        let (server, Some(user)) = (to.server, self.user) else {
+            return asking;
+        };
+        Box::pin(async move {
+            let _turn = self.turns.take(server, user, timeout / 2).await?;
+            asking.await
+        })
     }
 
     fn write(&self, to: &Peer, header: WriteChunk) -> Pending<'_, WriteStream> {
@@ -208,6 +232,7 @@ impl Transport for Quic {
             let peer = self.peer(Role::Dataserver, &to).await?;
             let (send, recv) = peer.connection.open(StreamType::WriteChunk).await?;
             let mut writer = BulkWriter::new(send);
+            let header = OnBehalf::new(self.user, peer.connection.revision(), &header);
             writer.write_message(&header).await?;
             Ok(WriteStream {
                 sink: Box::new(Sink {
@@ -226,7 +251,7 @@ impl Transport for Quic {
         let to = to.clone();
         Box::pin(async move {
             let peer = self.peer(Role::Dataserver, &to).await?;
-            self.reads.read(peer, header.into()).await
+            self.reads.read(peer, self.user, header.into()).await
         })
     }
 
@@ -239,7 +264,9 @@ impl Transport for Quic {
         let (to, fragment) = (to.clone(), Some(index));
         Box::pin(async move {
             let peer = self.peer(Role::Dataserver, &to).await?;
-            self.reads.read(peer, ReadHeader { read, fragment }).await
+            self.reads
+                .read(peer, self.user, ReadHeader { read, fragment })
+                .await
         })
     }
 
@@ -259,6 +286,17 @@ impl Transport for Quic {
         })
     }
 
+    fn metaserver_link_info(&self, to: &Peer) -> Option<super::LinkInfo> {
+        /// With fewer samples, a busy machine can look distant.
+        const SAMPLES_MIN: u64 = 16;
+        let connection = self.cached(Role::Metaserver, to)?.connection;
+        let stats = connection.stats();
+        (stats.frame_rx.acks >= SAMPLES_MIN).then(|| super::LinkInfo {
+            revision: connection.revision(),
+            round_trip: stats.path.min_rtt,
+        })
+    }
+
     fn endpoint(&self) -> Option<Endpoint> {
         Some(self.dial.endpoint().clone())
     }
@@ -269,6 +307,17 @@ impl Transport for Quic {
             let stats = peer.connection.stats();
             stats.udp_rx.bytes + stats.udp_tx.bytes + self.reads.received(&peer)
         })
+    }
+
+    fn on_behalf_of(&self, user: Uid) -> Option<Arc<dyn Transport>> {
+        Some(Arc::new(Quic {
+            cluster: self.cluster,
+            dial: Arc::clone(&self.dial),
+            reads: Arc::clone(&self.reads),
+            sweeper: Arc::clone(&self.sweeper),
+            turns: Arc::clone(&self.turns),
+            user: Some(user),
+        }))
     }
 
     fn disconnect(&self, cluster: &Topology) {
@@ -286,9 +335,14 @@ impl Transport for Quic {
 }
 
 /// Opens a QUIC stream that reads a chunk, and waits for the reply that precedes the frames.
-pub(super) async fn read_over_quic(peer: net::Peer, header: ReadHeader) -> Result<ReadStream> {
+pub(super) async fn read_over_quic(
+    peer: net::Peer,
+    user: Option<Uid>,
+    header: ReadHeader,
+) -> Result<ReadStream> {
     let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
     let mut writer = BulkWriter::new(send);
+    let header = OnBehalf::new(user, peer.connection.revision(), &header);
     writer.write_message(&header).await?;
     writer.finish()?;
     let mut reader = BulkReader::new(recv);

@@ -26,12 +26,14 @@ use std::sync::Arc;
 use std::time::Instant;
 use work::Work;
 
-/// The keys of the summary that the overview has in another form, or that grow with the number of disks.
-const LEFT_OUT: [&str; 7] = [
+/// The keys of the summary that the overview has in another form, that grow with the number of disks, or that depend
+/// on the viewer.
+const LEFT_OUT: [&str; 8] = [
     "servers",
     "metaservers",
     "workers",
     "overload",
+    "busiest_users",
     "orphans",
     "problems",
     "notices",

@@ -33,6 +33,9 @@ const SMALL_WRITE_SLOTS: usize = 128;
 const SMALL_WRITE_SLOTS_IN_ALL: usize = 768;
 const SMALL_WRITE_SLOTS_MIN: usize = 16;
 
+/// The slots of each of several active users: about 1 MiB, which a disk writes with one sync.
+const SMALL_WRITE_SLOTS_CONTENDED: usize = 32;
+
 /// A small write takes a further slot for this many bytes.
 const SMALL_BYTES_PER_SLOT: usize = 32 << 10;
 
@@ -49,7 +52,7 @@ tokio::task_local! {
 /// The client on whose behalf the current task runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Requester {
-    /// The connection.
+    /// The user and the connection.
     pub client: ClientId,
     /// Whether this is a client's small request, which the client soon abandons.
     pub is_brief: bool,
@@ -129,6 +132,9 @@ impl ClientQueues {
             small_writes: new_queue(&owner, "small writes", small_slots, refusals),
             transfers: new_queue(&owner, "chunk writes", TRANSFER_SLOTS, refusals),
         };
+        queues
+            .small_writes
+            .set_contended_limit(SMALL_WRITE_SLOTS_CONTENDED);
         lock(&self.disks).insert(disk, queues);
     }
 

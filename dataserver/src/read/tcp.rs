@@ -7,7 +7,7 @@ use super::sink::Sink;
 use super::stream;
 use crate::node::Node;
 use crate::node::caller::Caller;
-use crate::node::overload::Requester;
+use crate::node::users::Shares;
 use quarry_common::limits::TICKET_LIFE;
 use quarry_common::net::tcp::{self, TcpSender};
 use quarry_common::net::{CONNECT_TIMEOUT, Connection};
@@ -138,23 +138,23 @@ async fn redeem(port: Arc<TcpPort>, mut stream: TcpStream) {
 pub(crate) struct Issuer {
     quic: Connection,
     caller: Caller,
-    requester: Requester,
+    shares: Shares,
     connections: Arc<Semaphore>,
     tasks: TaskTracker,
 }
 
 impl Issuer {
-    /// The TCP connections will run as `tasks`, and their reads count towards the share of `requester`.
+    /// The TCP connections will run as `tasks`, and their reads count towards `shares`.
     pub fn new(
         quic: Connection,
         caller: Caller,
-        requester: Requester,
+        shares: Shares,
         tasks: TaskTracker,
     ) -> Arc<Issuer> {
         Arc::new(Issuer {
             quic,
             caller,
-            requester,
+            shares,
             connections: Arc::new(Semaphore::new(CONNECTIONS_PER_CLIENT_MAX)),
             tasks,
         })
@@ -189,7 +189,7 @@ impl Issuer {
         let (deliver, arrival) = oneshot::channel();
         port.tickets().insert(secret, deliver);
         let (issuer, node) = (Arc::clone(self), Arc::clone(node));
-        self.tasks.spawn(self.requester.scope(async move {
+        self.tasks.spawn(async move {
             let error = tokio::select! {
                 biased;
                 error = issuer.quic.closed() => error,
@@ -198,7 +198,7 @@ impl Issuer {
             tracing::debug!(peer = %issuer.quic.peer(), "a TCP connection has ended: {error}");
             node.tcp.tickets().remove(&secret);
             drop(slots);
-        }));
+        });
         Ok(TcpTicket { secret, encrypted })
     }
 
@@ -220,15 +220,16 @@ impl Issuer {
         let mut setting = node.tcp.encrypted.subscribe();
         loop {
             let switched = async { setting.wait_for(|now| *now != encrypted).await.is_ok() };
-            let wanted = tokio::select! {
+            let (user, wanted) = tokio::select! {
                 biased;
                 _ = switched => return Err(ended("encryption was switched")),
-                request = timeout(IDLE_TIMEOUT, sender.next_request()) => {
+                request = timeout(IDLE_TIMEOUT, sender.next_request_on_behalf()) => {
                     request.map_err(|_| ended("it was idle"))??
                 }
             };
             trace::scope(async {
-                let sent = stream::answer(node, self.caller, &wanted, Sink::Tcp(&mut sender)).await;
+                let answer = stream::answer(node, self.caller, &wanted, Sink::Tcp(&mut sender));
+                let sent = self.shares.requester(user).scope(answer).await;
                 let sent = sent.inspect_err(|error| trace::fail(error.code));
                 node.metrics.requests.record(&trace::finish(&self.quic));
                 sent

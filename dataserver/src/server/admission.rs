@@ -111,6 +111,9 @@ impl Rules {
                 Err(error) => tracing::debug!("cannot fetch the revocations: {error}"),
             }
             Box::pin(encryption.update(node, metaservers, changes)).await;
+            if let Some(changes) = changes {
+                Box::pin(super::reports::identify_users(node, metaservers, changes)).await;
+            }
         }
     }
 }

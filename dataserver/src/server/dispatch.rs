@@ -5,13 +5,14 @@ use crate::merge;
 use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::overload::Requester;
+use crate::node::users::Shares;
 use crate::pipeline::{hop, small};
 use crate::read;
 use crate::read::tcp::Issuer;
 use crate::repair;
 use bytes::Bytes;
-use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::Role;
+use quarry_common::ids::Uid;
 use quarry_common::limits::REQUESTS_IN_FLIGHT_MAX;
 use quarry_common::net::{
     self, BulkReader, BulkWriter, Connection, RecvStream, SendStream, StreamType,
@@ -19,6 +20,7 @@ use quarry_common::net::{
 use quarry_common::token::receipt::Durable;
 use quarry_common::wire::data::batch::{Batch, BatchReply};
 use quarry_common::wire::data::fragment::{ReadHeader, WriteFragment};
+use quarry_common::wire::data::on_behalf;
 use quarry_common::wire::data::{
     DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadReply, WriteChunk, WriteReply,
 };
@@ -42,11 +44,8 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
         // Pipelines form cycles, which would deadlock once stalled streams had filled each connection's window.
         connection.make_streams_independent();
     }
-    let streams = Requester {
-        client: ClientId::unique(),
-        is_brief: false,
-    };
-    let issuer = Issuer::new(connection.clone(), caller, streams, tasks.clone());
+    let shares = node.users.connect(connection.peer());
+    let issuer = Issuer::new(connection.clone(), caller, shares.clone(), tasks.clone());
     loop {
         let (kind, send, recv) = match connection.accept().await {
             Ok(stream) => stream,
@@ -55,30 +54,30 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
                 return;
             }
         };
-        let node = Arc::clone(&node);
+        let (node, shares) = (Arc::clone(&node), shares.clone());
         // A connection has a bounded number of streams open, so there are no more tasks than that.
         match kind {
             StreamType::DataRequests => {
                 let issuer = Arc::clone(&issuer);
-                tasks.spawn(requests(node, caller, streams.client, issuer, send, recv));
+                tasks.spawn(requests(node, caller, shares, issuer, send, recv));
             }
             StreamType::WriteChunk => {
                 let connection = connection.clone();
-                tasks.spawn(streams.scope(trace::scope(async move {
-                    write_chunk(&node, caller, send, recv).await;
+                tasks.spawn(trace::scope(async move {
+                    write_chunk(&node, caller, &shares, send, recv).await;
                     node.metrics.requests.record(&trace::finish(&connection));
-                })));
+                }));
             }
             StreamType::ReadChunk => {
                 let connection = connection.clone();
-                tasks.spawn(streams.scope(trace::scope(async move {
-                    read_chunk(&node, caller, send, recv).await;
+                tasks.spawn(trace::scope(async move {
+                    read_chunk(&node, caller, &shares, send, recv).await;
                     node.metrics.requests.record(&trace::finish(&connection));
-                })));
+                }));
             }
             StreamType::WriteFragment => {
                 let connection = connection.clone();
-                tasks.spawn(streams.scope(trace::scope(async move {
+                tasks.spawn(shares.requester(None).scope(trace::scope(async move {
                     write_fragment(&node, caller, send, recv).await;
                     node.metrics.requests.record(&trace::finish(&connection));
                 })));
@@ -101,14 +100,19 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
 async fn requests(
     node: Arc<Node>,
     caller: Caller,
-    client: ClientId,
+    shares: Shares,
     issuer: Arc<Issuer>,
     send: SendStream,
     recv: RecvStream,
 ) {
     let is_brief = matches!(caller, Caller::Client(_));
-    let requester = Requester { client, is_brief };
     let handler = move |payload: Bytes| {
+        let (user, request) = on_behalf::split(&payload);
+        let requester = Requester {
+            is_brief,
+            ..shares.requester(user)
+        };
+        let payload = payload.slice_ref(request);
         let (node, issuer) = (Arc::clone(&node), Arc::clone(&issuer));
         trace::scope(async move {
             let answer = requester
@@ -186,6 +190,9 @@ async fn answer(
                     let writing = crate::pipeline::batch::write(node, caller, disk, chunks, len);
                     BatchReply::Written(writing.await?)
                 }
+                Batch::Slices { disk, slices } => {
+                    BatchReply::Slices(read::batch::slices(node, caller, disk, slices).await?)
+                }
                 Batch::Read { disk, chunks } => {
                     BatchReply::Read(read::batch::read(node, caller, disk, chunks).await?)
                 }
@@ -207,26 +214,40 @@ async fn answer(
     }
 }
 
-/// The header of a bulk stream.
+/// The header of a bulk stream, with the user that it names.
 ///
 /// # Errors
 /// `Malformed` if the header is invalid, truncated or late.
-async fn header<T: serde::de::DeserializeOwned>(reader: &mut BulkReader) -> Result<T> {
-    codec::decode("a stream header", &encoded_header(reader).await?)
+async fn header<T: serde::de::DeserializeOwned>(
+    reader: &mut BulkReader,
+) -> Result<(Option<Uid>, T)> {
+    let (user, bytes) = encoded_header(reader).await?;
+    Ok((user, codec::decode("a stream header", &bytes)?))
 }
 
-async fn encoded_header(reader: &mut BulkReader) -> Result<Bytes> {
+async fn encoded_header(reader: &mut BulkReader) -> Result<(Option<Uid>, Bytes)> {
     let reading = reader.read_encoded_message();
     let late = |_| Err(Error::malformed("timed out waiting for a stream header"));
     let header = tokio::time::timeout(HEADER_WAIT, reading).await;
     let nothing = || Error::malformed("a stream ended before its header");
-    header.unwrap_or_else(late)?.ok_or_else(nothing)
+    let bytes = header.unwrap_or_else(late)?.ok_or_else(nothing)?;
+    let (user, header) = on_behalf::split(&bytes);
+    Ok((user, bytes.slice_ref(header)))
 }
 
-async fn write_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
+async fn write_chunk(
+    node: &Node,
+    caller: Caller,
+    shares: &Shares,
+    send: SendStream,
+    recv: RecvStream,
+) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     match header::<WriteChunk>(&mut reader).await {
-        Ok(header) => hop::serve(node, caller, header, reader, writer).await,
+        Ok((user, header)) => {
+            let serving = hop::serve(node, caller, header, reader, writer);
+            shares.requester(user).scope(serving).await;
+        }
         Err(error) => {
             trace::fail(error.code);
             let reply = WriteReply::Failed { disk: None, error };
@@ -238,7 +259,7 @@ async fn write_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvSt
 async fn write_fragment(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     let received = match header::<WriteFragment>(&mut reader).await {
-        Ok(header) => fragment::receive(node, caller, &header, &mut reader).await,
+        Ok((_, header)) => fragment::receive(node, caller, &header, &mut reader).await,
         Err(error) => Err(error),
     };
     match received {
@@ -251,11 +272,20 @@ async fn write_fragment(node: &Node, caller: Caller, send: SendStream, recv: Rec
     }
 }
 
-async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
+async fn read_chunk(
+    node: &Node,
+    caller: Caller,
+    shares: &Shares,
+    send: SendStream,
+    recv: RecvStream,
+) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     let encoded = encoded_header(&mut reader).await;
-    match encoded.and_then(|bytes| ReadHeader::decode(&bytes)) {
-        Ok(header) => read::stream::serve_header(node, caller, header, writer).await,
+    match encoded.and_then(|(user, bytes)| Ok((user, ReadHeader::decode(&bytes)?))) {
+        Ok((user, header)) => {
+            let serving = read::stream::serve_header(node, caller, header, writer);
+            shares.requester(user).scope(serving).await;
+        }
         Err(error) => {
             trace::fail(error.code);
             refuse(&mut reader, &mut writer, &ReadReply::Failed(error)).await;

@@ -80,6 +80,12 @@ pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
             tracing::debug!("cannot report the workers: {error}");
         }
         budget::set_usage(&node, &usage);
+        let loads = node.turns.refusals().busiest_users();
+        if !loads.is_empty()
+            && let Err(error) = call(&metaservers, WorkersOp::UserLoads(loads)).await
+        {
+            tracing::debug!("cannot report the busiest users: {error}");
+        }
         tokio::time::sleep(REPORT_EVERY).await;
     }
 }
@@ -123,6 +129,22 @@ async fn send_whole(node: &Node, metaservers: &Metaservers, report: ServerReport
     call(metaservers, WorkersOp::SyncTimes(node.disks.sync_times()))
         .await
         .map(drop)
+}
+
+/// Looks up the accounts of new clients, and of all clients once the leader's count of `changes` has moved.
+pub(super) async fn identify_users(node: &Node, metaservers: &Metaservers, changes: u64) {
+    let names = node.users.outdated(changes);
+    if names.is_empty() {
+        return;
+    }
+    match call(metaservers, WorkersOp::Identify(names.clone())).await {
+        Ok(WorkersReply::Identified(owners)) => {
+            for (name, owner) in names.iter().zip(owners) {
+                node.users.learn(name, owner, changes);
+            }
+        }
+        other => tracing::debug!("cannot look up the clients' accounts: {other:?}"),
+    }
 }
 
 async fn call(metaservers: &Metaservers, op: WorkersOp) -> Result<WorkersReply> {

@@ -1,14 +1,14 @@
 //! The state of a connection and of one request on it, which the listener shares with the access check.
 
 use crate::gateway::Gateway;
+use quarry_common::fair_queue::Permit;
+use quarry_common::ids::Uid;
 use quarry_common::sync::lock;
 use quarry_monitor::tcp::Slot;
 use s3s::{S3Result, s3_error};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// The other end of a connection.
@@ -28,8 +28,10 @@ pub(crate) struct Exchange {
     pub peer: Arc<Peer>,
     /// Set once the request is authenticated, if the operation is implemented.
     pub operation: OnceLock<&'static str>,
+    /// The user who signed the request, and whose turns it takes.
+    pub signer: OnceLock<Uid>,
     /// The request's place among those that may run at once.
-    turn: Mutex<Option<OwnedSemaphorePermit>>,
+    turn: Mutex<Option<Permit>>,
 }
 
 impl Exchange {
@@ -37,6 +39,7 @@ impl Exchange {
         Exchange {
             peer,
             operation: OnceLock::new(),
+            signer: OnceLock::new(),
             turn: Mutex::default(),
         }
     }
@@ -45,11 +48,13 @@ impl Exchange {
     /// since.
     pub async fn take_turn(&self, gateway: &Gateway) -> S3Result<()> {
         self.release_turn();
-        let turn = Arc::clone(&gateway.turns).acquire_owned();
-        let turn = timeout(gateway.config.limits.queue_timeout, turn);
+        let turn = gateway.turns.take(
+            self.signer.get().copied(),
+            gateway.config.limits.queue_timeout,
+        );
         let disconnected = &self.peer.disconnected;
         match disconnected.run_until_cancelled(turn).await {
-            Some(Ok(Ok(permit))) if !disconnected.is_cancelled() => {
+            Some(Ok(permit)) if !disconnected.is_cancelled() => {
                 *lock(&self.turn) = Some(permit);
                 Ok(())
             }

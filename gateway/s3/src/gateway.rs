@@ -5,13 +5,13 @@ use crate::config::Config;
 use crate::host::Domains;
 use crate::memory::Memory;
 use crate::settings::SettingsCache;
+use crate::turns::Turns;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
 use quarry_common::wire::meta::{Caller, User};
 use quarry_monitor::gateway::Metrics;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {
@@ -22,8 +22,7 @@ pub(crate) struct Gateway {
     pub domains: Domains,
     pub settings: SettingsCache,
     pub memory: Memory,
-    /// One permit for each request that may execute.
-    pub turns: Arc<Semaphore>,
+    pub turns: Turns,
     pub metrics: Arc<Metrics>,
     pub stop: Stop,
 }

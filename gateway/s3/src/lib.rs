@@ -37,6 +37,7 @@ mod object;
 mod request;
 mod server;
 mod settings;
+mod turns;
 mod xml;
 
 pub use config::{CertificateFiles, Config, Limits, LocalKey};

@@ -3,7 +3,9 @@
 //! Every transfer can proceed in pieces without it. A transfer reserves more to go faster, and a slow one gives that
 //! back when memory is short.
 
+use crate::turns::Turns;
 use bytes::Bytes;
+use quarry_common::ids::Uid;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -45,6 +47,8 @@ impl Reservation {
 pub(crate) struct Memory {
     free: Arc<Semaphore>,
     total: usize,
+    /// Only one transfer waits at the semaphore, so users get freed memory in turns.
+    next: Turns,
 }
 
 impl Memory {
@@ -53,6 +57,7 @@ impl Memory {
         Memory {
             free: Arc::new(Semaphore::new(total)),
             total,
+            next: Turns::new(1),
         }
     }
 
@@ -76,7 +81,9 @@ impl Memory {
     }
 
     /// Waits for memory. The caller must hold none, or transfers could wait for each other.
-    pub async fn reserve(&self, len: usize) -> Option<Reservation> {
+    pub async fn reserve(&self, user: Uid, len: usize) -> Option<Reservation> {
+        // Neither wait can fail: the first has no timeout, and the semaphore is never closed.
+        let _next = self.next.take(Some(user), Duration::MAX).await.ok()?;
         let permit = Arc::clone(&self.free)
             .acquire_many_owned(len as u32)
             .await

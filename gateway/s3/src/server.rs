@@ -8,6 +8,7 @@ use crate::listener::{self, tls};
 use crate::memory::Memory;
 use crate::request::Pipeline;
 use crate::settings::SettingsCache;
+use crate::turns::Turns;
 use crate::{announcement, lifecycle, multipart};
 use quarry_client::Client;
 use quarry_common::task::Stop;
@@ -19,7 +20,6 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// How long a shutdown waits for running requests. Clients retry those that are cut off.
@@ -61,7 +61,7 @@ impl Server {
             domains: Domains::new(&config.domains),
             settings: SettingsCache::default(),
             memory: Memory::new(config.limits.transfer_memory),
-            turns: Arc::new(Semaphore::new(config.limits.requests)),
+            turns: Turns::new(config.limits.requests),
             client,
             config,
             keys,

@@ -22,7 +22,7 @@ use quarry_common::trace::{self, Phase};
 use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
-use quarry_metaserver_raft::Consensus;
+use quarry_metaserver_raft::{Consensus, Origin};
 use quarry_metaserver_state::cluster::map_state::{self, journal};
 use quarry_metaserver_state::cluster::{accounts, rotation};
 use quarry_metaserver_state::engine::level;
@@ -193,9 +193,26 @@ impl ShardService {
         if action.level() > FeatureLevel::V1 {
             self.level()?.require(action.level(), "this request")?;
         }
+        let origin = match &action {
+            Action::Mutate {
+                session,
+                caller,
+                op,
+                ..
+            }
+            | Action::MutateConfirmed {
+                session,
+                caller,
+                op,
+                ..
+            } => Some(Origin::new(caller.uid, *session, op)),
+            _ => None,
+        };
         let bytes = codec::encode(&Command { seen, action });
         let _timer = trace::phase(Phase::Commit);
-        let answer = self.consensus.propose(bytes.into()).await?;
+        let began = std::time::Instant::now();
+        let answer = self.consensus.propose_from(origin, bytes.into()).await?;
+        self.note_commit(began);
         codec::decode::<Answer>("a command's reply", &answer)?
     }
 

@@ -3,8 +3,8 @@
 use crate::future::LocalFuture;
 use crate::health::Condition;
 use crate::subsystems::{
-    Section, balance, conversion, drains, encryption, mirrors, read_encryption, recovery, scrub,
-    shards, slow_disks, space, workers,
+    Section, balance, busiest_users, conversion, drains, encryption, mirrors, read_encryption,
+    recovery, scrub, shards, slow_disks, space, workers,
 };
 use quarry_client::Client;
 use quarry_common::{Code, Result};
@@ -15,24 +15,35 @@ const SECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fetches all sections concurrently, in the order in which they are shown.
 pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
-    let sections = tokio::join!(
-        fetch("the space", Box::pin(space::status_section(client))),
-        fetch("slow disks", Box::pin(slow_disks::status_section(client))),
-        fetch("the shards", Box::pin(shards::status_section(client))),
-        fetch("checkpoints", Box::pin(recovery::status_section(client))),
-        fetch("mirrors", Box::pin(mirrors::status_section(client))),
-        fetch("encryption", Box::pin(encryption::status_section(client))),
-        fetch("the drains", Box::pin(drains::status_section(client))),
-        fetch("balancing", Box::pin(balance::status_section(client))),
-        fetch("conversion", Box::pin(conversion::status_section(client))),
-        fetch("scrubbing", Box::pin(scrub::status_section(client))),
-        fetch("the workers", Box::pin(workers::status_section(client))),
-        fetch(
-            "read encryption",
-            Box::pin(read_encryption::status_section(client))
-        ),
+    let others = async {
+        tokio::join!(
+            fetch("the space", Box::pin(space::status_section(client))),
+            fetch("slow disks", Box::pin(slow_disks::status_section(client))),
+            fetch("the shards", Box::pin(shards::status_section(client))),
+            fetch("checkpoints", Box::pin(recovery::status_section(client))),
+            fetch("mirrors", Box::pin(mirrors::status_section(client))),
+            fetch("encryption", Box::pin(encryption::status_section(client))),
+            fetch("the drains", Box::pin(drains::status_section(client))),
+            fetch("balancing", Box::pin(balance::status_section(client))),
+            fetch("conversion", Box::pin(conversion::status_section(client))),
+            fetch("scrubbing", Box::pin(scrub::status_section(client))),
+            fetch("the workers", Box::pin(workers::status_section(client))),
+            fetch(
+                "read encryption",
+                Box::pin(read_encryption::status_section(client))
+            ),
+        )
+    };
+    // Only tuples of up to twelve convert to arrays.
+    let busiest = fetch(
+        "the busiest users",
+        Box::pin(busiest_users::status_section(client)),
     );
-    <[Section; 12]>::from(sections).into()
+    let (others, busiest) = tokio::join!(others, busiest);
+    <[Section; 12]>::from(others)
+        .into_iter()
+        .chain([busiest])
+        .collect()
 }
 
 /// Fetches one section. It is empty if the cluster is too old to have it, and a note if the request fails.

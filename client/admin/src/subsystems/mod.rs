@@ -1,6 +1,7 @@
 //! The subsystems that add a section to the status, each from a request of its own, and their detailed reports.
 
 pub mod balance;
+pub(crate) mod busiest_users;
 pub(crate) mod conversion;
 pub mod drains;
 pub mod encryption;

@@ -64,7 +64,7 @@ impl Client {
         mut pieces: BoxedSource<'a>,
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let mut assembler = Assembler::new(self.context.shared.data.clone(), to.shard());
+            let mut assembler = Assembler::new(self.context.data(), to.shard());
             let (live, mut at, mut committed) = (self.live(), to_offset, Instant::now());
             while let Some(piece) = pieces.next().await? {
                 let len = match piece {

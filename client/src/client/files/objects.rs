@@ -228,7 +228,7 @@ impl Client {
     pub async fn object_writer(&self, path: &ObjectPath) -> ObjectWriter {
         let place = self.place_object(path).await;
         ObjectWriter {
-            assembler: Assembler::new(self.context.shared.data.clone(), place.shard()),
+            assembler: Assembler::new(self.context.data(), place.shard()),
             written: Vec::new(),
             size: 0,
             place,

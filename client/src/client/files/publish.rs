@@ -249,7 +249,7 @@ impl Client {
 
     /// Creates an assembler for a file in `shard`.
     pub(crate) fn assembler(&self, shard: ShardId) -> Assembler {
-        Assembler::new(self.context.shared.data.clone(), shard)
+        Assembler::new(self.context.data(), shard)
     }
 
     async fn upload_and_publish(

@@ -217,7 +217,7 @@ impl Shared {
                 false => STREAM_WEIGHT,
             };
             let slot = slots.clone().acquire_many_owned(weight).await;
-            let link = self.client.context.shared.data.clone();
+            let link = self.client.context.data();
             uploads.spawn(async move {
                 let _slot = slot;
                 (at, upload(link, shard, offset, data).await)

@@ -188,6 +188,21 @@ impl RangeWriter {
         RangeWriter(Arc::new(Transfer { shared, task }))
     }
 
+    /// Writes and seals a whole range in the background. Its length is known at once, so the disks reserve no more.
+    pub fn write_all(
+        link: Arc<DataLink>,
+        shard: ShardId,
+        pieces: impl Iterator<Item = Bytes>,
+    ) -> Flush {
+        let writer = RangeWriter::start(link, shard);
+        {
+            let mut core = writer.0.shared.core();
+            pieces.for_each(|bytes| core.handle_bytes(bytes));
+            core.handle_end();
+        }
+        writer.end()
+    }
+
     /// Appends data once there is buffer space. Cancel-safe: the data is taken completely or not at all. A failed range
     /// takes nothing, and [`Flush::wait`] returns the cause.
     pub async fn push(&self, bytes: &Bytes) {
@@ -409,7 +424,7 @@ impl Runner {
         let head = &target.head;
         let moved = || self.link.transport.moved(head);
         let sending = async {
-            let mut turn = self.link.send_turns.of(head.server, capacity);
+            let mut turn = self.link.send_turn(head.server, capacity);
             loop {
                 turn.take().await;
                 let frame = self.shared.core().next_frame();

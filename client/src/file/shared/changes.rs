@@ -40,7 +40,7 @@ impl SharedFile {
     #[inline(never)]
     pub(super) fn append_now(&self, bytes: Bytes) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            let (link, len) = (&self.context.shared.data, bytes.len() as u64);
+            let (link, len) = (&self.context.data(), bytes.len() as u64);
             let appender = self.state().appender.take();
             let mut appender = appender.unwrap_or_else(|| Box::new((self.new_writer(), 0)));
             let (writer, end) = &mut *appender;

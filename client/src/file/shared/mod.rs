@@ -135,7 +135,7 @@ impl SharedFile {
     /// Opens the file that `reader` reads. The caller registers it in `table`.
     fn from_reader(reader: Reader, table: Arc<SharedFiles>, is_shared: bool) -> Arc<SharedFile> {
         let context = reader.context.clone();
-        let writer = IncrementalWriter::new(context.shared.data.clone(), reader.inode.shard());
+        let writer = IncrementalWriter::new(context.data(), reader.inode.shard());
         let budget = context.shared.budget.clone();
         Arc::new(SharedFile {
             context,

@@ -399,6 +399,9 @@ impl Sessions {
         deadline: Instant,
     ) -> Result<(SessionId, OpReply)> {
         let credentials = credentials.into();
+        // Request numbers are limited too, so a user's backlog must wait without them.
+        let window = &self.state.meta.window;
+        let _share = window.take_share(credentials.act_as, deadline).await?;
         loop {
             let open = self.begin(deadline).await?;
             let Ticket { session, number } = open.ticket;

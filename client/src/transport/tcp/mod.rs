@@ -13,6 +13,7 @@ use link::Link;
 use pool::Pool;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::PeerName;
+use quarry_common::ids::Uid;
 use quarry_common::net::{self, Endpoint};
 use quarry_common::sync::lock;
 use quarry_common::task;
@@ -93,15 +94,20 @@ impl Reads {
     }
 
     /// Starts a read from a dataserver, and waits for the reply that precedes the frames.
-    pub async fn read(&self, peer: net::Peer, wanted: ReadHeader) -> Result<ReadStream> {
+    pub async fn read(
+        &self,
+        peer: net::Peer,
+        user: Option<Uid>,
+        wanted: ReadHeader,
+    ) -> Result<ReadStream> {
         let read = match self.transport {
             ReadTransport::Auto => self.idle_or_later(&peer),
             ReadTransport::Quic => None,
             ReadTransport::Tcp => Some(self.idle_or_new(&peer).await?),
         };
         match read {
-            Some(read) => read.start(wanted).await,
-            None => read_over_quic(peer, wanted).await,
+            Some(read) => read.start(user, wanted).await,
+            None => read_over_quic(peer, user, wanted).await,
         }
     }
 

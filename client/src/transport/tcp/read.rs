@@ -7,10 +7,12 @@ use crate::transport::{DataFrame, FrameSource, Pending, ReadStream};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Error, Result};
+use quarry_common::ids::Uid;
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::tcp::TcpReceiver;
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::wire::data::fragment::ReadHeader;
+use quarry_common::wire::data::on_behalf::OnBehalf;
 use quarry_common::wire::data::{ReadReply, SMALL_READ_LEN_MAX};
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,14 +43,15 @@ impl TcpRead {
     }
 
     /// Sends the request and waits for the reply.
-    pub async fn start(mut self, wanted: ReadHeader) -> Result<ReadStream> {
+    pub async fn start(mut self, user: Option<Uid>, wanted: ReadHeader) -> Result<ReadStream> {
         let Some((connection, _)) = &mut self.connection else {
             return Err(Error::bug("a read was started without a connection"));
         };
-        let asked = connection.request(&wanted);
+        let request = OnBehalf::new(user, self.link.peer.connection.revision(), &wanted);
+        let asked = connection.request_on_behalf(&request);
         let reply = match self.link.watch(self.may_fall_back, asked).await {
             Ok(reply) => reply,
-            Err(failure) => return self.fall_back(failure, wanted).await,
+            Err(failure) => return self.fall_back(failure, user, wanted).await,
         };
         let rest = match reply {
             ReadReply::Data { start, end, .. } => start..end,
@@ -59,6 +62,7 @@ impl TcpRead {
         }
         let frames = Box::new(Frames {
             read: self,
+            user,
             wanted,
             rest,
             over_quic: None,
@@ -74,14 +78,19 @@ impl TcpRead {
     }
 
     /// Closes the connection, and reads `wanted` over QUIC if that can help.
-    async fn fall_back(&mut self, failure: Failure, wanted: ReadHeader) -> Result<ReadStream> {
+    async fn fall_back(
+        &mut self,
+        failure: Failure,
+        user: Option<Uid>,
+        wanted: ReadHeader,
+    ) -> Result<ReadStream> {
         self.connection = None;
         // The idle connections have probably failed in the same way.
         self.pool.discard(&self.link);
         match failure {
             Failure::Tcp(error) if self.may_fall_back => {
                 self.link.handle_failure(&error);
-                Box::pin(read_over_quic(self.link.peer.clone(), wanted)).await
+                Box::pin(read_over_quic(self.link.peer.clone(), user, wanted)).await
             }
             Failure::Tcp(error) | Failure::Server(error) => Err(error),
         }
@@ -90,6 +99,7 @@ impl TcpRead {
 
 struct Frames {
     read: TcpRead,
+    user: Option<Uid>,
     wanted: ReadHeader,
     /// The announced bytes that have not arrived yet.
     rest: Range<u32>,
@@ -115,7 +125,7 @@ impl Frames {
             let mut rest = self.wanted.clone();
             rest.read.offset = self.rest.start;
             rest.read.len = self.rest.end - self.rest.start;
-            let stream = read.fall_back(failure, rest).await?;
+            let stream = read.fall_back(failure, self.user, rest).await?;
             if let ReadReply::Failed(error) = stream.reply {
                 return Err(error);
             }

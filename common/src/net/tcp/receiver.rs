@@ -7,9 +7,11 @@ use crate::codec;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, tls};
 use crate::net::Connection;
+use crate::wire::Revision;
 use crate::wire::data::ReadReply;
 use crate::wire::data::fragment::ReadHeader;
 use crate::wire::data::frame::{CRCS_MAX, HEAD_LEN, Head, crcs_of, decode_crcs};
+use crate::wire::data::on_behalf::OnBehalf;
 use crate::wire::data::tcp::{ALPN, TcpTicket, WELCOME};
 use rustls_pki_types::ServerName;
 use std::io;
@@ -92,6 +94,16 @@ impl TcpReceiver {
     /// # Errors
     /// `Disconnected`, `Malformed`.
     pub async fn request(&mut self, wanted: &ReadHeader) -> Result<ReadReply> {
+        self.request_on_behalf(&OnBehalf::new(None, Revision::LATEST, wanted))
+            .await
+    }
+
+    /// Like [`TcpReceiver::request`], for a request that may name a user.
+    #[doc(hidden)]
+    pub async fn request_on_behalf(
+        &mut self,
+        wanted: &OnBehalf<'_, ReadHeader>,
+    ) -> Result<ReadReply> {
         let mut bytes = Vec::new();
         put_message(&mut bytes, wanted)?;
         self.tls.write_all(&bytes).await.map_err(failed)?;

@@ -4,9 +4,11 @@ use super::socket::Socket;
 use super::{failed, put_message, read_encoded_message};
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, hash_of, tls};
+use crate::ids::Uid;
 use crate::net::Connection;
 use crate::wire::data::ReadReply;
 use crate::wire::data::fragment::ReadHeader;
+use crate::wire::data::on_behalf;
 use crate::wire::data::tcp::{ALPN, REQUEST_LEN_MAX, WELCOME};
 use bytes::Buf;
 use rustix::net::SendFlags;
@@ -74,8 +76,16 @@ impl TcpSender {
     /// # Errors
     /// `Disconnected`, also when the client is done; `Malformed`.
     pub async fn next_request(&mut self) -> Result<ReadHeader> {
+        Ok(self.next_request_on_behalf().await?.1)
+    }
+
+    /// Like [`TcpSender::next_request`], with the user that the client names.
+    #[doc(hidden)]
+    pub async fn next_request_on_behalf(&mut self) -> Result<(Option<Uid>, ReadHeader)> {
         let request = read_encoded_message(&mut *self.tls, "a read request", REQUEST_LEN_MAX);
-        ReadHeader::decode(&request.await?)
+        let request = request.await?;
+        let (user, header) = on_behalf::split(&request);
+        Ok((user, ReadHeader::decode(header)?))
     }
 
     /// Sends the reply to a request. If it announces frames, it leaves with the first one.

@@ -20,9 +20,7 @@ fn request(queue: &FairQueue, client: ClientId, cost: usize) -> Request<'_> {
 }
 
 fn assert_empty(queue: &FairQueue) {
-    let state = lock(&queue.0.state);
-    assert_eq!((state.used, state.waiting), (0, 0));
-    assert!(state.clients.is_empty() && state.order.is_empty());
+    lock(&queue.0.state).assert_empty();
 }
 
 /// Serves 2,000 admitted requests in order. Each client keeps `depth` requests of `cost` open. Returns the number
@@ -30,7 +28,11 @@ fn assert_empty(queue: &FairQueue) {
 fn served(slots: usize, clients: &[(usize, usize)]) -> Vec<usize> {
     let (queue, _) = queue(slots, 100_000);
     let ids: Vec<ClientId> = clients.iter().map(|_| ClientId::unique()).collect();
-    let new = |at: usize| (at, request(&queue, ids[at], clients[at].1));
+    served_by(&queue, &ids, clients)
+}
+
+fn served_by(queue: &FairQueue, ids: &[ClientId], clients: &[(usize, usize)]) -> Vec<usize> {
+    let new = |at: usize| (at, request(queue, ids[at], clients[at].1));
     let all = (0..clients.len()).flat_map(|at| std::iter::repeat_n(at, clients[at].0));
     let mut open: Vec<_> = all.map(new).collect();
     let (mut admitted, mut counts) = (VecDeque::new(), vec![0; clients.len()]);
@@ -48,7 +50,7 @@ fn served(slots: usize, clients: &[(usize, usize)]) -> Vec<usize> {
         open.push(new(at));
     }
     drop((open, admitted));
-    assert_empty(&queue);
+    assert_empty(queue);
     counts
 }
 
@@ -107,7 +109,7 @@ async fn requests_that_time_out_or_are_dropped_leave_nothing_behind() {
     let mut unclaimed = request(&queue, client, 1);
     assert!(poll_once(Pin::new(&mut unclaimed)).is_pending());
     drop(held);
-    assert_eq!(lock(&queue.0.state).used, 1);
+    assert_eq!(lock(&queue.0.state).used(), 1);
     drop(unclaimed);
     assert_empty(&queue);
     assert_eq!(refusals.report().count, 1);
@@ -139,4 +141,75 @@ async fn a_quantum_keeps_the_requests_of_a_client_together() {
     for round in order.chunks(8) {
         assert!(round[..3] == [0; 3] && round[5..] == [1; 3], "{order:?}");
     }
+}
+
+fn connection_of(uid: u32) -> ClientId {
+    ClientId::unique().of_user(Uid(uid))
+}
+
+#[tokio::test]
+async fn two_hundred_connections_of_a_user_get_one_share_and_divide_it() {
+    for (slots, limit) in [(1, None), (16, None), (64, None), (1_000, Some(16))] {
+        let (queue, _) = queue(slots, 100_000);
+        if let Some(limit) = limit {
+            queue.set_contended_limit(limit);
+        }
+        let ids: Vec<_> = (0..=200).map(|at| connection_of(at.min(1))).collect();
+        let mut clients = [(1, 1); 201];
+        clients[0] = (40, 1);
+        let counts = served_by(&queue, &ids, &clients);
+        assert!((900..=1_100).contains(&counts[0]), "{slots}: {counts:?}");
+        assert!(
+            counts.iter().all(|count| *count >= 3),
+            "{slots}: {counts:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn users_behind_one_connection_have_a_share_each() {
+    let gateway = ClientId::unique();
+    let ids = [1, 2].map(|uid| gateway.of_user(Uid(uid)));
+    let counts = served_by(&queue(16, 1_000).0, &ids, &[(200, 1), (10, 1)]);
+    assert!(counts[1] >= 900, "{counts:?}");
+}
+
+#[tokio::test]
+async fn greedy_clients_leave_slots_to_their_own_user_and_to_others() {
+    let (queue, _) = queue(512, 0);
+    let mut permits = Vec::new();
+    for (uid, expected) in [(1, 384), (1, 55), (1, 8), (1, 1), (1, 0), (2, 48)] {
+        let (client, before) = (connection_of(uid), permits.len());
+        while let Ok(permit) = queue.admit(client, 1, Duration::ZERO).await {
+            permits.push(permit);
+        }
+        assert_eq!(permits.len() - before, expected);
+    }
+}
+
+#[tokio::test]
+async fn one_user_cannot_fill_the_waiting_places_and_is_named() {
+    let (queue, refusals) = queue(1, 100);
+    let _held = queue.resume(ClientId::unique(), 1);
+    let waiting = |uid, count| {
+        let mut all: Vec<_> = (0..count)
+            .map(|_| request(&queue, connection_of(uid), 1))
+            .collect();
+        all.retain_mut(|request| poll_once(Pin::new(request)).is_pending());
+        all
+    };
+    let (greedy, modest) = (waiting(1, 200), waiting(2, 10));
+    assert_eq!((greedy.len(), modest.len()), (75, 10));
+    let (uid, percent) = (Uid(1), 100);
+    assert_eq!(refusals.busiest_users(), [UserLoad { uid, percent }]);
+}
+
+#[tokio::test]
+async fn the_contended_limit_spares_a_user_who_is_alone() {
+    let (queue, _) = queue(100, 0);
+    queue.set_contended_limit(4);
+    let admit = |uid| queue.admit(connection_of(uid), 10, Duration::ZERO);
+    let held = [admit(1).await, admit(1).await, admit(2).await];
+    assert!(held.iter().all(Result::is_ok));
+    assert!(admit(1).await.is_err());
 }

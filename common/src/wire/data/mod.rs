@@ -8,6 +8,10 @@ pub mod batch;
 pub mod fragment;
 pub mod frame;
 pub mod inspect;
+#[doc(hidden)]
+pub mod on_behalf;
+#[doc(hidden)]
+pub mod slice;
 pub mod tcp;
 pub mod ticket;
 

@@ -144,7 +144,13 @@ impl AdminOp {
                 | WorkersOp::Directories(_)
                 | WorkersOp::Encryption,
             ) => Revision::V3,
-            AdminOp::Workers(WorkersOp::Update(_) | WorkersOp::MovesEnd) => Revision::V4,
+            AdminOp::Workers(
+                WorkersOp::Update(_)
+                | WorkersOp::MovesEnd
+                | WorkersOp::Identify(_)
+                | WorkersOp::UserLoads(_)
+                | WorkersOp::BusiestUsers,
+            ) => Revision::V4,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
             AdminOp::Account(AccountOp::Switch(super::account::Switch::ProtectedHardlinks)) => {
                 Revision::V4

@@ -171,6 +171,10 @@ impl S3Access for Admission {
             false => Some(key::canonical(query.get("prefix").unwrap_or_default())),
         };
         if pass != Some(Pass::Admitted) {
+            if let Some(Signer(access_key)) = &signer {
+                let uid = self.0.keys.find(access_key).await?.user.uid;
+                exchange.signer.get_or_init(|| uid);
+            }
             exchange.take_turn(&self.0).await?;
         }
         let mut context = self

@@ -10,6 +10,7 @@ use crate::error::from_cluster;
 use crate::memory::{BLOCK_LEN, BLOCK_TIME, Memory, PIECE_LEN, Reservation};
 use bytes::{Bytes, BytesMut};
 use quarry_client::{ObjectWriter, StagedObject};
+use quarry_common::ids::Uid;
 use quarry_common::wire::meta::object::ObjectPath;
 use s3s::S3Result;
 use std::time::Instant;
@@ -19,6 +20,7 @@ struct Receiver<'a> {
     upload: Upload,
     writer: ObjectWriter,
     memory: &'a Memory,
+    user: Uid,
     /// Whether the client has kept up. A new one must first show that if memory is short.
     is_fast: bool,
 }
@@ -33,7 +35,7 @@ impl Receiver<'_> {
             return Ok(Some(reservation));
         }
         self.drain().await?;
-        Ok(self.memory.reserve(len).await)
+        Ok(self.memory.reserve(self.user, len).await)
     }
 
     /// Receives a block, or less from a slow client.
@@ -75,6 +77,7 @@ pub(crate) async fn receive(
         upload,
         writer,
         memory: &context.gateway.memory,
+        user: context.user.uid,
         is_fast: false,
     };
     if let Some(exchange) = &context.exchange {

@@ -12,6 +12,7 @@ use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::roles::{Claim, Roles, SUBTREES_MAX};
+use quarry_common::wire::meta::workers::ShareOwner;
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::accounts;
@@ -28,7 +29,7 @@ pub struct Peer {
     pub certificate: CertificateHash,
     /// The connection.
     pub connection: Connection,
-    /// Its share of the request queues.
+    /// Its id in the request queues, which each request assigns to a user.
     pub client: ClientId,
     /// The id of the connection's latest invalidation stream, or 0 if it has had none.
     watch: AtomicU64,
@@ -197,6 +198,21 @@ impl ShardService {
         });
         *write_lock(&peer.account) = Some(Arc::clone(&account));
         Ok(account)
+    }
+
+    /// The share of the queues that a request uses before its caller is checked. The account may be outdated.
+    pub(super) fn share(&self, peer: &Peer, act_as: Option<&Caller>) -> ClientId {
+        let cached = read_lock(&peer.account).clone();
+        // The check of the caller reports an error.
+        let Ok(account) = cached.map_or_else(|| self.account_of(peer), Ok) else {
+            return peer.client;
+        };
+        let owner = ShareOwner {
+            uid: account.user.uid,
+            acts_for_others: account.user.admin || account.protected.is_some(),
+        };
+        peer.client
+            .of_user(owner.charged(act_as.map(|caller| caller.uid)))
     }
 
     /// Completes when a peer's groups or admin rights differ from those it has at the first poll, or with the error

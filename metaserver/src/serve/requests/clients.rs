@@ -59,7 +59,7 @@ impl ShardService {
         act_as: Option<Caller>,
         op: ClientsOp,
     ) -> Result<ClientsReply> {
-        let _admitted = self.handlers.queues.read(peer.client).await?;
+        let _admitted = self.handlers.queues.read(self.share(peer, None)).await?;
         self.consensus.read_barrier().await?;
         let (own, is_admin) = (peer.user()?, self.caller(peer, None, &[])?.superuser);
         // The leader's own sessions have no user.

@@ -4,6 +4,7 @@ use super::caller::Peer;
 use super::holders::Contact;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
+use quarry_common::fair_queue::ClientId;
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::delegation::{
@@ -26,6 +27,7 @@ impl ShardService {
     pub(super) async fn read_recalling<T>(
         &self,
         peer: &Peer,
+        share: ClientId,
         watch: Option<InvalidationStreamId>,
         read: &Read,
         answer: impl Fn(&dyn KvRead) -> T,
@@ -33,7 +35,7 @@ impl ShardService {
         let recalls = &self.invalidations.recalls;
         let mut until = None;
         loop {
-            let thread = self.handlers.queues.scan(peer.client, read).await?;
+            let thread = self.handlers.queues.scan(share, read).await?;
             let (point, result, mut entered) = {
                 let point = watch.map_or(0, |_| self.invalidations.table().point());
                 // The view may predate the end of a delegation, or show one that was just granted.

@@ -153,7 +153,10 @@ impl ShardService {
                 };
                 let wanted = wanted.map(|wanted| (caller.clone(), wanted));
                 let mutation = Mutation {
-                    share: (peer.client, overload::cost(len, op.change_count())),
+                    share: (
+                        peer.client.of_user(caller.uid),
+                        overload::cost(len, op.change_count()),
+                    ),
                     seen: self.seen(request.seen)?,
                     session,
                     number,
@@ -233,7 +236,8 @@ impl ShardService {
             MetaBody::Accessed(read) => {
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
                 let cost = overload::cost(len, read.len());
-                let _admitted = self.handlers.queues.mutation(peer.client, cost).await?;
+                let share = peer.client.of_user(caller.uid);
+                let _admitted = self.handlers.queues.mutation(share, cost).await?;
                 let note = Action::NoteRead { caller, read };
                 match self.propose(Version::default(), note).await? {
                     Reply::Read(changed) => {

@@ -1,4 +1,4 @@
-//! Admits the reads and mutations of clients fairly, and refuses what cannot be served in time.
+//! Admits the reads and mutations of users fairly, and refuses what cannot be served in time.
 //!
 //! Everything else bypasses these queues: Raft, heartbeats, session renewals, the map and the leader's own commands. It
 //! waits at most for the work that has been admitted, which the slots keep short.
@@ -6,11 +6,13 @@
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
 use quarry_common::machine::Machine;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::border::{BorderRead, Goal};
 use quarry_common::wire::meta::files::FileRead;
 use quarry_common::wire::meta::gateway::Detail;
 use quarry_common::wire::meta::{GatewayRead, Read};
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 /// How long a request waits for its slots. A client's attempt lasts five seconds.
 const QUEUE_WAIT: Duration = Duration::from_secs(2);
@@ -30,6 +32,14 @@ const MUTATION_SLOTS: usize = 1_366;
 /// Waiting clients get this many slots in a row, because a log entry rewrites the reply cache of every session in it.
 const MUTATION_QUANTUM: usize = 64;
 
+/// While several users are active, each may hold one quantum of reads and one of mutations, and a further one for each
+/// such period that the fastest commit takes. That keeps the leader busy, also with slow disks or distant followers, and
+/// leaves the backlog in the fair queues.
+const LATENCY_PER_QUANTUM: Duration = Duration::from_millis(2);
+
+/// The fastest commit is forgotten after this long, because disks and members change.
+const FASTEST_FOR: Duration = Duration::from_secs(3_600);
+
 /// A mutation takes a further slot for this many bytes, or for this many changes, whichever is more.
 const BYTES_PER_SLOT: usize = 2 << 10;
 const CHANGES_PER_SLOT: usize = 4;
@@ -46,6 +56,8 @@ pub(super) struct RequestQueues {
     /// Reads that may occupy a runtime thread for milliseconds. They leave one thread to everything else.
     scans: FairQueue,
     mutations: FairQueue,
+    /// The limit on each of several users, and when a commit was last fast enough for it.
+    contended_limit: Mutex<Option<(usize, Instant)>>,
     pub(in crate::serve) refusals: Refusals,
 }
 
@@ -66,12 +78,25 @@ impl Default for RequestQueues {
             reads: queue("reads", READ_SLOTS),
             scans: queue("listings", (threads - 1).max(1)),
             mutations: queue("changes", MUTATION_SLOTS).with_quantum(MUTATION_QUANTUM),
+            contended_limit: Mutex::default(),
             refusals,
         }
     }
 }
 
 impl RequestQueues {
+    /// Adapts the limit on each of several users to the latency of the log.
+    pub(super) fn note_commit(&self, began: Instant, now: Instant) {
+        let periods = now.duration_since(began).as_micros() / LATENCY_PER_QUANTUM.as_micros();
+        let limit = (1 + periods as usize) * MUTATION_QUANTUM;
+        let mut known = lock(&self.contended_limit);
+        if known.is_none_or(|(least, at)| limit <= least || now >= at + FASTEST_FOR) {
+            *known = Some((limit, now));
+            self.reads.set_contended_limit(limit);
+            self.mutations.set_contended_limit(limit);
+        }
+    }
+
     /// Admits a read to the barrier.
     pub(in crate::serve) async fn read(&self, client: ClientId) -> Result<Permit> {
         self.reads.admit(client, 1, BARRIER_WAIT).await
@@ -128,4 +153,19 @@ fn is_scan(read: &Read) -> bool {
 /// The slots of a request of `len` bytes that makes this many changes.
 pub(super) fn cost(len: usize, changes: usize) -> usize {
     (1 + (len / BYTES_PER_SLOT).max(changes / CHANGES_PER_SLOT)).min(MUTATION_COST_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_on_users_follows_the_fastest_recent_commit() {
+        let (queues, start) = (RequestQueues::default(), Instant::now());
+        for (second, ms, expected) in [(0, 30, 1_024), (1, 1, 64), (2, 30, 64), (4_000, 5, 192)] {
+            let began = start + Duration::from_secs(second);
+            queues.note_commit(began, began + Duration::from_millis(ms));
+            assert_eq!(lock(&queues.contended_limit).unwrap().0, expected);
+        }
+    }
 }

@@ -21,7 +21,8 @@ impl ShardService {
         read: &Read,
         watched: &mut Option<Watched>,
     ) -> Result<ReadReply> {
-        let _admitted = self.handlers.queues.read(peer.client).await?;
+        let share = self.share(peer, act_as.as_ref());
+        let _admitted = self.handlers.queues.read(share).await?;
         let timer = trace::phase(Phase::Barrier);
         self.consensus.read_barrier().await?;
         drop(timer);
@@ -34,7 +35,9 @@ impl ShardService {
         };
         let mut wait = LockWait::default();
         let (point, own) = loop {
-            let (point, own) = self.read_recalling(peer, watch, read, &answer).await?;
+            let (point, own) = self
+                .read_recalling(peer, share, watch, read, &answer)
+                .await?;
             if let Some(own) = own.transpose() {
                 break (point, own);
             }

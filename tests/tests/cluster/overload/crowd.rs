@@ -3,7 +3,8 @@
 use anyhow::Result;
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, Options, Piece, PublishOptions, Source};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::wire::meta::Caller;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -25,6 +26,8 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 #[derive(Clone, Copy, Debug)]
 pub enum Operation {
     Create,
+    Mkdir,
+    Stat,
     List,
     SmallWrite,
     SmallRead,
@@ -61,6 +64,11 @@ impl Operation {
         let name = format!("new-{number}");
         match self {
             Operation::Create => put(client, name, 0).await,
+            Operation::Mkdir => Ok(client
+                .mkdir(format!("/{name}").as_bytes(), 0o755)
+                .await
+                .map(drop)?),
+            Operation::Stat => Ok(client.stat(b"/home").await.map(drop)?),
             Operation::SmallWrite => put(client, name, SMALL_LEN).await,
             Operation::LargeWrite => put(client, name, LARGE_LEN).await,
             Operation::SmallRead => get(client, format!("/small-{}", number % READ_FILES)).await,
@@ -121,6 +129,20 @@ impl Crowd {
         let connect = |_| runtime.block_on(Client::connect_with(file.clone(), options.clone()));
         let clients = (0..clients).map(connect).collect::<Result<_, _>>()?;
         Ok(Crowd { clients, runtime })
+    }
+
+    /// A user behind this crowd's first client, as behind a gateway.
+    pub fn acting_as(&self, uid: u32) -> Result<Crowd> {
+        let caller = Caller {
+            uid: Uid(uid),
+            gids: vec![Gid(uid)],
+            superuser: false,
+            opened: Vec::new(),
+        };
+        Ok(Crowd {
+            clients: vec![self.clients[0].act_as(caller)],
+            runtime: Runtime::new()?,
+        })
     }
 
     /// Creates the files that `operation` reads.

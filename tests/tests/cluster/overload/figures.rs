@@ -1,8 +1,9 @@
 //! Measures goodput under overload, fairness, and what moves cost clients. Run by `scripts/bench/overload.sh`.
 
 use super::crowd::{Crowd, Operation};
-use super::{refused, start, status};
+use super::{add_user, refused, start, status};
 use anyhow::{Result, ensure};
+use quarry_client::ClientFile;
 use quarry_tests::run::wait_until;
 use std::time::{Duration, Instant};
 
@@ -117,5 +118,67 @@ fn moves() -> Result<()> {
         2.0 * during.rate() / (before.rate() + after.rate()),
         (beside_clients - at_first) / during.took.as_secs_f64(),
     );
+    Ok(())
+}
+
+#[test]
+#[ignore = "a benchmark: scripts/bench/overload.sh users"]
+fn users() -> Result<()> {
+    const CONNECTIONS: usize = 200;
+    let scratch = scratch()?;
+    let (cluster, admin) = start(scratch.path(), 1, 3, &[])?;
+    cluster.ok(["chmod", "777", "/"])?;
+    let connect = |name, uid, clients| {
+        Crowd::connect(&ClientFile::load(&add_user(&cluster, name, uid)?)?, clients)
+    };
+    let gateway = Crowd::connect(&admin, 1)?;
+    let pairs = [
+        (
+            "direct",
+            CONNECTIONS,
+            connect("anna", 2_001, CONNECTIONS)?,
+            connect("bert", 2_002, 1)?,
+        ),
+        (
+            "gateway",
+            1,
+            gateway.acting_as(2_001)?,
+            gateway.acting_as(2_002)?,
+        ),
+    ];
+    println!(
+        "figure | operation | route | 800 callers alone, per s | with 1 of another user | with 64 | with 800"
+    );
+    for operation in [
+        Operation::Mkdir,
+        Operation::Stat,
+        Operation::List,
+        Operation::SmallWrite,
+    ] {
+        gateway.prepare(operation)?;
+        for (route, clients, greedy, other) in &pairs {
+            other.repeat(operation, 1)?;
+            greedy
+                .start(operation, *clients, 4)
+                .finish_after(seconds(1) / 10);
+            let flood = greedy.start(operation, *clients, 800 / clients);
+            let cells = [0, 1, 64, 800].map(|callers| {
+                let beside = other.start(operation, 1, callers);
+                std::thread::sleep(seconds(1) / 4);
+                let before = (flood.done(), beside.done());
+                std::thread::sleep(seconds(1) / 2);
+                let done = (flood.done() - before.0, beside.done() - before.1);
+                if callers == 800 {
+                    flood.stop();
+                }
+                let errors = beside.finish_after(Duration::ZERO).errors;
+                assert!(errors.is_empty(), "{errors:?}");
+                format!("{} + {}", 2 * done.0, 2 * done.1)
+            });
+            let errors = flood.finish_after(Duration::ZERO).errors;
+            ensure!(errors.is_empty(), "{errors:?}");
+            println!("figure | {operation:?} | {route} | {}", cells.join(" | "));
+        }
+    }
     Ok(())
 }

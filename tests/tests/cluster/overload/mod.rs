@@ -3,6 +3,7 @@
 mod crowd;
 mod figures;
 mod long;
+mod users;
 
 use anyhow::{Context, Result, ensure};
 use crowd::{Crowd, Operation};
@@ -10,7 +11,7 @@ use quarry_client::ClientFile;
 use quarry_tests::processes::{Net, Processes};
 use quarry_tests::run::wait_until;
 use serde_json::Value;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 fn start(
@@ -31,6 +32,14 @@ fn start(
     }
     let file = ClientFile::load(&cluster.client_file())?;
     Ok((cluster, file))
+}
+
+/// Adds an ordinary user, and returns the path of its client file.
+fn add_user(cluster: &Processes, name: &str, uid: u32) -> Result<PathBuf> {
+    let path = cluster.client_file().with_file_name(format!("{name}.toml"));
+    let mut add = cluster.quarry(["user", "add", name, "--uid", &uid.to_string(), "--out"]);
+    quarry_tests::run::ok(add.arg(&path))?;
+    Ok(path)
 }
 
 fn status(cluster: &Processes) -> Result<Value> {

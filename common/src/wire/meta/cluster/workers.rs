@@ -2,7 +2,7 @@
 
 use super::servers::ServerRole;
 use crate::encryption::Encryption;
-use crate::ids::{DiskId, ServerId};
+use crate::ids::{DiskId, ServerId, Uid};
 use crate::wire::bounds;
 use crate::wire::meta::balance::MovePace;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,14 @@ pub const LATENCY_BUCKETS_MAX: usize = 64;
 
 /// Disks in one report, which is the most that a dataserver can register.
 pub(super) const DISKS_MAX: usize = 256;
+
+/// The users that a congested server names.
+#[doc(hidden)]
+pub const BUSIEST_USERS_MAX: usize = 5;
+
+/// The names in one [`WorkersOp::Identify`].
+#[doc(hidden)]
+pub const IDENTIFIED_MAX: usize = 256;
 
 /// A request about background work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +64,17 @@ pub enum WorkersOp {
     /// Estimates when the moves will end. Open to all users. → `SecondsLeft`
     #[doc(hidden)]
     MovesEnd,
+    /// From a dataserver: looks up the accounts of its clients by name. → `Identified`
+    #[doc(hidden)]
+    Identify(#[serde(deserialize_with = "bounds::at_most::<_, _, IDENTIFIED_MAX>")] Vec<String>),
+    /// From a dataserver or a follower, while it is congested: its busiest users. → `Noted`
+    #[doc(hidden)]
+    UserLoads(
+        #[serde(deserialize_with = "bounds::at_most::<_, _, BUSIEST_USERS_MAX>")] Vec<UserLoad>,
+    ),
+    /// Lists the busiest users of each congested server. Only admins see other users. → `BusiestUsers`
+    #[doc(hidden)]
+    BusiestUsers,
 }
 
 /// The reply to a [`WorkersOp`].
@@ -79,6 +98,46 @@ pub enum WorkersReply {
     Updated(UpdateReply),
     #[doc(hidden)]
     SecondsLeft(Option<u64>),
+    /// An entry for each name, which is `None` if there is no such user.
+    #[doc(hidden)]
+    Identified(Vec<Option<ShareOwner>>),
+    #[doc(hidden)]
+    BusiestUsers(Vec<BusyUser>),
+}
+
+/// The part of an account that decides whose share its requests use.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShareOwner {
+    pub uid: Uid,
+    /// Whether it is an admin or a gateway.
+    pub acts_for_others: bool,
+}
+
+impl ShareOwner {
+    /// The user who is charged for a request that claims to be on behalf of `claimed`.
+    pub fn charged(self, claimed: Option<Uid>) -> Uid {
+        claimed.filter(|_| self.acts_for_others).unwrap_or(self.uid)
+    }
+}
+
+/// A user's part of the time that requests have lately waited at one server.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserLoad {
+    pub uid: Uid,
+    pub percent: u8,
+}
+
+/// One of the busiest users of a server.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BusyUser {
+    pub role: ServerRole,
+    pub server: ServerId,
+    /// `None` for a uid without an account, such as a local user of a mount.
+    pub name: Option<String>,
+    pub load: UserLoad,
 }
 
 /// The encryption at rest in a cluster.

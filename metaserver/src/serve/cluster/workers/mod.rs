@@ -9,6 +9,7 @@ mod pool_removal;
 pub(in crate::serve) mod reports;
 mod retirement;
 mod rotation;
+mod users;
 
 use super::ClusterService;
 use super::recovery::archiver::archive_logs;

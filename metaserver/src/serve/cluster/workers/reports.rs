@@ -1,6 +1,7 @@
 //! Collects the servers' reports on their background work. The leader keeps the latest one of each server in memory.
 
 use super::forecast::Forecast;
+use super::users::UserLoads;
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
@@ -50,6 +51,7 @@ pub(in crate::serve::cluster) struct Reports {
     /// Each dataserver's use of each device and machine.
     usage: BTreeMap<(u64, ServerId), (Instant, SharedUsage)>,
     moves: Forecast,
+    user_loads: UserLoads,
 }
 
 impl Reports {
@@ -138,10 +140,15 @@ pub(crate) async fn report_workers(service: Arc<ShardService>, paths: Vec<PathBu
         } else {
             service.forget_load();
             *service.reports() = Reports::default();
-            for op in [
+            let mut ops = vec![
                 WorkersOp::Report(service.own_report()),
                 WorkersOp::Directories(directories),
-            ] {
+            ];
+            let loads = service.own_user_loads();
+            if !loads.is_empty() {
+                ops.push(WorkersOp::UserLoads(loads));
+            }
+            for op in ops {
                 if let Err(error) = service.report_to_leader(op).await {
                     tracing::debug!(%error, "cannot report to the leader");
                 }
@@ -157,7 +164,15 @@ impl ClusterService {
 
     fn own_report(&self) -> ServerReport {
         let mut workers = self.workers.reports();
+        let mut refusals = self.refusals().report();
         for replica in self.other_replicas() {
+            let more = replica.refusals().report();
+            refusals.count += more.count;
+            refusals.last_ms_ago = refusals
+                .last_ms_ago
+                .into_iter()
+                .chain(more.last_ms_ago)
+                .min();
             workers.extend(replica.workers.reports().into_iter().map(|mut worker| {
                 worker.name = format!("{} (shard {})", worker.name, replica.shard());
                 worker
@@ -166,7 +181,7 @@ impl ClusterService {
         ServerReport {
             workers,
             has_clients: false,
-            refusals: self.refusals().report(),
+            refusals,
             traffic: Traffic::default(),
         }
     }
@@ -211,6 +226,9 @@ impl ClusterService {
             .updates
             .retain(|id, _| map.topology.servers.contains_key(id));
         reports.usage.retain(|_, (at, _)| at.elapsed() < BUSY_FOR);
+        reports
+            .user_loads
+            .retain(|_, (at, _)| at.elapsed() < TRAFFIC_FOR);
         reports.moves.observe(groups_to_move, Instant::now());
     }
 
@@ -252,6 +270,21 @@ impl ClusterService {
                 Ok(WorkersReply::Updated(
                     self.reports().handle_update(server, *update, now),
                 ))
+            }
+            WorkersOp::Identify(names) => {
+                peer.dataserver()?;
+                self.identify(&names).map(WorkersReply::Identified)
+            }
+            WorkersOp::UserLoads(loads) => {
+                let key = key_of(&peer.name)?;
+                self.reports().user_loads.insert(key, (now, loads));
+                Ok(WorkersReply::Noted(ClusterActivity::default()))
+            }
+            WorkersOp::BusiestUsers => {
+                let mut loads = self.reports().user_loads.clone();
+                loads.insert(key_of(self.identity.name())?, (now, self.own_user_loads()));
+                self.busiest_users(peer, loads)
+                    .map(WorkersReply::BusiestUsers)
             }
             WorkersOp::MovesEnd => {
                 peer.user()?;
