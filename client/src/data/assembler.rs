@@ -20,8 +20,17 @@ use std::sync::Arc;
 const ENDED_MAX: usize = 32;
 const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
 
-/// The longest write that is worth packing: at least two fit in one small chunk.
-pub const PACKED_LEN_MAX: u64 = SMALL_CHUNK_LEN_MAX as u64 / 2;
+/// The longest write that is packed. Merging leaves longer extents alone, so they keep chunks that an overwrite frees.
+pub const PACKED_LEN_MAX: u64 = (256 << 10) - 1;
+
+/// A pack of at least this length becomes one chunk. A shorter one becomes small chunks, which need no file each.
+pub const LARGE_PACK_LEN_MIN: usize = 512 << 10;
+
+/// Limit on a pack, which is sent only when it is complete.
+const PACK_LEN_MAX: usize = 8 << 20;
+
+/// Replaces [`ENDED_MAX`] after a large pack, because each holds a pipeline.
+const LARGE_PACKS_MAX: usize = 4;
 
 /// Accepts writes at any offsets, and collects the extents in the order of the writes.
 pub struct Assembler {
@@ -58,29 +67,53 @@ struct Ended {
     flush: Flush,
 }
 
-/// Short writes that will share one small chunk.
+/// Short writes that will share chunks.
 ///
-/// They all lie in the same 64 MiB of the file, so merging that window frees the whole chunk.
+/// They all lie in the same 64 MiB of the file, so merging that window frees those chunks.
 #[derive(Default)]
 struct Pack {
-    data: Vec<u8>,
-    ranges: Vec<Range<u64>>,
+    pieces: Vec<(u64, Bytes)>,
+    len: usize,
 }
 
 impl Pack {
     fn accepts(&self, offset: u64, len: usize) -> bool {
-        let first = self.ranges.first();
-        self.data.len() + len <= SMALL_CHUNK_LEN_MAX
-            && first.is_none_or(|first| window_of(first.start) == window_of(offset))
+        let first = self.pieces.first();
+        self.len + len <= PACK_LEN_MAX
+            && first.is_none_or(|(first, _)| window_of(*first) == window_of(offset))
     }
 
-    fn add(&mut self, offset: u64, bytes: &[u8]) {
-        let end = offset + bytes.len() as u64;
-        self.data.extend_from_slice(bytes);
-        match self.ranges.last_mut() {
-            Some(last) if last.end == offset => last.end = end,
-            _ => self.ranges.push(offset..end),
+    fn add(&mut self, offset: u64, bytes: Bytes) {
+        self.len += bytes.len();
+        self.pieces.push((offset, bytes));
+    }
+
+    /// Returns the ranges of the file that the pieces belong to, one after the other.
+    fn places(&self) -> Vec<Range<u64>> {
+        let mut places: Vec<Range<u64>> = Vec::new();
+        for (offset, bytes) in &self.pieces {
+            let end = offset + bytes.len() as u64;
+            match places.last_mut() {
+                Some(last) if last.end == *offset => last.end = end,
+                _ => places.push(*offset..end),
+            }
         }
+        places
+    }
+
+    /// Divides the writes into one pack per chunk.
+    fn into_chunks(self) -> Vec<Pack> {
+        if self.len >= LARGE_PACK_LEN_MIN {
+            return vec![self];
+        }
+        let mut chunks: Vec<Pack> = Vec::new();
+        for (offset, bytes) in self.pieces {
+            let has_space = |last: &mut Pack| last.len + bytes.len() <= SMALL_CHUNK_LEN_MAX;
+            let mut chunk = chunks.pop_if(has_space).unwrap_or_default();
+            chunk.add(offset, bytes);
+            chunks.push(chunk);
+        }
+        chunks
     }
 }
 
@@ -282,25 +315,26 @@ impl Assembler {
         if !self.pack.accepts(offset, bytes.len()) {
             self.end_pack().await?;
         }
-        self.pack.add(offset, &bytes);
+        self.pack.add(offset, bytes);
         Ok(())
     }
 
     /// Sends the current pack in the background.
     async fn end_pack(&mut self) -> Result<()> {
-        let Pack { data, ranges } = std::mem::take(&mut self.pack);
-        if data.is_empty() {
-            return Ok(());
+        for pack in std::mem::take(&mut self.pack).into_chunks() {
+            let pieces = pack.pieces.iter().map(|(_, bytes)| bytes.clone());
+            self.push(Ended {
+                written: 0..pack.len as u64,
+                places: pack.places(),
+                flush: RangeWriter::write_all(self.link.clone(), self.shard, pieces),
+            });
+            let count = match pack.len >= LARGE_PACK_LEN_MIN {
+                true => LARGE_PACKS_MAX,
+                false => ENDED_MAX,
+            };
+            self.settle(count, ENDED_LEN_MAX).await?;
         }
-        let len = data.len() as u64;
-        let writer = RangeWriter::start(self.link.clone(), self.shard);
-        writer.push(&Bytes::from(data)).await;
-        self.push(Ended {
-            written: 0..len,
-            places: ranges,
-            flush: writer.end(),
-        });
-        self.settle(ENDED_MAX, ENDED_LEN_MAX).await
+        Ok(())
     }
 
     /// Seals the current range in the background.
@@ -420,16 +454,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pack_is_one_small_chunk_within_one_window() {
+    fn a_pack_is_bounded_and_within_one_window() {
         let (mut pack, window) = (Pack::default(), u64::from(CHUNK_LEN_MAX));
         assert!(pack.accepts(5 * window, 10));
-        pack.add(100, &[1; 10]);
-        pack.add(110, &[2; 10]);
-        pack.add(500, &[3; 5]);
-        assert_eq!(pack.ranges, [100..120, 500..505]);
+        pack.add(100, vec![1; 10].into());
+        pack.add(110, vec![2; 10].into());
+        pack.add(500, vec![3; 5].into());
+        assert_eq!(pack.places(), [100..120, 500..505]);
         assert!(pack.accepts(window - 10, 10) && !pack.accepts(window, 10));
-        assert!(pack.accepts(600, SMALL_CHUNK_LEN_MAX - 25));
-        assert!(!pack.accepts(600, SMALL_CHUNK_LEN_MAX - 24));
+        assert!(pack.accepts(600, PACK_LEN_MAX - 25));
+        assert!(!pack.accepts(600, PACK_LEN_MAX - 24));
+    }
+
+    #[test]
+    fn only_a_long_pack_becomes_a_large_chunk() {
+        let chunks = |count: u64| {
+            let mut pack = Pack::default();
+            (0..count).for_each(|at| pack.add(at << 16, vec![0; 16 << 10].into()));
+            pack.into_chunks().len()
+        };
+        assert_eq!([0, 4, 5, 31, 32].map(chunks), [0, 1, 2, 8, 1]);
     }
 
     #[test]

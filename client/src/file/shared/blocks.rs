@@ -9,8 +9,7 @@ impl SharedFile {
     /// Makes the file a block device, which keeps its writes through temporary failures. The caller must hold the
     /// file's exclusive lock for as long as it writes.
     ///
-    /// Short, scattered writes then share chunks. That saves most of the cost of a chunk per write, but a later read
-    /// of one write fetches the whole chunk of up to 64 KiB.
+    /// Short, scattered writes then share chunks, however few they are.
     pub(crate) fn use_as_block_device(&self) {
         let mut state = self.state();
         state.is_block_device = true;

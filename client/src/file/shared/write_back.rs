@@ -5,11 +5,11 @@ use super::deferred_attrs::DeferredAttrs;
 use super::{FRESH_DUE, SharedFile};
 use crate::context::RequestContext;
 use crate::context::commit::RETRIES_MAX;
-use crate::data::assembler::{Assembler, Batch, PACKED_LEN_MAX, Written};
+use crate::data::assembler::{Assembler, Batch, LARGE_PACK_LEN_MIN, PACKED_LEN_MAX, Written};
 use crate::data::incremental::IncrementalWriter;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::limits::{CHUNK_LEN_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr};
@@ -26,6 +26,9 @@ const IN_FLIGHT_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
 
 /// Durable ranges are committed at once when this many have accumulated.
 const UNCOMMITTED_MAX: usize = 128;
+
+/// Limit on the ranges of one commit. A pack makes many durable at once.
+const COMMIT_RANGES_MAX: usize = 256;
 
 /// Delay before retrying a commit that was not applied.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -53,7 +56,7 @@ impl SharedFile {
     }
 
     pub(super) fn new_writer(&self) -> IncrementalWriter {
-        IncrementalWriter::new(self.context.shared.data.clone(), self.inode.shard())
+        IncrementalWriter::new(self.context.data(), self.inode.shard())
     }
 
     /// Discards all uncommitted data, and records the cause.
@@ -92,7 +95,14 @@ impl SharedFile {
         write_back: &mut WriteBack,
         runs: Vec<Range<u64>>,
     ) -> Result<()> {
-        let packs_writes = self.state().is_block_device;
+        let lens = runs.iter().map(|run| run.end - run.start);
+        let short_len: u64 = lens.filter(|len| *len <= PACKED_LEN_MAX).sum();
+        // A few writes keep their own chunks, which can grow, and which an overwrite frees.
+        let packed_len_max = match self.state().is_block_device {
+            true => SMALL_CHUNK_LEN_MAX as u64 / 2,
+            false if short_len >= LARGE_PACK_LEN_MIN as u64 => PACKED_LEN_MAX,
+            false => 0,
+        };
         for run in runs {
             if self.state().dirty.is_in_flight(&run) {
                 // Commit older data in the same range first.
@@ -100,7 +110,7 @@ impl SharedFile {
             }
             let pieces = self.change(|state| state.dirty.send(&run));
             self.fewer.notify_waiters();
-            let is_packed = packs_writes && run.end - run.start <= PACKED_LEN_MAX;
+            let is_packed = run.end - run.start <= packed_len_max;
             for (offset, bytes) in pieces {
                 write_back.writer.write(offset, bytes, is_packed).await?;
             }
@@ -153,7 +163,7 @@ impl SharedFile {
         let written_at = self.written_at();
         let mut rest = std::mem::take(&mut write_back.uncommitted);
         while !rest.is_empty() {
-            let after = rest.split_off(rest.len().min(UNCOMMITTED_MAX));
+            let after = rest.split_off(rest.len().min(COMMIT_RANGES_MAX));
             let mut some = std::mem::replace(&mut rest, after);
             let mut repeats = 0;
             loop {
@@ -247,21 +257,26 @@ impl SharedFile {
                 size: None,
                 mtime: self.written_at(),
             };
-            let sets = sets.iter().map(|set| Op::SetAttr {
+            let attrs = sets.iter().map(|set| Op::SetAttr {
                 inode: self.inode,
                 set: set.clone(),
             });
             let all = Op::List {
                 expectations: Vec::new(),
-                ops: iter::once(bytes).chain(sets).collect(),
+                ops: iter::once(bytes).chain(attrs).collect(),
             };
             let Ok((session, None)) = self.commit_session().await else {
                 return Ok(None);
             };
-            let _committing = self.committing.write().await;
+            let committing = self.committing.write().await;
             let replies = match context.mutate_in(Some(session), all).await {
                 Ok(OpReply::List(replies)) => replies,
                 Ok(_) => return Err(unexpected("the results of a batch")),
+                Err(error) if context.shared.data.staging.handle_refusal(some, &error) => {
+                    drop(committing);
+                    write_back.uncommitted = self.write_again(&ranges(some)).await?;
+                    return self.commit_with(write_back, context, sets).await;
+                }
                 Err(error) => {
                     tracing::debug!(name = self.name, %error, "committing data and attributes separately");
                     if error.code == Code::UnknownOutcome {
@@ -285,7 +300,7 @@ impl SharedFile {
 
     /// Rewrites the data of each range to new chunks of its own.
     async fn write_again(&self, ranges: &[Range<u64>]) -> Result<Vec<Written>> {
-        let mut assembler = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
+        let mut assembler = Assembler::new(self.context.data(), self.inode.shard());
         for range in ranges {
             assembler.end_range().await?;
             let pieces = self.state().dirty.in_flight(range);
