@@ -44,7 +44,9 @@ class _SmallReadCache(BaseCache):
         missing = start + len(head)
         if missing == stop:
             return head
-        data: bytes = head + self.fetcher(missing, max(stop, missing + self.blocksize))
+        # A sizeable read after a seek is a record or a column, whose neighbours may never be read.
+        is_record = missing != offset + len(block) and stop - start >= self.blocksize // 16
+        data: bytes = head + self.fetcher(missing, stop if is_record else max(stop, missing + self.blocksize))
         if stop - missing >= self.blocksize:
             return data
         self._block = (start, data)

@@ -15,6 +15,9 @@ use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
+/// A run that starts with at most this many bytes may be a record of a stride, which [`Reader::read_at`] prefetches.
+const RECORD_LEN_MAX: usize = 512 << 10;
+
 /// A run of reads of which each starts where the previous one ended.
 struct Run {
     start: u64,
@@ -39,6 +42,12 @@ impl Run {
 
     /// Fills `target`, or stops at the end of the file.
     async fn fill(&mut self, reader: &Arc<Reader>, target: &mut Lent) -> Result<()> {
+        if self.end == self.start && (1..=RECORD_LEN_MAX).contains(&target.remaining()) {
+            let data = reader.read_at(self.start, target.remaining()).await?;
+            self.position += target.put(&data) as u64;
+            self.end = self.position;
+            return Ok(());
+        }
         while target.remaining() > 0 {
             if self.position == self.end {
                 // At most as much is read ahead as the run has read, so a random read fetches nothing extra.

@@ -22,4 +22,6 @@ pub struct ChunkRange {
     pub chunk_crc: Crc,
     /// The capability to read the chunk.
     pub capability: Arc<Capability>,
+    /// Whether the range is one of several that its reader wants, so that it may wait for a batch.
+    pub is_batched: bool,
 }

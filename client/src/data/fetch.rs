@@ -333,7 +333,13 @@ impl DataLink {
             offset,
             len,
         };
-        let answer = if small {
+        let slice = self
+            .batches
+            .read_slice(&source.peer, &request, range, stall_timeout);
+        let answer = if let Some(slice) = slice.await? {
+            check_len(range, slice.chunk_len)?;
+            Answer::Whole(vec![slice.verified(offset, len)?])
+        } else if small {
             let reply = self
                 .batches
                 .read(&source.peer, request, range.chunk_len, stall_timeout);
@@ -443,8 +449,11 @@ impl DataLink {
                 .find(|member| member.disk == disk);
             let state = member.map(|member| member.state);
             let here = self.same_host.is_here(server, &self.host);
+            // Short-circuit reads ignore the server's latency, so that all clients of a host cache the same replica.
+            let is_direct = here && self.same_host.may_serve(range, peer.server, now);
+            let usual = self.health.usual(peer.server).filter(|_| !is_direct);
             // Compare latencies by powers of two, so that similar servers share the load by chunk ID.
-            let speed = self.health.usual(peer.server).map_or(0, |usual| {
+            let speed = usual.map_or(0, |usual| {
                 (usual.as_micros() as u64 / 256)
                     .checked_ilog2()
                     .map_or(0, |log| log + 1)
@@ -533,13 +542,8 @@ fn check_whole(range: &ChunkRange, have: &mut Vec<Bytes>) -> Result<()> {
     Err(Error::new(Code::ChecksumMismatch, text))
 }
 
-/// Checks the range that a replica announces against the request and the committed length.
-fn check_bounds(
-    range: &ChunkRange,
-    (offset, len): (u32, u32),
-    (start, end): (u32, u32),
-    chunk_len: u32,
-) -> Result<()> {
+/// Checks the length of a replica against the committed one.
+fn check_len(range: &ChunkRange, chunk_len: u32) -> Result<()> {
     if chunk_len < range.chunk_len {
         let text = format!(
             "the replica has {chunk_len} bytes, but {} were committed",
@@ -547,6 +551,17 @@ fn check_bounds(
         );
         return Err(Error::new(Code::ChunkMissing, text));
     }
+    Ok(())
+}
+
+/// Checks the range that a replica announces against the request and the committed length.
+fn check_bounds(
+    range: &ChunkRange,
+    (offset, len): (u32, u32),
+    (start, end): (u32, u32),
+    chunk_len: u32,
+) -> Result<()> {
+    check_len(range, chunk_len)?;
     let aligned = (start as usize).is_multiple_of(BLOCK_LEN);
     if !aligned || start > offset || u64::from(end) < u64::from(offset) + u64::from(len) {
         return Err(Error::malformed(format!(

@@ -156,6 +156,12 @@ impl SameHost {
         }
     }
 
+    /// Returns whether a range can be read from a file of `server`, which is on this host.
+    pub fn may_serve(&self, range: &ChunkRange, server: ServerId, now: Instant) -> bool {
+        let has_file = range.chunk_len as usize > SMALL_CHUNK_LEN_MAX;
+        self.enabled && has_file && !self.is_paused(server, now)
+    }
+
     fn is_paused(&self, server: ServerId, now: Instant) -> bool {
         let kept = self.kept();
         kept.paused.get(&server).is_some_and(|until| *until > now)
@@ -214,8 +220,7 @@ impl SameHost {
         (small, stall_timeout): (bool, Duration),
     ) -> Result<Option<Arc<ChunkFile>>> {
         let now = Instant::now();
-        let has_file = range.chunk_len as usize > SMALL_CHUNK_LEN_MAX;
-        if !self.enabled || !has_file || self.is_paused(peer.server, now) {
+        if !self.may_serve(range, peer.server, now) {
             return Ok(None);
         }
         let replica = (disk, range.pool, range.chunk);

@@ -4,6 +4,7 @@ use super::extents::{AHEAD, Window};
 use quarry_common::ids::Version;
 use quarry_common::limits::BLOCK_LEN;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Limits on the cached windows and on their extents. Random reads of 64 GiB in whole chunks fit.
@@ -16,6 +17,9 @@ const IDLE_EXTENTS_MAX: usize = 64;
 /// The number of extents to fetch ahead of a read. Fetching these costs about as much as the request itself, whereas a
 /// full page would make each random read of a fragmented file take milliseconds.
 const EXTENTS_AHEAD: u64 = 64;
+
+/// The same for a reader that goes from one window to the next.
+const EXTENTS_AHEAD_OF_SCAN: u64 = 512;
 
 /// The most that the distance grows per fetch, so that one hole in a fragmented file does not undo it.
 const GROWTH_MAX: u64 = 4;
@@ -50,9 +54,20 @@ impl ExtentCache {
         found.cloned()
     }
 
+    /// Returns the window that was fetched last. It may have expired.
+    pub fn latest(&self) -> Option<Arc<Window>> {
+        self.windows.back().cloned()
+    }
+
     /// Returns how many bytes the next fetch should cover at least.
     pub fn ahead(&self) -> u64 {
         self.ahead
+    }
+
+    /// Returns the range to fetch if `offset` lies shortly before the latest window, as it does for a backward reader.
+    pub fn behind(&self, offset: u64) -> Option<Range<u64>> {
+        let end = self.windows.back()?.range().start;
+        Some(end.saturating_sub(self.ahead)..end).filter(|range| range.contains(&offset))
     }
 
     /// Makes the next fetch cover little more than its read.
@@ -97,7 +112,14 @@ impl ExtentCache {
         self.handle_seen(version);
         let count = window.weight() as u64;
         let extent_len = range.end.saturating_sub(range.start) / count;
-        let wanted = extent_len.saturating_mul(EXTENTS_AHEAD);
+        let is_scan = self.windows.back().is_some_and(|last| {
+            let Range { start, end } = last.range();
+            range.end == start || (end..end.saturating_add(self.ahead / 4)).contains(&range.start)
+        });
+        let wanted = extent_len.saturating_mul(match is_scan {
+            true => EXTENTS_AHEAD_OF_SCAN,
+            false => EXTENTS_AHEAD,
+        });
         let ahead = wanted.min(self.ahead * GROWTH_MAX);
         self.ahead = ahead.clamp(BLOCK_LEN as u64, AHEAD);
         if invalidations != self.invalidations || self.version() > Some(version) {
@@ -167,6 +189,21 @@ mod tests {
         cache.invalidate();
         cache.insert(window(1, 0, 1, 100), before);
         assert!(cache.find(0).is_none());
+    }
+
+    #[test]
+    fn a_backward_reader_gets_growing_windows_before_its_position() {
+        let (mut cache, mut fetches) = (ExtentCache::default(), 0);
+        cache.insert(window(1, 2_000 * 4_096, 1, 4_096), 0);
+        assert_eq!(cache.behind(0), None);
+        for offset in (0..2_000).rev().map(|number| number * 4_096) {
+            if cache.find(offset).is_none() {
+                let Range { start, end } = cache.behind(offset).unwrap();
+                cache.insert(window(1, start, (end - start) / 4_096, 4_096), 0);
+                fetches += 1;
+            }
+        }
+        assert_eq!(fetches, 6);
     }
 
     #[test]

@@ -219,6 +219,7 @@ impl Window {
                     chunk_len: *chunk_len,
                     chunk_crc: *chunk_crc,
                     capability: Arc::new(capability.clone()),
+                    is_batched: false,
                 })
             }
         })

@@ -1,38 +1,26 @@
-//! File readers: random access, and sequential access with read-ahead.
+//! The random-access reader of a file, which resolves offsets to chunks and follows data that moves.
 
 use super::extent_cache::ExtentCache;
 use super::extents::{Segment, TTL, Window};
+use super::gather::{Failure, Gather};
 use super::prefetch::Prefetcher;
-use super::read_window::{ReadWindow, WINDOW_LEN};
+use super::read_window::WINDOW_LEN;
+use super::sequential::{SequentialReader, UNIT_LEN};
 use super::source::Piece;
+use super::stride_prefetch::StridePrefetcher;
 use crate::context::RequestContext;
 use crate::data::chunk_range::ChunkRange;
-use crate::data::fragments::scheme_of;
 use crate::data::refusals::Refusals;
-use crate::file::progress::Progress;
 use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
-use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::ExtentSource;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::Notify;
-use tokio_util::task::AbortOnDropHandle;
-
-/// The unit of read-ahead. Each unit is read from one replica.
-const UNIT_LEN: u64 = 1 << 20;
-
-/// The limit on a unit of an erasure-coded chunk. It is below the window, so that two units are in flight.
-const CODED_UNIT_LEN_MAX: u32 = (WINDOW_LEN * 3 / 4) as u32;
-
-/// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
-const PIECE_COST_MIN: u64 = 64 << 10;
 
 /// A read fails if its data moves this often in a row before it can be fetched.
 const MOVES_MAX: u32 = 16;
@@ -40,9 +28,6 @@ const MOVES_MAX: u32 = 16;
 /// How often a read that waits for the dataservers checks that the file still refers to its chunk. It also checks
 /// as soon as a disk lacks the chunk.
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
-
-/// Zeros for holes.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// A random-access reader of one file.
 ///
@@ -55,6 +40,7 @@ pub struct Reader {
     /// The file's name in errors.
     pub(super) name: String,
     window: Arc<Mutex<ExtentCache>>,
+    strided: StridePrefetcher,
     _held: Option<OpenInode>,
 }
 
@@ -81,6 +67,7 @@ impl Reader {
             inode,
             name,
             window: Arc::default(),
+            strided: StridePrefetcher::default(),
             _held: held,
         })
     }
@@ -97,6 +84,7 @@ impl Reader {
             inode,
             name: format!("inode {inode}"),
             window: Arc::default(),
+            strided: StridePrefetcher::default(),
             _held: None,
         }
     }
@@ -165,7 +153,27 @@ impl Reader {
         let cached = self.cache().find(offset);
         match cached.filter(|window| window.covers(&self.context, self.inode, offset)) {
             Some(window) => Ok(window),
-            None => self.fetch_window(offset, len).await,
+            None => {
+                let behind = self.cache().behind(offset);
+                if let Some(Range { start, end }) = behind {
+                    let window = self.fetch_window(start, end - start).await?;
+                    // The reply ends early if that part of the file is more fragmented than expected.
+                    if window.range().contains(&offset) {
+                        return Ok(window);
+                    }
+                }
+                self.fetch_window(offset, len).await
+            }
+        }
+    }
+
+    /// Returns any valid window, for the file's size and version. Without one, fetches that of `offset`.
+    pub(super) async fn any_window(&self, offset: u64) -> Result<Arc<Window>> {
+        self.check_not_restored()?;
+        let latest = self.cache().latest();
+        match latest.filter(|last| last.covers(&self.context, self.inode, last.range().start)) {
+            Some(window) => Ok(window),
+            None => self.fetch_window(offset, 1).await,
         }
     }
 
@@ -205,34 +213,72 @@ impl Reader {
     }
 
     async fn segment(&self, offset: u64, len: u64) -> Result<Option<Segment>> {
-        let window = self.window(offset, len).await?;
-        match window.at(offset, len) {
-            Some(segment) => Ok(Some(segment)),
-            // Without an invalidation stream, the file may have grown unnoticed.
-            None if offset >= window.size && !window.is_unchanged(&self.context, self.inode) => {
-                self.forget();
-                let window = self.window(offset, len).await?;
-                Ok(window.at(offset, len))
-            }
-            None => Ok(None),
+        Ok(self.locate(offset, len).await?.map(|(segment, _)| segment))
+    }
+
+    /// Returns the segment at `offset`, at most `len` bytes long, and its window; or `None` at the end of the file.
+    pub(super) async fn locate(
+        &self,
+        offset: u64,
+        len: u64,
+    ) -> Result<Option<(Segment, Arc<Window>)>> {
+        let mut window = self.window(offset, len).await?;
+        // Without an invalidation stream, the file may have grown unnoticed.
+        if offset >= window.size && !window.is_unchanged(&self.context, self.inode) {
+            self.forget();
+            window = self.window(offset, len).await?;
         }
+        Ok(window.at(offset, len).map(|segment| (segment, window)))
     }
 
     #[inline(never)]
-    fn load(self: Arc<Self>, offset: u64, segment: Segment) -> BoxFuture<'static, Result<Loaded>> {
+    pub(super) fn load(
+        self: Arc<Self>,
+        offset: u64,
+        segment: Segment,
+    ) -> BoxFuture<'static, Result<Loaded>> {
         Box::pin(async move {
             match segment {
                 Segment::Hole(len) => Ok(Loaded::Zeros(len)),
                 Segment::Inline(bytes) => Ok(Loaded::Data(vec![bytes])),
-                Segment::Chunk(_) => self.load_range(offset, segment).await.map(Loaded::Data),
+                Segment::Chunk(_) => {
+                    let range = offset..offset + segment.span();
+                    self.load_range(range, Some(segment))
+                        .await
+                        .map(Loaded::Data)
+                }
             }
         })
     }
 
-    /// Reads the range of the file that `first` covers. If its chunk is gone, follows the current extents.
-    async fn load_range(&self, mut offset: u64, first: Segment) -> Result<Vec<Bytes>> {
-        let end = offset + first.span();
-        let (mut next, mut pieces) = (Some(first), Vec::new());
+    /// Reads consecutive segments from `offset` on. After a failure, it continues with one at a time.
+    #[inline(never)]
+    pub(super) fn load_many(
+        self: Arc<Self>,
+        offset: u64,
+        gather: Gather,
+    ) -> BoxFuture<'static, Result<Loaded>> {
+        Box::pin(async move {
+            let end = offset + gather.data_len();
+            let (mut pieces, failure) = gather.fetch(&self).await;
+            if let Some(Failure {
+                offset,
+                range,
+                error,
+            }) = failure
+            {
+                let next = self
+                    .relocate(offset, &range, error, &mut Refusals::new())
+                    .await?;
+                pieces.extend(Box::pin(self.load_range(offset..end, next)).await?);
+            }
+            Ok(Loaded::Data(pieces))
+        })
+    }
+
+    /// Reads a range of the file that starts with the segment `next`. If a chunk is gone, follows the current extents.
+    async fn load_range(&self, range: Range<u64>, mut next: Option<Segment>) -> Result<Vec<Bytes>> {
+        let (mut offset, end, mut pieces) = (range.start, range.end, Vec::new());
         let (mut refusals, mut moves) = (Refusals::new(), 0);
         while let Some(segment) = next.take().filter(|_| moves < MOVES_MAX) {
             let len = segment.span();
@@ -277,7 +323,7 @@ impl Reader {
 
     /// Fetches the chunk range at `offset` of the file. Fails with `Io` if the chunk is replaced while the read waits:
     /// it may then remain only on a dataserver that is down.
-    async fn fetch(&self, offset: u64, range: &ChunkRange) -> Result<Vec<Bytes>> {
+    pub(super) async fn fetch(&self, offset: u64, range: &ChunkRange) -> Result<Vec<Bytes>> {
         self.want_rows(offset, range);
         let missing = Notify::new();
         let replaced = async {
@@ -293,9 +339,10 @@ impl Reader {
                 }
             }
         };
+        let link = self.context.data();
         tokio::select! {
             biased;
-            fetched = self.context.shared.data.fetch(&self.name, range, &missing) => fetched,
+            fetched = link.fetch(&self.name, range, &missing) => fetched,
             () = replaced => {
                 let text = format!("{}: chunk {} was replaced or deleted during a read", self.name, range.chunk);
                 Err(Error::new(Code::Io, text))
@@ -354,7 +401,11 @@ impl Reader {
             self.cache().handle_seen(version);
             return Ok(bytes);
         }
-        self.read_direct(offset, len).await
+        let range = offset..offset.saturating_add(len as u64);
+        match self.strided.read(self, range).await? {
+            Some(bytes) => Ok(bytes),
+            None => self.read_direct(offset, len).await,
+        }
     }
 
     async fn read_direct(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
@@ -383,18 +434,6 @@ impl Reader {
     }
 }
 
-/// Returns the length of the read-ahead unit at `offset` of a chunk.
-///
-/// A unit of an erasure-coded chunk is divided among k disks, so it is longer. It ends with a stripe, so that decoding
-/// fetches no cell twice.
-fn unit_len(scheme: Option<Scheme>, offset: u32) -> u32 {
-    let Some(scheme) = scheme else {
-        return UNIT_LEN as u32;
-    };
-    let len = CODED_UNIT_LEN_MAX.min(scheme.data() as u32 * UNIT_LEN as u32);
-    len - len % scheme.stripe_len() - offset % scheme.stripe_len()
-}
-
 /// Drops a window once it expires, unless it was replaced. A file may stay open for years.
 fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
@@ -407,162 +446,8 @@ fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     });
 }
 
-enum Loaded {
+/// The contents of a range.
+pub(super) enum Loaded {
     Zeros(u64),
     Data(Vec<Bytes>),
-}
-
-/// A piece in the read-ahead window.
-enum ReadAhead {
-    /// A hole or inline data, which needs no dataserver.
-    Here(Loaded),
-    Loading(AbortOnDropHandle<Result<Loaded>>),
-    /// The only piece that is left, with its offset. Nothing runs beside it, so it needs no task.
-    Last(u64, Segment),
-}
-
-/// Reads a range of a file sequentially, with read-ahead. Dropping it cancels the reads in flight.
-pub struct SequentialReader {
-    reader: Arc<Reader>,
-    /// The range that has not been requested yet.
-    rest: Range<u64>,
-    in_flight: VecDeque<(u64, ReadAhead)>,
-    in_flight_len: u64,
-    window: ReadWindow,
-    here: VecDeque<Bytes>,
-}
-
-impl SequentialReader {
-    /// Creates a reader for `range`. Reading stops early at the end of the file.
-    pub fn new(reader: Arc<Reader>, range: Range<u64>) -> SequentialReader {
-        SequentialReader {
-            reader,
-            rest: range,
-            in_flight: VecDeque::new(),
-            in_flight_len: 0,
-            window: ReadWindow::new(Instant::now()),
-            here: VecDeque::new(),
-        }
-    }
-
-    #[inline(never)]
-    fn read_ahead(&mut self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move {
-            while !self.rest.is_empty() && self.in_flight_len < self.window.limit() {
-                let offset = self.rest.start;
-                let left = self.rest.end - offset;
-                let Some(segment) = self.reader.segment(offset, left).await? else {
-                    // The end of the file.
-                    self.rest.end = offset;
-                    break;
-                };
-                let (len, held_len, in_flight) = match segment {
-                    // A hole takes no memory, whatever its length.
-                    Segment::Hole(len) => (len, 0, ReadAhead::Here(Loaded::Zeros(len))),
-                    Segment::Inline(bytes) => {
-                        let len = bytes.len() as u64;
-                        (len, len, ReadAhead::Here(Loaded::Data(vec![bytes])))
-                    }
-                    Segment::Chunk(mut range) => {
-                        let scheme =
-                            scheme_of(&self.reader.context.shared.data.map.get(), range.pool);
-                        range.len = range.len.min(unit_len(scheme, range.offset));
-                        let len = u64::from(range.len);
-                        let segment = Segment::Chunk(range);
-                        if len == left && self.in_flight.is_empty() {
-                            (len, len, ReadAhead::Last(offset, segment))
-                        } else {
-                            let load = task::spawn(self.reader.clone().load(offset, segment));
-                            (len, len, ReadAhead::Loading(AbortOnDropHandle::new(load)))
-                        }
-                    }
-                };
-                self.rest.start += len;
-                let cost = held_len.max(PIECE_COST_MIN);
-                self.in_flight_len += cost;
-                self.in_flight.push_back((cost, in_flight));
-            }
-            Ok(())
-        })
-    }
-
-    /// Returns the next piece, or `None` at the end.
-    ///
-    /// # Errors
-    /// Same as [`Reader::read_at`].
-    pub async fn next(&mut self) -> Result<Option<Piece>> {
-        loop {
-            if let Some(bytes) = self.here.pop_front() {
-                return Ok(Some(Piece::Data(bytes)));
-            }
-            self.read_ahead().await?;
-            let Some((cost, in_flight)) = self.in_flight.pop_front() else {
-                return Ok(None);
-            };
-            let loaded = match in_flight {
-                ReadAhead::Here(loaded) => loaded,
-                ReadAhead::Last(offset, segment) => {
-                    self.reader.clone().load(offset, segment).await?
-                }
-                ReadAhead::Loading(load) => load
-                    .await
-                    .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
-            };
-            self.in_flight_len -= cost;
-            let shared = &self.reader.context.shared;
-            self.window.handle_consumed(cost, Instant::now(), |len| {
-                let is_distant = shared.data.transport.endpoint()?.is_distant_client();
-                is_distant.then(|| shared.budget.try_read_ahead(len))?
-            });
-            match loaded {
-                Loaded::Zeros(len) => return Ok(Some(Piece::Zeros(len))),
-                Loaded::Data(pieces) => self.here = pieces.into(),
-            }
-        }
-    }
-
-    /// Writes the rest of the range to `writer`, with holes as zeros, and returns the number of bytes written.
-    ///
-    /// # Errors
-    /// Same as [`SequentialReader::next`], and the errors of `writer`.
-    pub async fn write_to(
-        mut self,
-        writer: &mut (impl AsyncWrite + Unpin + Send),
-        progress: Option<&Arc<Progress>>,
-    ) -> Result<u64> {
-        let mut written = 0;
-        let failed = |error: std::io::Error| {
-            let errno = error.kind();
-            let text = format!("cannot write the output: {error}");
-            let code = match errno {
-                std::io::ErrorKind::StorageFull => Code::ClusterFull,
-                _ => Code::Io,
-            };
-            Error::new(code, text).with_source(error)
-        };
-        while let Some(piece) = self.next().await? {
-            let len = match piece {
-                Piece::Data(bytes) => {
-                    writer.write_all(&bytes).await.map_err(failed)?;
-                    bytes.len() as u64
-                }
-                Piece::Zeros(len) => {
-                    let mut left = len;
-                    while left > 0 {
-                        let now = left.min(ZEROS.len() as u64);
-                        let zeros = &ZEROS[..now as usize];
-                        writer.write_all(zeros).await.map_err(failed)?;
-                        left -= now;
-                    }
-                    len
-                }
-            };
-            written += len;
-            if let Some(progress) = progress {
-                Progress::add(&progress.bytes, len);
-            }
-        }
-        writer.flush().await.map_err(failed)?;
-        Ok(written)
-    }
 }

@@ -8,7 +8,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 
-/// Bytes read at a time.
+/// Bytes read at a time. After a seek, reads start at the caller's length and grow while they are sequential.
+const STREAM_READ_LEN_MIN: usize = 16 << 10;
 const STREAM_READ_LEN: usize = 4 << 20;
 
 impl AsyncRead for File {
@@ -30,8 +31,14 @@ impl AsyncRead for File {
             }
             if file.work.is_none() {
                 let offset = file.position;
+                let len = match offset {
+                    0 => STREAM_READ_LEN,
+                    _ if from == ahead.len() as u64 => buffer.remaining().max(4 * ahead.len()),
+                    _ => buffer.remaining(),
+                };
+                let len = len.clamp(STREAM_READ_LEN_MIN, STREAM_READ_LEN);
                 file.begin(move |mut open| async move {
-                    let read = open.read_at(offset, STREAM_READ_LEN).await;
+                    let read = open.read_at(offset, len).await;
                     let done = read.map(|bytes| Done::Read(offset, bytes));
                     (open, done)
                 })?;

@@ -3,8 +3,8 @@
 use super::pairs::Trees;
 use super::side::{Node, Side};
 use crate::client::namespace::shown;
-use crate::file::reader::{Reader, SequentialReader};
 use crate::file::source::{Piece, Source};
+use crate::file::{Reader, SequentialReader};
 use crate::tree::{LocalFile, Transfer};
 use quarry_common::error::Result;
 use quarry_common::wire::meta::FileKind;

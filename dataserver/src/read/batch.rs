@@ -1,4 +1,4 @@
-//! Reads a batch of small chunks from one disk, with one hand-off to a blocking thread.
+//! Reads a batch of small chunks or slices from one disk, with one hand-off to a blocking thread.
 
 use super::Readable;
 use crate::disk::{ChunkName, Disk};
@@ -7,6 +7,7 @@ use crate::node::caller::Caller;
 use quarry_common::Result;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::data::batch::{StoredChunk, WantedChunk};
+use quarry_common::wire::data::slice::{Slice, WantedSlice};
 
 /// A batch takes one of the disk's slots for this many chunks. A full batch then takes a quarter of the slots, and the
 /// admitted work stays within what a hard disk does before its clients time out.
@@ -46,5 +47,51 @@ pub async fn read(
     for (slot, chunk) in slots.into_iter().zip(stored) {
         found[slot] = chunk;
     }
+    Ok(found)
+}
+
+/// Like [`read`], for ranges of replicated chunks of any length.
+///
+/// # Errors
+/// Same as [`read`].
+pub async fn slices(
+    node: &Node,
+    caller: Caller,
+    id: DiskId,
+    slices: Vec<WantedSlice>,
+) -> Result<Vec<Option<Slice>>> {
+    let disk = &node.disks.find(id)?;
+    let admit = |one: WantedSlice| {
+        let name = (one.pool, one.chunk);
+        let readable = Readable::admit(node, caller, id, name, None, &one.capability);
+        let is_stored = readable.is_ok_and(|readable| readable.coded.is_none());
+        is_stored.then_some(one)
+    };
+    let wanted: Vec<Option<WantedSlice>> = slices.into_iter().map(admit).collect();
+    let cost = wanted.iter().flatten().count().div_ceil(CHUNKS_PER_SLOT);
+    if cost == 0 {
+        return Ok(vec![None; wanted.len()]);
+    }
+    node.pace.note_client();
+    let _busy = node.budgets.request(id);
+    let read = move |disk: &Disk| {
+        let mut len = 0;
+        let cut = |one: Option<WantedSlice>| {
+            let one = one?;
+            // The client's single read reports the error.
+            let blocks = disk.read(one.pool, one.chunk, one.offset, one.len).ok()?;
+            len += u64::from(one.len);
+            Slice::cut(
+                &blocks.data,
+                &blocks.crcs,
+                blocks.chunk_len,
+                (one.offset, one.len),
+            )
+        };
+        let found: Vec<Option<Slice>> = wanted.into_iter().map(cut).collect();
+        Ok((found, len))
+    };
+    let (found, len) = node.turns.take_many(disk, cost, read).await?;
+    node.metrics.read_bytes.add(len);
     Ok(found)
 }

@@ -12,6 +12,7 @@ use quarry_common::token::{Access, MemberMac};
 use quarry_common::wire::data::batch::{
     BATCH_CHUNKS_MAX, Batch, BatchReply, NewChunk, WantedChunk,
 };
+use quarry_common::wire::data::slice::WantedSlice;
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::{Code, Result};
 use quarry_dataserver::node::Node;
@@ -170,6 +171,38 @@ async fn each_chunk_of_a_batch_is_checked_on_its_own() {
         codes(write(&client, 3, &[new_chunk(&client, 7)]).await),
         [None]
     );
+}
+
+#[tokio::test]
+async fn each_slice_of_a_batch_is_checked_on_its_own() {
+    let cluster = Cluster::start(2).await;
+    let (client, other) = (cluster.client("anna"), cluster.client("ben"));
+    cluster.place(&[1, 2]).await;
+    let chunks = [new_chunk(&client, 0)];
+    assert_eq!(codes(write(&client, 1, &chunks).await), [None]);
+    let slice = |owner: &Client, chunk, offset| WantedSlice {
+        pool: POOL,
+        chunk: ChunkId(chunk),
+        offset,
+        len: 100,
+        capability: capability(&owner.hash, Access::Read),
+    };
+    let slices = vec![
+        slice(&other, 0, 10),
+        slice(&client, 1, 10),
+        slice(&client, 0, 950),
+        slice(&client, 0, u32::MAX),
+        slice(&client, 0, 10),
+    ];
+    let disk = DiskId(1);
+    let request = DataRequest::Batch(Batch::Slices { disk, slices });
+    let Ok(DataReply::Batch(BatchReply::Slices(mut found))) = client.ask(disk, &request).await
+    else {
+        panic!("unexpected reply");
+    };
+    let data = found.pop().flatten().unwrap().verified(10, 100).unwrap();
+    assert_eq!(data, chunks[0].data.slice(10..110));
+    assert_eq!(found, [None, None, None, None]);
 }
 
 /// Starts a write on disk 1, and returns it once it has been admitted and before it is signed.

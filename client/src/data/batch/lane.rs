@@ -8,7 +8,9 @@ use quarry_common::ids::DiskId;
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::token::MemberMac;
+use quarry_common::wire::Revision;
 use quarry_common::wire::data::batch::{Batch, BatchReply, NewChunk, StoredChunk, WantedChunk};
+use quarry_common::wire::data::slice::{Slice, WantedSlice};
 use quarry_common::wire::data::{DataReply, DataRequest};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -25,8 +27,8 @@ pub trait Batched: Sized + Send + 'static {
     /// Timeout of one batch, the same as that of a single request.
     const TIMEOUT: Duration;
 
-    /// Returns the length of the chunk in bytes.
-    fn chunk_len(&self) -> usize;
+    /// Returns the number of bytes that the request transfers.
+    fn data_len(&self) -> usize;
 
     /// Returns the lane's queue for this kind of request.
     fn queue(lane: &Lane) -> &Mutex<Queue<Waiting<Self>>>;
@@ -43,7 +45,7 @@ impl Batched for NewChunk {
 
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn chunk_len(&self) -> usize {
+    fn data_len(&self) -> usize {
         self.data.len()
     }
 
@@ -58,7 +60,7 @@ impl Batched for NewChunk {
     fn answers(reply: BatchReply) -> Option<Vec<Self::Answer>> {
         match reply {
             BatchReply::Written(answers) => Some(answers),
-            BatchReply::Read(_) => None,
+            BatchReply::Read(_) | BatchReply::Slices(_) => None,
         }
     }
 }
@@ -68,7 +70,7 @@ impl Batched for WantedChunk {
 
     const TIMEOUT: Duration = Duration::from_secs(4);
 
-    fn chunk_len(&self) -> usize {
+    fn data_len(&self) -> usize {
         self.len as usize
     }
 
@@ -83,7 +85,32 @@ impl Batched for WantedChunk {
     fn answers(reply: BatchReply) -> Option<Vec<Self::Answer>> {
         match reply {
             BatchReply::Read(answers) => Some(answers),
-            BatchReply::Written(_) => None,
+            BatchReply::Written(_) | BatchReply::Slices(_) => None,
+        }
+    }
+}
+
+impl Batched for WantedSlice {
+    type Answer = Option<Slice>;
+
+    const TIMEOUT: Duration = WantedChunk::TIMEOUT;
+
+    fn data_len(&self) -> usize {
+        self.len as usize
+    }
+
+    fn queue(lane: &Lane) -> &Mutex<Queue<Waiting<Self>>> {
+        &lane.slices
+    }
+
+    fn batch(disk: DiskId, slices: Vec<Self>) -> Batch {
+        Batch::Slices { disk, slices }
+    }
+
+    fn answers(reply: BatchReply) -> Option<Vec<Self::Answer>> {
+        match reply {
+            BatchReply::Slices(answers) => Some(answers),
+            BatchReply::Written(_) | BatchReply::Read(_) => None,
         }
     }
 }
@@ -115,6 +142,7 @@ pub struct Lane {
     readiness: Mutex<Readiness>,
     writes: Mutex<Queue<Waiting<NewChunk>>>,
     reads: Mutex<Queue<Waiting<WantedChunk>>>,
+    slices: Mutex<Queue<Waiting<WantedSlice>>>,
 }
 
 impl Lane {
@@ -126,7 +154,14 @@ impl Lane {
             readiness: Mutex::new(Readiness::Unknown(0)),
             writes: Mutex::default(),
             reads: Mutex::default(),
+            slices: Mutex::default(),
         }
+    }
+
+    /// Returns whether the disk's server is known to serve slices.
+    pub fn takes_slices(&self, server: &Peer) -> bool {
+        let link = self.transport.link_info(server);
+        link.is_some_and(|link| link.revision >= Revision::V4)
     }
 
     /// Returns whether the next request may go in a batch. If that is not known yet, finds out in the background.
@@ -157,7 +192,7 @@ impl Lane {
     /// Queues a request. It leaves at once if no batch of its kind is in flight.
     pub fn submit<R: Batched>(self: &Arc<Self>, server: &Peer, request: R) -> Submitted<R> {
         let (caller, answer) = oneshot::channel();
-        let len = request.chunk_len();
+        let len = request.data_len();
         let starts_sender = lock(R::queue(self)).push(len, Waiting { request, caller });
         if starts_sender {
             // A task of its own, so that a cancelled caller does not cancel the other requests of its batch.
@@ -174,7 +209,7 @@ impl Lane {
             };
             let parts = batch.into_iter().map(|one| (one.request, one.caller));
             let (requests, mut callers): (Vec<R>, Vec<_>) = parts.unzip();
-            match self.exchange(&server, requests).await {
+            match self.exchange(&server, requests, R::TIMEOUT).await {
                 Ok(answers) => {
                     for (caller, answer) in callers.into_iter().zip(answers) {
                         let _cancelled = caller.send(Ok(answer));
@@ -196,14 +231,16 @@ impl Lane {
         }
     }
 
-    async fn exchange<R: Batched>(
+    /// Sends one batch at once, and returns an answer for each request.
+    pub async fn exchange<R: Batched>(
         &self,
         server: &Peer,
         requests: Vec<R>,
+        timeout: Duration,
     ) -> Result<Vec<R::Answer>> {
         let count = requests.len();
         let request = DataRequest::Batch(R::batch(self.disk, requests));
-        let answers = match self.transport.data(server, &request, R::TIMEOUT).await? {
+        let answers = match self.transport.data(server, &request, timeout).await? {
             DataReply::Batch(reply) => R::answers(reply),
             _ => None,
         };

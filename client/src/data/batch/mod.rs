@@ -8,17 +8,19 @@ mod queue;
 mod readiness;
 
 use self::lane::{Lane, Submitted};
+use crate::data::chunk_range::ChunkRange;
 use crate::data::{Target, peer_of};
 use crate::transport::{Peer, Transport};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::DiskId;
-use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
+use quarry_common::limits::{BLOCK_LEN, SMALL_CHUNK_LEN_MAX};
 use quarry_common::map::ClusterMap;
 use quarry_common::sync::lock;
 use quarry_common::token::MemberMac;
 use quarry_common::wire::data::batch::{NewChunk, StoredChunk, WantedChunk};
+use quarry_common::wire::data::slice::{SLICE_LEN_MAX, Slice, WantedSlice};
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -32,11 +34,14 @@ const SHORT_LEN_MAX: usize = 8 << 10;
 /// limit, and those take the pipeline, which crosses the link once.
 const LONG_LEN_IN_FLIGHT_MAX: usize = 512 << 10;
 
-/// The lanes of one client. Their number is bounded by the disks of the cluster.
+/// A read asks for a slice if whole blocks would add more than this many bytes.
+const EXCESS_LEN_MAX: u64 = 8 << 10;
+
+/// The lanes of one user of a client. Their number is bounded by the disks of the cluster.
 pub struct Batches {
     transport: Arc<dyn Transport>,
     lanes: Mutex<HashMap<DiskId, Arc<Lane>>>,
-    long_chunks: Semaphore,
+    long_chunks: Arc<Semaphore>,
 }
 
 /// A chunk on its way to all members of its placement group.
@@ -73,14 +78,26 @@ impl Batches {
         Batches {
             transport,
             lanes: Mutex::default(),
-            long_chunks: Semaphore::new(LONG_LEN_IN_FLIGHT_MAX),
+            long_chunks: Arc::new(Semaphore::new(LONG_LEN_IN_FLIGHT_MAX)),
         }
+    }
+
+    /// Creates the batcher of a further user, whose chunks do not wait behind those of others.
+    pub fn with_own_lanes(&self, transport: Arc<dyn Transport>) -> Batches {
+        Batches {
+            long_chunks: Arc::clone(&self.long_chunks),
+            ..Batches::new(transport)
+        }
+    }
+
+    fn lane(&self, disk: DiskId) -> Arc<Lane> {
+        let new = || Arc::new(Lane::new(disk, Arc::clone(&self.transport)));
+        Arc::clone(lock(&self.lanes).entry(disk).or_insert_with(new))
     }
 
     /// Returns the disk's lane if it takes batches now.
     fn ready_lane(&self, disk: DiskId, server: &Peer) -> Option<Arc<Lane>> {
-        let new = || Arc::new(Lane::new(disk, Arc::clone(&self.transport)));
-        let lane = Arc::clone(lock(&self.lanes).entry(disk).or_insert_with(new));
+        let lane = self.lane(disk);
         lane.takes_batches(server).then_some(lane)
     }
 
@@ -120,6 +137,50 @@ impl Batches {
             members: members.collect(),
             _long: long,
         })
+    }
+
+    /// Performs `read`, which is a part of `range`, without the rest of its blocks. Returns `None` if that saves little
+    /// or the disk cannot do it; [`Batches::read`] then returns the data or the reason.
+    ///
+    /// # Errors
+    /// Those of the dataserver and the transport.
+    pub async fn read_slice(
+        &self,
+        server: &Peer,
+        read: &ReadChunk,
+        range: &ChunkRange,
+        timeout: Duration,
+    ) -> Result<Option<Slice>> {
+        let (start, block) = (u64::from(read.offset), BLOCK_LEN as u64);
+        let end = start + u64::from(read.len);
+        let blocks_end = end.next_multiple_of(block).min(range.chunk_len.into());
+        let excess = start % block + blocks_end.saturating_sub(end);
+        if excess <= EXCESS_LEN_MAX || !(1..=SLICE_LEN_MAX).contains(&(read.len as usize)) {
+            return Ok(None);
+        }
+        let lane = self.lane(read.disk);
+        if !lane.takes_slices(server) {
+            return Ok(None);
+        }
+        let wanted = WantedSlice {
+            pool: read.pool,
+            chunk: read.chunk,
+            offset: read.offset,
+            len: read.len,
+            capability: read.capability.clone(),
+        };
+        // A disk reads a batch in sequence, so independent reads go alone.
+        let answer = if range.is_batched && lane.takes_batches(server) {
+            lane.submit(server, wanted).answer().await
+        } else {
+            let answers = lane.exchange(server, vec![wanted], timeout).await;
+            answers.map(|mut answers| answers.pop().flatten())
+        };
+        match answer {
+            // The server was rolled back to a release without slices.
+            Err(error) if error.code == Code::NotSupported => Ok(None),
+            answer => answer,
+        }
     }
 
     /// Performs a [`DataRequest::Read`] of a chunk whose committed length is `chunk_len`, in a batch where possible.

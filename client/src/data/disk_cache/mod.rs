@@ -568,6 +568,7 @@ mod tests {
             chunk_len: all.len() as u32,
             chunk_crc: Crc::of(all),
             capability: Arc::new(Capability::none(pool, chunk)),
+            is_batched: false,
         }
     }
 

@@ -272,6 +272,7 @@ async fn answer_batch(fake: &Fake, batch: Batch) -> Result<BatchReply> {
         }
         let mut late = state.faults.batches_late;
         match &batch {
+            Batch::Slices { .. } => {}
             Batch::Write { chunks, .. } => state.write_batches.push(chunks.len()),
             Batch::Read { disk, chunks } => {
                 state.read_batches.push(chunks.len());
@@ -288,6 +289,7 @@ async fn answer_batch(fake: &Fake, batch: Batch) -> Result<BatchReply> {
         tokio::time::sleep(late).await;
     }
     match batch {
+        Batch::Slices { .. } => panic!("slices need protocol revision 4"),
         Batch::Write { disk, chunks } => {
             let results = chunks.iter().map(|new| write_member(fake, disk, new));
             results.collect::<Result<_>>().map(BatchReply::Written)

@@ -73,6 +73,7 @@ pub fn describe_data(request: &DataRequest) {
         DataRequest::Read(read) => on_chunk("read_small", Class::Read, read.disk, read.chunk),
         DataRequest::Batch(Batch::Write { disk, .. }) => on_disk("write_batch", Class::Write, disk),
         DataRequest::Batch(Batch::Read { disk, .. }) => on_disk("read_batch", Class::Read, disk),
+        DataRequest::Batch(Batch::Slices { disk, .. }) => on_disk("read_slices", Class::Read, disk),
         DataRequest::Stat { disk, chunk, .. } => on_chunk("stat", Class::Read, *disk, *chunk),
         DataRequest::FileTicket { disk, chunk, .. } => {
             on_chunk("file_ticket", Class::Read, *disk, *chunk)
@@ -138,6 +139,10 @@ fn of_read(read: &Read) -> (&'static str, Option<InodeId>) {
         Read::Lookup { parent, .. } => ("lookup", Some(*parent)),
         Read::Stat { inodes, .. } => ("stat", inodes.first().copied()),
         Read::List { dir, .. } => ("readdir", Some(*dir)),
+        Read::Gateway {
+            read: GatewayRead::Listing { .. },
+            ..
+        } => ("readdir", None),
         Read::ReadLink { inode, .. } => ("readlink", Some(*inode)),
         Read::Extents { inode, .. } => ("extents", Some(*inode)),
         Read::GetXattr { inode, .. } => ("getxattr", Some(*inode)),

@@ -1,5 +1,6 @@
 //! Requests that carry many small chunks for one disk; from protocol revision 2 on.
 
+use super::slice::{SLICE_LEN_MAX, Slice, WantedSlice};
 use crate::checksum::Crc;
 use crate::error::{Error, Result};
 use crate::ids::{ChunkId, DiskId, Epoch, PoolId};
@@ -14,7 +15,7 @@ pub const BATCH_CHUNKS_MAX: usize = 64;
 /// Bytes of chunk data in one batch or its reply.
 pub const BATCH_LEN_MAX: usize = 256 << 10;
 
-const _: () = assert!(SMALL_CHUNK_LEN_MAX <= BATCH_LEN_MAX);
+const _: () = assert!(SMALL_CHUNK_LEN_MAX <= BATCH_LEN_MAX && SLICE_LEN_MAX <= BATCH_LEN_MAX);
 const _: () = assert!(BATCH_LEN_MAX + BATCH_CHUNKS_MAX * 128 < super::DATA_MESSAGE_LEN_MAX);
 
 /// Many small writes or reads on one disk.
@@ -34,6 +35,14 @@ pub enum Batch {
         disk: DiskId,
         /// The chunks.
         chunks: Vec<WantedChunk>,
+    },
+    /// Reads short ranges of chunks of any length; from protocol revision 4 on. Reply: [`BatchReply::Slices`].
+    #[doc(hidden)]
+    Slices {
+        /// The disk of the receiving server.
+        disk: DiskId,
+        /// The ranges.
+        slices: Vec<WantedSlice>,
     },
 }
 
@@ -84,6 +93,9 @@ pub enum BatchReply {
     /// The chunks that the disk has as segment records of the requested length, and that the caller may read. For any
     /// other, a [`Read`](super::DataRequest::Read) returns the data or the reason.
     Read(Vec<Option<StoredChunk>>),
+    /// The ranges that the disk could read. For any other, a single read returns the data or the reason.
+    #[doc(hidden)]
+    Slices(Vec<Option<Slice>>),
 }
 
 impl Batch {
@@ -93,13 +105,22 @@ impl Batch {
     /// `Malformed`.
     pub fn checked_len(&self) -> Result<usize> {
         match self {
-            Batch::Write { chunks, .. } => sum(chunks.iter().map(|chunk| chunk.data.len())),
-            Batch::Read { chunks, .. } => sum(chunks.iter().map(|chunk| chunk.len as usize)),
+            Batch::Write { chunks, .. } => sum(
+                chunks.iter().map(|chunk| chunk.data.len()),
+                SMALL_CHUNK_LEN_MAX,
+            ),
+            Batch::Read { chunks, .. } => sum(
+                chunks.iter().map(|chunk| chunk.len as usize),
+                SMALL_CHUNK_LEN_MAX,
+            ),
+            Batch::Slices { slices, .. } => {
+                sum(slices.iter().map(|slice| slice.len as usize), SLICE_LEN_MAX)
+            }
         }
     }
 }
 
-fn sum(lens: impl ExactSizeIterator<Item = usize>) -> Result<usize> {
+fn sum(lens: impl ExactSizeIterator<Item = usize>, len_max: usize) -> Result<usize> {
     if !(1..=BATCH_CHUNKS_MAX).contains(&lens.len()) {
         return Err(Error::malformed(format!(
             "invalid batch of {} chunks: expected 1 to {BATCH_CHUNKS_MAX}",
@@ -108,9 +129,9 @@ fn sum(lens: impl ExactSizeIterator<Item = usize>) -> Result<usize> {
     }
     let mut total = 0;
     for len in lens {
-        if !(1..=SMALL_CHUNK_LEN_MAX).contains(&len) {
+        if !(1..=len_max).contains(&len) {
             return Err(Error::malformed(format!(
-                "invalid length {len} for a small chunk: expected 1 to {SMALL_CHUNK_LEN_MAX} bytes"
+                "invalid length {len} in a batch: expected 1 to {len_max} bytes"
             )));
         }
         total += len;
@@ -129,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_in_chunks_and_bytes() {
-        let total = |lens: &[usize]| sum(lens.iter().copied()).ok();
+        let total = |lens: &[usize]| sum(lens.iter().copied(), SMALL_CHUNK_LEN_MAX).ok();
         assert_eq!(total(&[1; BATCH_CHUNKS_MAX]), Some(BATCH_CHUNKS_MAX));
         assert_eq!(total(&[SMALL_CHUNK_LEN_MAX; 4]), Some(BATCH_LEN_MAX));
         let invalid: [&[usize]; 6] = [

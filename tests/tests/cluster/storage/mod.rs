@@ -13,5 +13,6 @@ pub(super) mod reclaim;
 pub(super) mod retirement;
 pub(super) mod small_files;
 pub(super) mod splitting;
+pub(super) mod strided;
 pub(super) mod synced_writes;
 pub(super) mod usage;

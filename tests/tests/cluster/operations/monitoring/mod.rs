@@ -69,7 +69,7 @@ fn check_runbook_links(port: u16) -> Result<()> {
 }
 
 /// The sum of the series of a metric that have all of `labels`, or `None` if there is none.
-fn total(port: u16, metric: &str, labels: &[&str]) -> Result<Option<f64>> {
+pub(crate) fn total(port: u16, metric: &str, labels: &[&str]) -> Result<Option<f64>> {
     let (_, text) = get(port, "/metrics")?;
     let mut sum = None;
     for (series, value) in text.lines().filter_map(|line| line.rsplit_once(' ')) {
