@@ -1,6 +1,6 @@
 //! Tracks what each member has acknowledged to this leader, and which snapshots are being transferred.
 
-use crate::types::{LogId, NodeId};
+use crate::types::{LogId, Membership, NodeId};
 use openraft::Vote;
 use quarry_common::sync::lock;
 use std::collections::HashMap;
@@ -18,6 +18,8 @@ pub(crate) struct Acknowledged {
     held: Mutex<HashMap<NodeId, u64>>,
     /// The first entry after each snapshot that is being sent or installed.
     transfers: Mutex<Vec<Weak<u64>>>,
+    /// The members at the latest proposal.
+    membership: Mutex<Arc<Membership>>,
 }
 
 struct Acknowledgement {
@@ -43,6 +45,24 @@ impl Acknowledged {
         }
         let at = Instant::now();
         members.insert(member, Acknowledgement { leader, last, at });
+    }
+
+    pub(crate) fn set_membership(&self, membership: &Arc<Membership>) {
+        *lock(&self.membership) = Arc::clone(membership);
+    }
+
+    /// Whether `leader` and those who have acknowledged `entry` are a majority. This is only a hint for pacing, because
+    /// the membership may be outdated.
+    pub(crate) fn has_majority(&self, leader: Vote<NodeId>, entry: LogId) -> bool {
+        let (membership, members) = (lock(&self.membership), lock(&self.members));
+        let [voters] = &membership.membership().get_joint_config()[..] else {
+            return false;
+        };
+        let holders = voters.iter().filter(|id| {
+            let known = members.get(*id).filter(|known| known.leader == leader);
+            **id == leader.leader_id.node_id || known.is_some_and(|known| known.last >= entry)
+        });
+        holders.count() > voters.len() / 2
     }
 
     /// Records that `leader` has committed its log up to `commit`, and with it what `member` has acknowledged of that.
@@ -131,6 +151,21 @@ mod tests {
         assert!(!acknowledged.is_lost(3, leader, id(5)) && !acknowledged.is_lost(2, next, id(5)));
         acknowledged.note(2, next, id(4));
         assert!(!acknowledged.is_lost(2, next, id(5)) && acknowledged.is_lost(2, next, id(4)));
+    }
+
+    #[test]
+    fn a_majority_counts_only_voters_that_gave_this_leader_the_entry() {
+        let (leader, entry) = (Vote::new_committed(2, 1), id(5).unwrap());
+        let acknowledged = Acknowledged::default();
+        let voters = openraft::Membership::new(vec![(1..=5).collect()], ());
+        acknowledged.set_membership(&Arc::new(Membership::new(None, voters)));
+        acknowledged.note(2, leader, id(6));
+        acknowledged.note(3, leader, id(4));
+        acknowledged.note(4, Vote::new_committed(1, 1), id(5));
+        acknowledged.note(6, leader, id(5));
+        assert!(!acknowledged.has_majority(leader, entry));
+        acknowledged.note(3, leader, id(5));
+        assert!(acknowledged.has_majority(leader, entry));
     }
 
     #[test]

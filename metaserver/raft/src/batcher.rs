@@ -4,32 +4,30 @@
 //! entries are in flight, so that one is applied while the next is synced.
 //!
 //! An entry also costs the group as much CPU time as a dozen commands do. So while commands arrive faster than entries
-//! commit, a small entry waits briefly for more, as in Nagle's algorithm. A lone command never waits.
+//! commit, a small entry waits briefly for more, as in Nagle's algorithm. A command on an idle shard never
+//! waits, and a lone mutation beside a flood gets an entry of its own: see [`backlog`].
+
+mod backlog;
+mod traffic;
+
+pub use traffic::Origin;
 
 use crate::types::Pending;
+use backlog::{Backlog, Caller, Waiting};
 use bytes::Bytes;
-use quarry_common::task;
+use quarry_common::sync::lock;
+use quarry_common::task::{self, poll_once};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_store::entry::{COMMAND_LEN_MAX, ENTRY_COMMANDS_MAX, Entry, decode_answers};
+use quarry_metaserver_store::entry::{COMMAND_LEN_MAX, Entry, decode_answers};
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
-/// The limit on entries that are proposed but not yet applied.
+/// The limit on entries that are proposed but not yet applied, apart from one with urgent commands.
 const IN_FLIGHT_MAX: usize = 2;
-
-/// The limits on queued commands and their bytes. More are refused with `Overloaded`.
-const WAITING_MAX: usize = 16_384;
-const WAITING_LEN_MAX: usize = 64 << 20;
-
-/// Commands are packed into entries of up to this length, and a longer command gets its own entry. Followers must
-/// accept an entry within the timeout of an append.
-const PACKED_LEN_MAX: usize = 1 << 20;
-
-/// An entry does not wait for more commands if it has this many, or begins with one of this length.
-const ENOUGH_COMMANDS: usize = 128;
-const ENOUGH_LEN: usize = 16 << 10;
 
 /// The longest that a small entry waits for the one in flight. Where a commit takes longer, entries are too rare for
 /// their CPU time to matter, and overlapping them matters more.
@@ -45,22 +43,17 @@ pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 pub(crate) trait Propose: Send + Sync + 'static {
     /// Appends an entry after all earlier ones. The inner future yields its reply.
     fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;
-}
 
-type Caller = oneshot::Sender<Result<Bytes>>;
-
-struct Waiting {
-    command: Bytes,
-    answer: Caller,
-    /// Its share of the limit on queued bytes.
-    _room: OwnedSemaphorePermit,
+    /// The time that disks and network need to commit an entry.
+    fn commit_time(&self) -> Duration;
 }
 
 /// Accepts commands for group commit. When the last handle is dropped, the queued commands are proposed and the task
 /// ends.
 pub(crate) struct Batcher {
-    queue: mpsc::Sender<Waiting>,
-    room: Arc<Semaphore>,
+    /// The task owns the backlog, so that its end fails the waiting commands.
+    backlog: Weak<Mutex<Backlog>>,
+    wake: mpsc::Sender<()>,
 }
 
 impl Batcher {
@@ -70,17 +63,16 @@ impl Batcher {
     }
 
     fn holding_for(hold: Duration, log: Arc<dyn Propose>, clock: Clock) -> Batcher {
-        let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        task::spawn(pack(waiting, hold, log, clock));
-        Batcher {
-            queue,
-            room: Arc::new(Semaphore::new(WAITING_LEN_MAX)),
-        }
+        let (wake, woken) = mpsc::channel(1);
+        let owned = Arc::default();
+        let backlog = Arc::downgrade(&owned);
+        task::spawn(pack(owned, woken, hold, log, clock));
+        Batcher { backlog, wake }
     }
 
     /// Proposes a command and returns its reply. Commands that one caller proposes without waiting are applied in that
     /// order. Dropping the future after its first poll does not cancel the command, which may still be applied.
-    pub(crate) async fn propose(&self, command: Bytes) -> Result<Bytes> {
+    pub(crate) async fn propose(&self, origin: Option<Origin>, command: Bytes) -> Result<Bytes> {
         if command.len() > COMMAND_LEN_MAX {
             return Err(Error::new(
                 Code::TooBig,
@@ -90,22 +82,21 @@ impl Batcher {
                 ),
             ));
         }
-        let full = || {
-            let text = "too many commands are queued: try again later";
-            Error::new(Code::Overloaded, text)
-        };
-        let room = Arc::clone(&self.room);
-        let room = room.try_acquire_many_owned(command.len() as u32);
         let (answer, answered) = oneshot::channel();
-        let waiting = Waiting {
-            command,
-            answer,
-            _room: room.map_err(|_| full())?,
+        let wakes = {
+            let backlog = self.backlog.upgrade().ok_or_else(stopping)?;
+            let mut backlog = lock(&backlog);
+            backlog.push(Waiting {
+                command,
+                origin,
+                answer,
+            })?;
+            backlog.count() == 1 || backlog.is_urgent()
         };
-        self.queue.try_send(waiting).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => full(),
-            mpsc::error::TrySendError::Closed(_) => stopping(),
-        })?;
+        if wakes {
+            // A full channel wakes the task too, and a closed one has dropped `answer`.
+            self.wake.try_send(()).ok();
+        }
         answered.await.map_err(|_| stopping())?
     }
 }
@@ -117,102 +108,117 @@ fn stopping() -> Error {
     )
 }
 
-/// The entries that are proposed but not yet answered, oldest first. Raft answers them in that order.
+/// An entry that is proposed but not yet answered.
+struct Proposed {
+    answer: Pending<'static, Bytes>,
+    callers: Vec<Caller>,
+    is_urgent: bool,
+}
+
+/// The proposed entries, oldest first. Raft answers them in that order.
 #[derive(Default)]
-struct InFlight(VecDeque<(Pending<'static, Bytes>, Vec<Caller>)>);
+struct InFlight(VecDeque<Proposed>);
 
 impl InFlight {
     /// Waits for the oldest entry and answers its callers. Returns `None` at once if there is none. Cancel-safe.
     async fn finish_oldest(&mut self) -> Option<()> {
-        let answer = self.0.front_mut()?.0.as_mut().await;
-        deliver(answer, self.0.pop_front()?.1);
+        let answer = self.0.front_mut()?.answer.as_mut().await;
+        deliver(answer, self.0.pop_front()?.callers);
         Some(())
     }
 
     /// Whether an entry in flight has several commands.
     fn has_shared_entry(&self) -> bool {
-        self.0.iter().any(|(_, callers)| callers.len() > 1)
+        self.0.iter().any(|entry| entry.callers.len() > 1)
+    }
+
+    /// Decides whether another entry may start.
+    fn next(&self, backlog: &Backlog) -> Next {
+        let urgent = self.0.iter().filter(|entry| entry.is_urgent).count();
+        // The next lone mutation will wait for every entry in flight.
+        let most = match backlog.is_contended() {
+            true => 1,
+            false => IN_FLIGHT_MAX,
+        };
+        if backlog.is_urgent() && urgent == 0 {
+            Next::Urgent
+        } else if backlog.count() > 0 && self.0.len() - urgent < most {
+            Next::Ordinary
+        } else {
+            Next::Wait
+        }
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Urgent,
+    Ordinary,
+    Wait,
+}
+
 async fn pack(
-    mut waiting: mpsc::Receiver<Waiting>,
+    backlog: Arc<Mutex<Backlog>>,
+    mut woken: mpsc::Receiver<()>,
     hold: Duration,
     log: Arc<dyn Propose>,
     clock: Clock,
 ) {
     let mut in_flight = InFlight::default();
-    // The command that did not fit into the last entry, and whether that entry or the one ahead of it had several.
-    let (mut left_over, mut is_busy) = (None, false);
+    // Whether the last entry or one ahead of it had several commands.
+    let mut is_busy = false;
     loop {
-        if in_flight.0.len() >= IN_FLIGHT_MAX {
-            in_flight.finish_oldest().await;
-        }
-        let first = match left_over.take() {
-            Some(first) => first,
-            None => {
-                let first = tokio::select! {
-                    biased;
-                    Some(()) = in_flight.finish_oldest() => continue,
-                    first = waiting.recv() => first,
-                };
-                let Some(first) = first else { break };
-                if is_busy && first.command.len() < ENOUGH_LEN {
-                    linger(&waiting, &mut in_flight, hold).await;
+        while poll_once(pin!(in_flight.finish_oldest())) == Poll::Ready(Some(())) {}
+        let next = in_flight.next(&lock(&backlog));
+        let taken = match next {
+            Next::Urgent => lock(&backlog).take_urgent(),
+            Next::Ordinary => {
+                if is_busy {
+                    linger(&backlog, &mut in_flight, hold).await;
                 }
-                first
+                lock(&backlog).take(log.commit_time())
             }
+            Next::Wait => tokio::select! {
+                biased;
+                Some(()) = in_flight.finish_oldest() => continue,
+                Some(()) = woken.recv() => continue,
+                else => return,
+            },
         };
-        let (commands, callers);
-        (commands, callers, left_over) = gather(first, &mut waiting);
+        let (commands, callers) = taken
+            .into_iter()
+            .map(|one| (one.command, one.answer))
+            .unzip();
         let time_us = clock();
         let entry = Entry { time_us, commands }.encode();
         match log.propose(entry).await {
-            Ok(answer) => in_flight.0.push_back((answer, callers)),
+            Ok(answer) => in_flight.0.push_back(Proposed {
+                answer,
+                callers,
+                is_urgent: next == Next::Urgent,
+            }),
             Err(error) => deliver(Err(error), callers),
         }
         is_busy = in_flight.has_shared_entry();
     }
-    while in_flight.finish_oldest().await.is_some() {}
 }
 
 /// Lets commands queue up: until the entry in flight is answered, and then while more keep arriving.
-async fn linger(waiting: &mpsc::Receiver<Waiting>, in_flight: &mut InFlight, hold: Duration) {
-    if waiting.len() < ENOUGH_COMMANDS {
+async fn linger(backlog: &Mutex<Backlog>, in_flight: &mut InFlight, hold: Duration) {
+    if lock(backlog).wants_more() {
         let _either_way = tokio::time::timeout(hold, in_flight.finish_oldest()).await;
     }
     for _ in 0..YIELDS_MAX {
-        let before = waiting.len();
-        if before >= ENOUGH_COMMANDS {
+        let before = lock(backlog).count();
+        if !lock(backlog).wants_more() {
             return;
         }
         // The runtime polls its sockets before it resumes this task.
         tokio::task::yield_now().await;
-        if waiting.len() == before {
+        if lock(backlog).count() == before {
             return;
         }
     }
-}
-
-/// Takes the waiting commands that fit into the entry of `first`. Also returns the first one that does not fit.
-fn gather(
-    first: Waiting,
-    waiting: &mut mpsc::Receiver<Waiting>,
-) -> (Vec<Bytes>, Vec<Caller>, Option<Waiting>) {
-    let mut len = first.command.len();
-    let mut commands = vec![first.command];
-    let mut callers = vec![first.answer];
-    while commands.len() < ENTRY_COMMANDS_MAX
-        && let Ok(next) = waiting.try_recv()
-    {
-        if len + next.command.len() > PACKED_LEN_MAX {
-            return (commands, callers, Some(next));
-        }
-        len += next.command.len();
-        commands.push(next.command);
-        callers.push(next.answer);
-    }
-    (commands, callers, None)
 }
 
 fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
@@ -244,9 +250,9 @@ fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
 
 #[cfg(test)]
 mod tests {
+    use super::backlog::{ENOUGH_LEN, PACKED_LEN_MAX, SHORT_CHANGES, WAITING_LEN_MAX};
     use super::*;
     use quarry_metaserver_store::entry::encode_answers;
-    use std::sync::Mutex;
     use std::sync::atomic::{AtomicU64, Ordering};
     use tokio::sync::Semaphore;
 
@@ -257,6 +263,10 @@ mod tests {
     }
 
     impl Propose for Recorder {
+        fn commit_time(&self) -> Duration {
+            Duration::ZERO
+        }
+
         fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>> {
             Box::pin(async move {
                 let entry = Entry::decode(&entry)?;
@@ -300,9 +310,9 @@ mod tests {
         let mut callers = Vec::new();
         for i in 0..1_300u32 {
             let batcher = Arc::clone(&batcher);
-            callers.push(tokio::spawn(
-                async move { batcher.propose(number(i)).await },
-            ));
+            callers.push(tokio::spawn(async move {
+                batcher.propose(None, number(i)).await
+            }));
             if i < 2 {
                 // The first two commands get an entry each, which reaches the in-flight limit.
                 while log.entries.lock().unwrap().len() as u32 <= i {
@@ -342,7 +352,7 @@ mod tests {
     async fn sizes_after(log: &Recorder, batcher: &Arc<Batcher>, count: u32) -> Vec<usize> {
         let batcher = Arc::clone(batcher);
         tokio::spawn(async move {
-            let proposals = (0..count).map(|i| batcher.propose(number(i)));
+            let proposals = (0..count).map(|i| batcher.propose(None, number(i)));
             tokio::task::unconstrained(futures_in_order(proposals)).await
         });
         for _ in 0..100 {
@@ -381,7 +391,7 @@ mod tests {
         assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
         // A long command is not held, so it gets its own entry.
         let long = Arc::clone(&batcher);
-        tokio::spawn(async move { long.propose(vec![0; ENOUGH_LEN].into()).await });
+        tokio::spawn(async move { long.propose(None, vec![0; ENOUGH_LEN].into()).await });
         assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
         log.let_through.add_permits(1);
         assert_eq!(sizes_after(&log, &batcher, 1).await, [3, 1]);
@@ -391,11 +401,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_lone_mutation_does_not_wait_for_a_place_among_the_entries_of_a_flood() {
+        let (log, batcher) = recorder();
+        let batcher = Arc::new(batcher);
+        let queue = |session| {
+            let origin = Some(traffic::tests::unlink(0, session));
+            assert!(poll_once(pin!(batcher.propose(origin, number(0)))).is_pending());
+        };
+        for _ in 0..2_000 {
+            queue(1);
+        }
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [512, 512]);
+        queue(2);
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [512, 512, 1]);
+        log.let_through.add_permits(3);
+        assert_eq!(sizes_after(&log, &batcher, 0).await[3], SHORT_CHANGES);
+    }
+
+    #[tokio::test]
     async fn an_entry_is_never_longer_than_its_limit() {
         let (log, batcher) = recorder();
         log.let_through.add_permits(1_000);
         let large = Bytes::from(vec![7; COMMAND_LEN_MAX / 3]);
-        let proposals = (0..8).map(|_| batcher.propose(large.clone()));
+        let proposals = (0..8).map(|_| batcher.propose(None, large.clone()));
         for answer in futures_in_order(proposals).await {
             assert_eq!(answer.unwrap().len(), large.len());
         }
@@ -404,7 +432,7 @@ mod tests {
         }
         log.entries.lock().unwrap().clear();
         let middling = Bytes::from(vec![7; PACKED_LEN_MAX / 3]);
-        let proposals = (0..8).map(|_| batcher.propose(middling.clone()));
+        let proposals = (0..8).map(|_| batcher.propose(None, middling.clone()));
         for answer in futures_in_order(proposals).await {
             answer.unwrap();
         }
@@ -412,7 +440,7 @@ mod tests {
             assert!(entry.encode().len() <= PACKED_LEN_MAX + 1_024);
         }
         let error = batcher
-            .propose(Bytes::from(vec![0; COMMAND_LEN_MAX + 1]))
+            .propose(None, Bytes::from(vec![0; COMMAND_LEN_MAX + 1]))
             .await
             .unwrap_err();
         assert_eq!(error.code, Code::TooBig);
@@ -426,7 +454,7 @@ mod tests {
         let batcher = Arc::new(batcher);
         let proposals = (0..count).map(|_| {
             let (batcher, large) = (Arc::clone(&batcher), large.clone());
-            tokio::spawn(async move { batcher.propose(large).await })
+            tokio::spawn(async move { batcher.propose(None, large).await })
         });
         let proposals: Vec<_> = proposals.collect();
         tokio::task::yield_now().await;

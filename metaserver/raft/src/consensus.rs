@@ -1,5 +1,6 @@
 //! The interface to Raft that the rest of the metaserver uses.
 
+use crate::batcher::Origin;
 use crate::types::Pending;
 use bytes::Bytes;
 use quarry_common::ids::ServerId;
@@ -61,6 +62,12 @@ pub trait Consensus: Send + Sync + 'static {
     /// Fails with `NotLeader`, whose text names the leader, with `Overloaded` if the queue is full, with `TooBig`, and
     /// with `Stopping` or `Disconnected` if the outcome is unknown.
     fn propose(&self, command: Bytes) -> Pending<'_, Bytes>;
+
+    /// Like [`Consensus::propose`], for a client's mutation, which may overtake the queued mutations of other sessions.
+    #[doc(hidden)]
+    fn propose_from(&self, _origin: Option<Origin>, command: Bytes) -> Pending<'_, Bytes> {
+        self.propose(command)
+    }
 
     /// Returns once this metaserver has confirmed its leadership after the call began, and has applied every command
     /// that was acknowledged before the call. A read that follows is therefore linearizable. Waiting callers share one

@@ -7,7 +7,8 @@
 //! `batcher` (packed with others into one [`entry`](quarry_metaserver_store::entry)), openraft, `log` (synced) and
 //! `machine` (applied in one batch with its index), which returns its reply.
 //!
-//! `transport` sends requests, entries and snapshots to the other members. `members` changes the membership.
+//! `transport` sends requests, entries and snapshots to the other members, and `pipeline` overlaps that with the
+//! leader's sync. `members` changes the membership.
 //! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader. `timing`
 //! holds the timeouts, `sync_times` extends them for slow disks, `retention` purges the log, and
 //! `recovery` handles damaged files.
@@ -21,6 +22,7 @@ mod group;
 mod log;
 mod machine;
 mod members;
+mod pipeline;
 mod recovery;
 mod retention;
 mod snapshot;
@@ -36,7 +38,7 @@ mod types;
 #[path = "../../store/src/counted.rs"]
 mod counted;
 
-pub use batcher::Clock;
+pub use batcher::{Clock, Origin};
 pub use consensus::{Consensus, GroupMember, Leader, Metrics, not_leader};
 pub use group::{Raft, RaftOptions};
 pub use log::{LogReader, SYNCED, next_index};

@@ -3,7 +3,7 @@
 use super::{Raft, stopping};
 use crate::election::is_serving_leader;
 use crate::types::{Pending, server_id};
-use crate::{Consensus, GroupMember, Leader, Metrics};
+use crate::{Consensus, GroupMember, Leader, Metrics, Origin};
 use bytes::Bytes;
 use quarry_common::ids::ServerId;
 use quarry_common::sync::lock;
@@ -13,8 +13,12 @@ use tokio::sync::watch;
 
 impl Consensus for Raft {
     fn propose(&self, command: Bytes) -> Pending<'_, Bytes> {
+        self.propose_from(None, command)
+    }
+
+    fn propose_from(&self, origin: Option<Origin>, command: Bytes) -> Pending<'_, Bytes> {
         let batcher = lock(&self.batcher).clone();
-        Box::pin(async move { batcher.ok_or_else(stopping)?.propose(command).await })
+        Box::pin(async move { batcher.ok_or_else(stopping)?.propose(origin, command).await })
     }
 
     fn read_barrier(&self) -> Pending<'_, ()> {

@@ -4,7 +4,7 @@ use super::options::{RaftOptions, openraft_config};
 use super::proposals::Proposals;
 use super::{Inner, Raft, failed, is_sole_voter};
 use crate::acknowledged::Acknowledged;
-use crate::barrier::{Barrier, pass_barrier};
+use crate::barrier::{Barrier, Quorum};
 use crate::batcher::Batcher;
 use crate::election::{
     ElectionTimer, LeaderContact, Leadership, LeadershipMonitor, Loss, MembershipCache, Peers,
@@ -105,11 +105,16 @@ impl Raft {
         let (id, timing) = (node_id(options.server), options.timing);
         let network = options.network.with_timing(timing, log.sync_times());
         let acknowledged = Arc::new(Acknowledged::default());
+        if rejoins {
+            log.allow_head_starts(id);
+        }
+        let pipeline = log.pipeline();
         let members = Members::new(
             network.clone(),
             options.shard,
             id,
             Arc::clone(&acknowledged),
+            Arc::clone(&pipeline),
         );
         let end = log.end();
         let inner = Inner::new(id, Arc::new(config), members, log, machine.clone())
@@ -168,17 +173,16 @@ impl Raft {
         let proposals = Arc::new(Proposals {
             inner: inner.clone(),
             leading: leading.clone(),
+            pipeline,
+            acknowledged: Arc::clone(&acknowledged),
         });
-        let barrier = {
-            let (inner, leading, network) = (inner.clone(), leading.clone(), network.clone());
-            Barrier::start(move || {
-                Box::pin(pass_barrier(
-                    inner.clone(),
-                    leading.clone(),
-                    timing.barrier_timeout() + network.syncs().contact_slack(),
-                ))
-            })
-        };
+        let quorum = Quorum::new(
+            inner.clone(),
+            leading.clone(),
+            network.clone(),
+            options.shard,
+        );
+        let barrier = Barrier::start(move || Box::pin(Arc::clone(&quorum).pass()));
         Ok(Raft {
             batcher: Mutex::new(Some(Arc::new(Batcher::start(proposals, options.clock)))),
             barrier,

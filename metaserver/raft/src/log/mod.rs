@@ -4,6 +4,7 @@
 //! log and fails on damage or a gap, because a metaserver that has lost acknowledged entries must not vote
 //! (Protocol-Aware Recovery, FAST '18). [`synced`] detects the loss of its end.
 
+mod marks;
 mod reader;
 mod record;
 mod stored;
@@ -13,15 +14,17 @@ mod tail;
 mod tests;
 mod writer;
 
+pub(crate) use marks::{Flushed, Growth};
 pub use reader::{LogReader, next_index};
 pub(crate) use stored::StoredLog;
 pub use synced::SYNCED;
 pub(crate) use synced::Synced;
 
+use crate::pipeline::Pipeline;
 use crate::sync_times::SyncTimes;
 use crate::types::{Fatal, LogEntry, LogId, NodeId, Open, StorageError, Types, any};
 use openraft::storage::LogFlushed;
-use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::limits::RAFT_ENTRY_LEN_MAX;
 use quarry_common::sync::lock;
@@ -34,11 +37,10 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::time::Instant;
 use synced::SyncedFile;
 use tail::Tail;
-use tokio::sync::Notify;
 use writer::{Change, Durability, Writer};
 
 const ENTRIES: &str = "entries";
@@ -47,85 +49,6 @@ const META_VERSION: u8 = 1;
 const OWNER: &[u8] = b"owner";
 const VOTE: &[u8] = b"vote";
 const PURGED: &[u8] = b"purged";
-
-/// The index after the last entry that a completed flush of the state covers. The log on disk is never purged beyond
-/// it, because a restart must replay all later entries.
-#[derive(Debug, Default)]
-pub(crate) struct Flushed {
-    next: AtomicU64,
-    /// Notified when it has advanced.
-    advanced: Notify,
-}
-
-impl Flushed {
-    /// Records a completed flush that covers all entries up to `last`.
-    pub(crate) fn advance(&self, last: Option<LogId>) {
-        self.next
-            .fetch_max(last.map_or(0, |last| last.index + 1), Ordering::AcqRel);
-        self.advanced.notify_waiters();
-    }
-
-    fn holds(&self, index: u64) -> bool {
-        index < self.next.load(Ordering::Acquire)
-    }
-
-    /// Waits until a flush covers the entry at `index`.
-    async fn wait_for(&self, index: u64) {
-        loop {
-            let advanced = self.advanced.notified();
-            tokio::pin!(advanced);
-            // Register before the check, so that a flush in between is not missed.
-            advanced.as_mut().enable();
-            if self.holds(index) {
-                return;
-            }
-            advanced.await;
-        }
-    }
-}
-
-/// Counts the bytes appended since the last snapshot started, and signals when the next one is due.
-#[derive(Debug)]
-pub(crate) struct Growth {
-    len: AtomicU64,
-    total_len: AtomicU64,
-    len_max: u64,
-    /// Notified when `len` passed `len_max`.
-    pub(crate) enough: Notify,
-}
-
-impl Growth {
-    pub(crate) fn new(len_max: u64) -> Growth {
-        Growth {
-            len: AtomicU64::new(0),
-            total_len: AtomicU64::new(0),
-            len_max,
-            enough: Notify::new(),
-        }
-    }
-
-    fn add(&self, len: u64) {
-        self.total_len.fetch_add(len, Ordering::AcqRel);
-        let before = self.len.fetch_add(len, Ordering::AcqRel);
-        if before < self.len_max && before + len >= self.len_max {
-            self.enough.notify_one();
-        }
-    }
-
-    /// Resets the count when a snapshot begins.
-    pub(crate) fn restart(&self) {
-        self.len.store(0, Ordering::Release);
-    }
-
-    pub(crate) fn len(&self) -> u64 {
-        self.len.load(Ordering::Acquire)
-    }
-
-    /// The bytes appended since the log was opened.
-    pub(crate) fn total_len(&self) -> u64 {
-        self.total_len.load(Ordering::Acquire)
-    }
-}
 
 /// The log. Clones read and write the same one.
 #[derive(Clone)]
@@ -142,6 +65,9 @@ struct Shared {
     given: Mutex<Option<Vote<NodeId>>>,
     synced: OnceLock<Arc<SyncedFile>>,
     tail: Mutex<Tail>,
+    pipeline: Arc<Pipeline>,
+    /// This member's id, if it sends its entries before it has synced them.
+    early_sender: OnceLock<NodeId>,
     flushed: Arc<Flushed>,
     growth: Arc<Growth>,
     /// Dropped last, when the log is closed.
@@ -194,6 +120,8 @@ impl LogStore {
             given: Mutex::new(stored.vote),
             synced: OnceLock::new(),
             tail: Mutex::default(),
+            pipeline: Arc::default(),
+            early_sender: OnceLock::new(),
             flushed,
             growth,
             _open: open,
@@ -208,6 +136,15 @@ impl LogStore {
         let file = SyncedFile::create(dir, self.last(), self.vote())?;
         self.shared.synced.get_or_init(|| Arc::new(file));
         Ok(())
+    }
+
+    /// From now on, member `own` sends the entries that it creates before it syncs them. It must not lead yet.
+    pub(crate) fn allow_head_starts(&self, own: NodeId) {
+        self.shared.early_sender.get_or_init(|| own);
+    }
+
+    pub(crate) fn pipeline(&self) -> Arc<Pipeline> {
+        Arc::clone(&self.shared.pipeline)
     }
 
     /// The measurements of this log's syncs.
@@ -346,6 +283,23 @@ impl Shared {
         Some(Change::Then(Box::new(move || update(&synced))))
     }
 
+    fn sends_early(&self, leader: NodeId) -> bool {
+        self.early_sender.get() == Some(&leader)
+    }
+
+    /// Tells the pipeline of entries that are about to be written. Only commands get a head start.
+    fn announce(&self, entries: &[LogEntry]) {
+        let before = self.ends().last;
+        if let ([entry], Some(before)) = (entries, before) {
+            self.pipeline.handle_appending(entry.log_id, Instant::now());
+            if matches!(entry.payload, EntryPayload::Normal(_))
+                && self.sends_early(entry.log_id.leader_id.node_id)
+            {
+                self.pipeline.offer(before, entry);
+            }
+        }
+    }
+
     fn tail(&self) -> MutexGuard<'_, Tail> {
         lock(&self.tail)
     }
@@ -463,6 +417,12 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Result<(), StorageError> {
+        // A power cut may take entries that this leader has sent. If it resumed its term, it would give their ids to
+        // other entries. So the log never records that it won, and it needs a new election under any release.
+        let vote = &Vote {
+            committed: vote.committed && !self.shared.sends_early(vote.leader_id.node_id),
+            ..*vote
+        };
         let given = *self.shared.given();
         // A new vote is synced before the reply. Saving it again for the same leader only records that a majority
         // granted it, which no other member relies on. That write becomes durable with the leader's first entry, which
@@ -488,6 +448,13 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             .map_err(|error| StorageIOError::read_vote(any(error)).into())
     }
 
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        self.shared
+            .pipeline
+            .handle_committed(committed, Instant::now());
+        Ok(())
+    }
+
     async fn append<I>(
         &mut self,
         entries: I,
@@ -501,6 +468,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         // the snapshot.
         self.shared.settle().await?;
         let entries: Vec<LogEntry> = entries.into_iter().collect();
+        self.shared.announce(&entries);
         let mut len = 0;
         let mut changes: Vec<Change> = entries
             .iter()

@@ -10,6 +10,32 @@ use std::path::PathBuf;
 
 const OWNER: (ServerId, ShardId) = (ServerId(1), ShardId::FIRST);
 
+impl LogEnd {
+    /// The number of followers to which the next entry would be sent before its sync.
+    pub(crate) fn ready_streams(&self) -> usize {
+        self.0
+            .upgrade()
+            .unwrap()
+            .pipeline
+            .ready(self.get().unwrap())
+    }
+
+    /// Blocks all writes until the result is dropped.
+    pub(crate) async fn stall(&self) -> std::sync::mpsc::Sender<()> {
+        let (stall, ended) = std::sync::mpsc::channel();
+        let (begins, begun) = tokio::sync::oneshot::channel();
+        let wait = Change::Then(Box::new(move || {
+            begins.send(()).unwrap();
+            ended.recv().unwrap_err();
+            Ok(())
+        }));
+        let log = self.0.upgrade().unwrap();
+        tokio::spawn(async move { log.writer.write(vec![wait], Durability::WithTheNext).await });
+        begun.await.unwrap();
+        stall
+    }
+}
+
 fn id(index: u64) -> LogId {
     openraft::LogId::new(CommittedLeaderId::new(1, 1), index)
 }
@@ -246,6 +272,8 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
             given: Mutex::default(),
             synced: OnceLock::new(),
             tail: Mutex::default(),
+            pipeline: Arc::default(),
+            early_sender: OnceLock::new(),
             flushed: Arc::default(),
             growth: Arc::new(Growth::new(u64::MAX)),
             _open: tokio::sync::mpsc::channel(1).0,

@@ -6,6 +6,8 @@ use super::commit_pacer::{CommitPacer, Pace};
 use super::transfer;
 use super::wire::{RaftCall, RaftReply, RaftRequest};
 use crate::acknowledged::Acknowledged;
+use crate::election::Appended;
+use crate::pipeline::Pipeline;
 use crate::sync_times::SyncTimes;
 use crate::timing::Timing;
 use crate::types::{LogId, NodeId, Types, server_id};
@@ -33,6 +35,11 @@ const APPEND_LEN_MAX: usize = 1 << 20;
 
 /// Pause before a member that could not be reached is tried again.
 const BACK_OFF: Duration = Duration::from_millis(100);
+
+/// A follower that a commit did not need rests for the time of this many commits, up to a limit. That keeps
+/// it within a few dozen entries of the leader, on any hardware.
+const REST_FACTOR: u32 = 12;
+const REST_MAX: Duration = Duration::from_millis(10);
 
 /// The connections to the other members, shared by the whole group. Cheap to clone.
 #[derive(Clone)]
@@ -206,6 +213,7 @@ pub(crate) struct Members {
     /// This member's id.
     own: NodeId,
     acknowledged: Arc<Acknowledged>,
+    pipeline: Arc<Pipeline>,
 }
 
 impl Members {
@@ -215,12 +223,14 @@ impl Members {
         shard: ShardId,
         own: NodeId,
         acknowledged: Arc<Acknowledged>,
+        pipeline: Arc<Pipeline>,
     ) -> Members {
         Members {
             network,
             shard,
             own,
             acknowledged,
+            pipeline,
         }
     }
 }
@@ -235,6 +245,7 @@ pub(crate) struct Member {
     appender: Appender,
     pacer: CommitPacer,
     acknowledged: Arc<Acknowledged>,
+    pipeline: Arc<Pipeline>,
 }
 
 impl RaftNetworkFactory<Types> for Members {
@@ -252,9 +263,11 @@ impl RaftNetworkFactory<Types> for Members {
                 self.shard,
                 server_id(target),
                 node.addr.clone(),
+                Arc::clone(&self.pipeline),
             ),
             pacer: CommitPacer::new(self.network.timing().commit_interval()),
             acknowledged: Arc::clone(&self.acknowledged),
+            pipeline: Arc::clone(&self.pipeline),
         }
     }
 }
@@ -290,8 +303,9 @@ pub(crate) fn unexpected_reply() -> Error {
     Error::malformed("a metaserver sent an unexpected reply")
 }
 
-/// Truncates the entries to fit one request. If any were dropped, returns the id of the last one kept.
-fn cut(request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
+/// Truncates the entries to the number in flight, or else to fit one request. If any were dropped, returns the id of the
+/// last one kept.
+fn cut(request: &mut AppendEntriesRequest<Types>, in_flight: Option<usize>) -> Option<LogId> {
     let mut len = 0;
     let fitting = request.entries.iter().take_while(|entry| {
         len += match &entry.payload {
@@ -300,7 +314,7 @@ fn cut(request: &mut AppendEntriesRequest<Types>) -> Option<LogId> {
         };
         len <= APPEND_LEN_MAX
     });
-    let count = fitting.count().max(1);
+    let count = in_flight.unwrap_or_else(|| fitting.count().max(1));
     if count >= request.entries.len() {
         return None;
     }
@@ -314,7 +328,11 @@ impl RaftNetwork<Types> for Member {
         mut request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, BasicNode, RaftError<NodeId>>> {
-        let cut_after = cut(&mut request);
+        let in_flight = self.appender.resume(&request);
+        let cut_after = cut(&mut request, in_flight);
+        let may_rest = !request.entries.is_empty()
+            && cut_after.is_none()
+            && Appended::of(&request).has_all_committed();
         let (leader, before) = (request.vote, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
         let (timeout, commit) = (option.hard_ttl(), request.leader_commit);
@@ -332,14 +350,36 @@ impl RaftNetwork<Types> for Member {
         }
         let reply = self.appender.append(request).await;
         let is_success = matches!(reply, Ok(AppendEntriesResponse::Success));
-        self.pacer.handle_reply(pace, now, is_success);
+        // Entries that were in flight already did not carry this commit index.
+        let sent = in_flight.map_or(pace, |_| Pace::Withhold);
+        self.pacer.handle_reply(sent, now, is_success);
         let matched = match &reply {
             Ok(AppendEntriesResponse::Success) => last,
             Ok(AppendEntriesResponse::PartialSuccess(matched)) => *matched,
             _ => None,
         };
+        // Decided before this reply is noted, so that two followers never rest on account of each other.
+        let is_spare = may_rest
+            && now.elapsed() < REST_MAX
+            && matched.is_some_and(|matched| {
+                is_success && self.acknowledged.has_majority(leader, matched)
+            });
         self.acknowledged.note(self.node, leader, matched);
         self.acknowledged.note_commit(self.node, leader, commit);
+        if is_spare {
+            // No client waits for this follower. The entries of the pause will share one message and one sync.
+            let pause = self.pipeline.commit_time() * REST_FACTOR;
+            tokio::time::sleep(pause.min(REST_MAX)).await;
+        }
+        // An announcement that is due needs an ordinary request. A follower that is catching up cannot stand for
+        // election, so its log must not get ahead of the leader's.
+        if is_success
+            && sent == pace
+            && pace != Pace::CatchUp
+            && let Some(last) = last
+        {
+            self.appender.expect_after(leader, last);
+        }
         match (reply, cut_after) {
             (Ok(AppendEntriesResponse::Success), Some(last)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
@@ -450,11 +490,17 @@ mod tests {
             (vec![4 << 20], 1),
         ] {
             let mut cut_request = request(&lens);
-            let last = cut(&mut cut_request);
+            let last = cut(&mut cut_request, None);
             assert_eq!(cut_request.entries.len(), left, "{lens:?}");
             let expected = (left < lens.len()).then(|| left as u64 - 1);
             assert_eq!(last.map(|last| last.index), expected, "{lens:?}");
         }
+    }
+
+    #[test]
+    fn a_reply_counts_only_for_the_entries_that_were_in_flight() {
+        let last = cut(&mut request(&[1, 2, 3]), Some(1));
+        assert_eq!(last.map(|last| last.index), Some(0));
     }
 
     #[test]

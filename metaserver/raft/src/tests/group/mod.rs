@@ -4,6 +4,7 @@ mod bootstrap;
 mod catching_up;
 mod distance;
 mod forged_requests;
+mod head_start;
 mod leaders;
 mod lost_logs;
 mod members;
@@ -41,6 +42,8 @@ struct Group {
     nodes: BTreeMap<ServerId, Node>,
     /// What differs from the usual options.
     with: fn(RaftOptions) -> RaftOptions,
+    /// Whether members are opened with [`Raft::rejoin`], as in a metaserver.
+    rejoins: bool,
 }
 
 /// Options for tests that need no failover: the leader keeps serving when a disk or the process stalls for 2 s.
@@ -64,6 +67,7 @@ impl Group {
             addresses: BTreeMap::new(),
             nodes: BTreeMap::new(),
             with: |options| options,
+            rejoins: false,
         }
     }
 
@@ -77,21 +81,26 @@ impl Group {
 
     /// Members 1 to 3, with a one-way delay between them, before their first election.
     async fn started(with: fn(RaftOptions) -> RaftOptions, delay: Duration) -> Group {
-        let mut group = Group {
+        let group = Group {
             with,
             ..Group::new().await
         };
         group.wires.delay(delay);
+        group.found().await
+    }
+
+    /// Starts members 1 to 3, and initializes their group.
+    async fn found(mut self) -> Group {
         for id in ids(1..=3) {
-            group.invite(id).await;
+            self.invite(id).await;
         }
-        let told_of = group.addresses.clone();
+        let told_of = self.addresses.clone();
         for id in ids(1..=3) {
-            group.start(id, told_of.clone()).await.unwrap();
+            self.start(id, told_of.clone()).await.unwrap();
         }
         let members: Vec<_> = told_of.into_iter().collect();
-        group.raft(ServerId(1)).init(&members).await.unwrap();
-        group
+        self.raft(ServerId(1)).init(&members).await.unwrap();
+        self
     }
 
     /// Gives a member an address.
@@ -128,7 +137,10 @@ impl Group {
             ..options(&dir)
         });
         let apply = Arc::new(Counting::default());
-        let raft = Arc::new(Raft::start(options, Arc::clone(&kv), apply).await?);
+        let raft = Arc::new(match self.rejoins {
+            true => Raft::rejoin(options, Arc::clone(&kv), apply).await?,
+            false => Raft::start(options, Arc::clone(&kv), apply).await?,
+        });
         let stop = Stop::new();
         stop.spawn_cancellable(
             "accept",
