@@ -167,6 +167,7 @@ pub(crate) fn written_by(op: &Op) -> Option<InodeId> {
         | Op::Transact(_)
         | Op::Delegation(_)
         | Op::Lease(_)
+        | Op::Direct(_)
         | Op::Once { .. }
         | Op::PublishPath(_)
         | Op::Object(_)
