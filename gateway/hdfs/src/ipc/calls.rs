@@ -100,11 +100,10 @@ async fn send_responses(
     own: &Mutex<VecDeque<Response>>,
     writer: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let mut next = |cx: &mut std::task::Context<'_>| match queue.poll_recv(cx) {
-        ready @ Poll::Ready(Some(_)) => ready,
-        none => lock(own)
-            .pop_front()
-            .map_or(none, |response| Poll::Ready(Some(response))),
+    // An inline call had none before it, so its response is the oldest.
+    let mut next = |cx: &mut std::task::Context<'_>| match lock(own).pop_front() {
+        Some(response) => Poll::Ready(Some(response)),
+        None => queue.poll_recv(cx),
     };
     while let Some(response) = poll_fn(&mut next).await {
         timeout_at(response.deadline, writer.write_all(&response.bytes)).await??;
@@ -160,15 +159,17 @@ impl Intake<'_> {
                 drop(memory);
                 respond(&shared, &header, &outcome, slot)
             });
-            // Most clients wait for the response, so the call needs no task unless more input arrives.
+            // Most clients wait for the response, so a lone call needs no task unless more input arrives.
             let mut inline = Inline {
                 call: Some(call),
                 intake: self,
             };
-            tokio::select! {
-                biased;
-                input = reader.fill_buf() => input.map(drop)?,
-                () = inline.finish() => {}
+            if self.slots.available_permits() + 1 == limits.calls_per_connection {
+                tokio::select! {
+                    biased;
+                    input = reader.fill_buf() => input.map(drop)?,
+                    () = inline.finish() => {}
+                }
             }
         }
         Ok(())
