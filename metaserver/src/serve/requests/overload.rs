@@ -38,7 +38,7 @@ const MUTATION_QUANTUM: usize = 64;
 const LATENCY_PER_QUANTUM: Duration = Duration::from_millis(2);
 
 /// The fastest commit is forgotten after this long, because disks and members change.
-const FASTEST_FOR: Duration = Duration::from_secs(3_600);
+const FASTEST_FOR: Duration = Duration::from_secs(60);
 
 /// A mutation takes a further slot for this many bytes, or for this many changes, whichever is more.
 const BYTES_PER_SLOT: usize = 2 << 10;

@@ -22,10 +22,11 @@ impl ShardService {
         watched: &mut Option<Watched>,
     ) -> Result<ReadReply> {
         let share = self.share(peer, act_as.as_ref());
-        let _admitted = self.handlers.queues.read(share).await?;
+        let admitted = self.handlers.queues.read(share).await?;
         let timer = trace::phase(Phase::Barrier);
         self.consensus.read_barrier().await?;
-        drop(timer);
+        // A wait for a recall or for another shard must not use up the user's slots.
+        drop((timer, admitted));
         let caller = self.caller(peer, act_as, opened)?;
         let watch = peer.watch();
         let answer = |state: &dyn KvRead| {
