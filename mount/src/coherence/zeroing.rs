@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-/// The length of a cache line. A zeroing that overtakes the copy of a write leaves at least this many zeros.
+/// The length of a cache line. A zeroing that runs during the copy of a write leaves whole lines of zeros at one end.
 const LINE_LEN: usize = 64;
 
 /// The zeroings and writes in progress.
@@ -108,8 +108,9 @@ impl PageUse {
         let index = |offset: u64| (offset - self.range.start) as usize;
         self.any_overlap(|common, state| {
             let part = &data[index(common.start)..index(common.end)];
-            matches!(state, State::Sent | State::Done)
-                && part.iter().rev().take(LINE_LEN).all(|byte| *byte == 0)
+            let (head, tail) = (part.chunks(LINE_LEN).next(), part.rchunks(LINE_LEN).next());
+            let is_zeros = |line: &[u8]| line.iter().all(|byte| *byte == 0);
+            matches!(state, State::Sent | State::Done) && head.into_iter().chain(tail).any(is_zeros)
         })
     }
 }
