@@ -149,18 +149,22 @@ def round_trips(system: System, inputs: Inputs) -> Samples:
         ["cp", "-r", tree],
         ["rsync", "-a", tree],
     ]
-    with distant_client(system) as (host, set_delay), system.mounted(host=host) as root:
-        run(["cp", "-r", tree, root / inputs.name])
-        for command in commands:
-            seconds = []
-            for delay in (0, ROUND_TRIP_SECONDS):
-                target = root / inputs.name / f"{command[0]}-{delay}"
-                set_delay(delay)
-                run(["mkdir", target])
-                started = time.monotonic()
-                run([*command, target])
-                seconds.append(time.monotonic() - started)
-            yield Sample(files, (seconds[1] - seconds[0]) / ROUND_TRIP_SECONDS, 0)
+    seconds = []
+    with distant_client(system) as (host, set_delay):
+        for delay in (0, ROUND_TRIP_SECONDS):
+            # A connection remembers its shortest round trip, so each delay needs a new mount.
+            set_delay(delay)
+            with system.mounted(host=host) as root:
+                top = root / f"{inputs.name}-{delay}"
+                run(["cp", "-r", tree, top])
+                for command in commands:
+                    target = top / str(command[0])
+                    run(["mkdir", target])
+                    started = time.monotonic()
+                    run([*command, target])
+                    seconds.append(time.monotonic() - started)
+    for near, far in zip(seconds, seconds[len(commands) :], strict=False):
+        yield Sample(files, (far - near) / ROUND_TRIP_SECONDS, 0)
 
 
 def reported_stream(quarry: Quarry, *arguments: str | int, env: Mapping[str, str] | None = None) -> Sample:
