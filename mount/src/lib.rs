@@ -30,7 +30,7 @@ mod writeback;
 
 pub use lifecycle::mountpoint::check_mountpoint;
 #[doc(hidden)]
-pub use lifecycle::mountpoint::{MountEntry, mounted_at, resolved};
+pub use lifecycle::mountpoint::{MountEntry, mount_table, mounted_at, resolved};
 pub use lifecycle::serve::{Mounted, mount, mount_with, remount};
 pub use lifecycle::umount::{Unmount, unmount};
 pub use options::settings::MountSettings;

@@ -5,6 +5,7 @@
 
 mod controller;
 mod error;
+mod exclusive;
 mod identity;
 mod mounter;
 mod node;
@@ -15,7 +16,7 @@ mod service;
 mod socket;
 mod store;
 
-pub use mounter::Mounter;
+pub use mounter::{Mounter, MounterService, MounterSettings};
 pub use node::Node;
 pub use service::Service;
 pub use socket::listen;

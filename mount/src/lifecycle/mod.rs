@@ -1,6 +1,7 @@
 //! Mounting, serving and unmounting.
 
 pub mod mountpoint;
+mod orphan;
 pub mod serve;
 pub mod setup;
 pub mod syncfs;

@@ -43,10 +43,16 @@ impl MountEntry {
     }
 }
 
+/// The mounts of this process's namespace.
+pub fn mount_table() -> std::io::Result<Vec<MountEntry>> {
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    let lines = table.split(|byte| *byte == b'\n');
+    Ok(lines.filter_map(parse_entry).collect())
+}
+
 /// The topmost mount at a path.
 pub fn mounted_at(place: &Path) -> std::io::Result<Option<MountEntry>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let mut entries = table.split(|byte| *byte == b'\n').filter_map(parse_entry);
+    let mut entries = mount_table()?.into_iter();
     Ok(entries.rfind(|entry| entry.place == place))
 }
 

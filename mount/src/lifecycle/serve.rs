@@ -50,7 +50,7 @@ pub struct Mounted {
     pub(crate) state: Arc<MountState>,
     pub(crate) device: Device,
     pub(crate) identity: MountIdentity,
-    place: PathBuf,
+    pub(super) place: PathBuf,
     syncs: Option<SyncGuard>,
     publication: Publication,
     exporter: Option<Exporter>,

@@ -3,29 +3,44 @@
 {{- $sockets := printf "%s/plugins/%s" $kubelet .Release.Name }}
 {{- range $part := list "node" "mounter" }}
 {{- $labels := include "quarry.labels" (list $ $part) }}
+{{- $values := dict "priorityClassName" "system-node-critical" "nodeSelector" (dict "kubernetes.io/os" "linux") "tolerations" (list (dict "operator" "Exists")) }}
+{{- range $key, $value := get $.Values.csi $part | default dict }}
+{{- $_ := set $values $key $value }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: {{ $.Release.Name }}-{{ $part }}, labels: {{ $labels }}}
 spec:
   {{- if eq $part "mounter" }}
-  # A restart ends the node's mounts. Delete the pod after draining its node.
-  updateStrategy: {type: OnDelete}
+  # The old pod stays until the new one has taken over all mounts, including those that were just starting.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  minReadySeconds: 10
   {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
-    metadata: {labels: {{ $labels }}}
+    metadata:
+      labels: {{ $labels }}
+      # The pods that the autoscaler evicts still need their volumes unmounted.
+      annotations: {cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"}
     spec:
-      {{- include "quarry.pod" $ | nindent 6 }}
+      {{- include "quarry.pod" (list $ $values) | nindent 6 }}
       automountServiceAccountToken: false
-      priorityClassName: system-node-critical
-      nodeSelector: {kubernetes.io/os: linux}
-      tolerations: [{operator: Exists}]
+      {{- if eq $part "mounter" }}
+      # Mounts outlive this pod, and so cannot use its namespaces.
+      hostPID: true
+      hostNetwork: true
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       containers:
         - name: quarry
           args:
+            {{- if eq $part "node" }}
             - client
             - /kubernetes
+            {{- else }}
+            - run
+            {{- end }}
             - csi
             - {{ $part }}
             - --endpoint={{ $sockets }}/{{ $part }}.sock
@@ -34,12 +49,28 @@ spec:
             - --node-id=$(NODE)
             - --mounter={{ $sockets }}/mounter.sock
             - --register={{ $kubelet }}/plugins_registry/{{ $.Release.Name }}.sock
+            {{- else }}
+            - --cgroups=/cgroups
+            - --status-file=/tmp/status
             {{- end }}
-          {{- include "quarry.container" $ | nindent 10 }}
+          {{- include "quarry.container" (list $ $values) | nindent 10 }}
+          {{- if eq $part "mounter" }}
+          readinessProbe:
+            exec: {command: [sh, -c, cat /tmp/status && grep -qx ready /tmp/status]}
+            periodSeconds: 3
+            timeoutSeconds: 10
+            failureThreshold: 2
+          {{- end }}
           securityContext: {privileged: true, runAsNonRoot: false, runAsUser: 0, runAsGroup: 0}
           {{- include "quarry.mounts" $ | nindent 10 }}
             - {name: kubelet, mountPath: {{ $kubelet }}, mountPropagation: Bidirectional}
+            {{- if eq $part "mounter" }}
+            - {name: cgroups, mountPath: /cgroups}
+            {{- end }}
       {{- include "quarry.volumes" (list $ "csi") | nindent 6 }}
         - {name: kubelet, hostPath: {path: {{ $kubelet }}, type: Directory}}
+        {{- if eq $part "mounter" }}
+        - {name: cgroups, hostPath: {path: /sys/fs/cgroup, type: Directory}}
+        {{- end }}
 {{- end }}
 {{- end }}

@@ -5,11 +5,16 @@ use crate::context::{Context, connect};
 use crate::parse::path::RemotePath;
 use anyhow::{Context as _, Result};
 use quarry_client::{ClientFile, Options};
-use quarry_csi::{Mounter, Node, Service, Store};
+use quarry_csi::{MounterService, MounterSettings, Node, Service, Store};
 use serde_json::json;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::net::UnixListener;
+
+/// The pause between the controller's attempts to open its directory.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// Run a part of the Kubernetes (CSI) driver
 ///
@@ -53,11 +58,20 @@ enum Part {
         #[arg(long, value_name = "SOCKET", value_parser = socket)]
         register: Option<PathBuf>,
     },
-    /// Run this machine's mounts, so that they outlive 'quarry csi node'
+    /// Start this machine's mounts, and take over those of the previous mounter
     Mounter {
         /// Unix socket to listen on
         #[arg(long, value_name = "SOCKET", value_parser = socket)]
         endpoint: PathBuf,
+        /// The machine's /sys/fs/cgroup, so that mounts can outlive this container
+        #[arg(long, value_name = "DIR")]
+        cgroups: Option<PathBuf>,
+        /// Write 'ready' to this file once all mounts are taken over, or else the reason
+        #[arg(long, value_name = "FILE")]
+        status_file: Option<PathBuf>,
+        /// End a mount after this long with neither a mounter nor its cluster [default: 10m]
+        #[arg(long, value_name = "DURATION", value_parser = orphan_timeout)]
+        orphan_timeout: Option<Duration>,
     },
 }
 
@@ -65,6 +79,13 @@ fn socket(text: &str) -> Result<PathBuf, &'static str> {
     match text.trim().trim_start_matches("unix://") {
         path if path.starts_with('/') => Ok(path.into()),
         _ => Err("expected an absolute path, or unix:///PATH"),
+    }
+}
+
+fn orphan_timeout(text: &str) -> Result<Duration, String> {
+    match crate::parse::value::duration(text)? {
+        limit if (1..=365 * 86_400).contains(&limit.as_secs()) => Ok(limit),
+        _ => Err("expected between 1s and 365d".to_owned()),
     }
 }
 
@@ -89,6 +110,49 @@ fn announce(context: &Context, endpoint: &Path) {
     });
 }
 
+/// Waits until the cluster, the user and the directory `root` exist.
+async fn wait_for_store(context: &Context, root: &[u8]) -> Result<Store> {
+    loop {
+        let found = ClientFile::find(context.cluster.as_deref())?;
+        let reason = match connect(found, Options::default()).await {
+            Err(error) => format!("{error:#}"),
+            Ok(client) => match Store::open(client.clone(), root).await {
+                Ok(store) => return Ok(store),
+                Err(error) if client.user().await.is_ok_and(|user| user.admin) => {
+                    return Err(error.into());
+                }
+                Err(error) => {
+                    client.close().await?;
+                    error.to_string()
+                }
+            },
+        };
+        tracing::warn!("not ready: {reason}");
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+/// Listens at once: the sidecars wait for readiness without limit, but only 30 s for the socket.
+async fn run_controller(context: &Context, driver: Driver, root: &[u8]) -> Result<()> {
+    let (listener, store) = (listen(&driver.endpoint)?, Arc::new(OnceLock::new()));
+    let service = Service::starting(
+        driver.name,
+        driver.endpoint.clone(),
+        Arc::clone(&store),
+        None,
+    );
+    let open = async {
+        let opened = wait_for_store(context, root).await?;
+        store.get_or_init(|| opened);
+        announce(context, &driver.endpoint);
+        std::future::pending::<Result<()>>().await
+    };
+    tokio::select! {
+        failed = Box::pin(open) => failed,
+        () = service.serve(listener, None) => Ok(()),
+    }
+}
+
 impl Csi {
     /// Serves until SIGTERM or Ctrl-C.
     ///
@@ -105,19 +169,31 @@ impl Csi {
                     mounter,
                     register,
                 } => (driver, Some(Node { id, mounter }), register),
-                Part::Mounter { endpoint } => {
-                    let listener = listen(&endpoint)?;
-                    let mounter = Mounter {
+                Part::Mounter {
+                    endpoint,
+                    cgroups,
+                    status_file,
+                    orphan_timeout,
+                } => {
+                    let settings = MounterSettings {
                         program: std::env::current_exe()?,
                         client_file: found.0,
+                        endpoint: endpoint.clone(),
+                        cgroups,
+                        status_file,
+                        orphan_timeout,
                     };
+                    let failed = || format!("cannot listen on {}", endpoint.display());
+                    let mounter = MounterService::listen(settings).with_context(failed)?;
                     announce(context, &endpoint);
-                    mounter.serve(listener, stopped).await;
-                    return Ok(());
+                    return mounter.serve(stopped).await.with_context(failed);
                 }
             };
             let root = RemotePath::parse(&driver.root)?;
             let serve = async {
+                if node.is_none() {
+                    return run_controller(context, driver, root.bytes()).await;
+                }
                 let store =
                     Store::open(connect(found, Options::default()).await?, root.bytes()).await?;
                 let endpoint = listen(&driver.endpoint)?;

@@ -125,6 +125,12 @@ pub struct Mount {
     /// Internal: marks the supervisor after a takeover
     #[arg(long, hide = true)]
     supervisor: bool,
+    /// Internal: the socket of the 'quarry csi mounter' that started the mount
+    #[arg(long, hide = true, conflicts_with = "detached")]
+    mounter: Option<PathBuf>,
+    /// Internal: that mounter's option of the same name, in seconds
+    #[arg(long, hide = true, requires = "mounter")]
+    orphan_timeout: Option<u32>,
     /// Existing local directory to mount on
     mountpoint: PathBuf,
 }
@@ -253,6 +259,8 @@ impl Mount {
             (options.subdir.as_ref()).map(|dir| flag("--subdir=", OsStr::from_bytes(dir))),
             (settings.metrics_listen).map(|address| flag("--metrics-listen=", address.to_string())),
             options.cache.map(|size| flag("--cache=", size.to_string())),
+            self.mounter.as_ref().map(|path| flag("--mounter=", path)),
+            (self.orphan_timeout).map(|seconds| flag("--orphan-timeout=", seconds.to_string())),
             self.read_only.then(|| "--read-only".into()),
             self.allow_other.then(|| "--allow-other".into()),
         ];

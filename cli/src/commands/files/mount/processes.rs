@@ -154,7 +154,14 @@ impl Mount {
                     }
                     Err(Reported.into())
                 }
-                mounted => Ok(mounted?.serve(stopped).await?),
+                Err(error) => Err(error),
+                Ok(mounted) => {
+                    if let Some((mounter, seconds)) = self.mounter.clone().zip(self.orphan_timeout)
+                    {
+                        mounted.abort_when_orphaned(mounter, Duration::from_secs(seconds.into()));
+                    }
+                    Ok(mounted.serve(stopped).await?)
+                }
             }
         });
         runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
