@@ -70,8 +70,7 @@ impl Listener {
     /// `Configuration`, with the remedy.
     pub fn bind(address: SocketAddr, what: &str) -> Result<Listener> {
         let bind = || -> io::Result<Listener> {
-            let socket = std::net::TcpListener::bind(address)?;
-            socket.set_nonblocking(true)?;
+            let socket = crate::tcp::listen(address)?;
             let address = socket.local_addr()?;
             Ok(Listener { socket, address })
         };

@@ -9,15 +9,18 @@ pub mod stall;
 pub use slots::Slot;
 
 use quarry_common::{Code, Error, Result};
+use rustix::io::Errno;
+use rustix::net::sockopt;
 use slots::Slots;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// The tasks of a job connect at the same moment.
-const BACKLOG: u32 = 4_096;
+const BACKLOG: i32 = 4_096;
 
 /// The pause after a failed `accept`, which usually means that no file descriptor is left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -25,19 +28,38 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// A flood must not fill the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Opens a non-blocking listener. The IPv6 wildcard accepts IPv4 too, and only IPv4 on a host without IPv6.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let is_wildcard = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let open = || -> io::Result<std::net::TcpListener> {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        if is_wildcard {
+            sockopt::set_ipv6_v6only(&socket, false)?;
+        }
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        // `TcpSocket::listen` would need a runtime.
+        rustix::net::listen(&socket, BACKLOG)?;
+        Ok(socket.as_fd().try_clone_to_owned()?.into())
+    };
+    open().or_else(|error| match Errno::from_io_error(&error) {
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL) if is_wildcard => {
+            listen((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        _ => Err(error),
+    })
+}
+
 /// Binds `address`. Returns the listener and its address, with the port that the kernel chose for port 0.
 ///
 /// # Errors
 /// `Configuration`, with the remedy.
 pub fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr)> {
     let bind = || -> io::Result<_> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        let listener = socket.listen(BACKLOG)?;
+        let listener = TcpListener::from_std(listen(address)?)?;
         let bound = listener.local_addr()?;
         Ok((listener, bound))
     };
@@ -96,5 +118,17 @@ impl Acceptor {
                 self.warned_at = Some(Instant::now());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ipv6_wildcard_accepts_ipv4() {
+        let listener = listen((Ipv6Addr::UNSPECIFIED, 0).into()).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
     }
 }
