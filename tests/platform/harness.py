@@ -10,6 +10,7 @@ HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[1]
 MIB = 1 << 20
 INVALID_ARGUMENT, NOT_FOUND, ALREADY_EXISTS, OUT_OF_RANGE = 3, 5, 6, 11
+FAILED_PRECONDITION, UNAVAILABLE = 9, 14
 
 
 def run(*command, fails=False, **options):

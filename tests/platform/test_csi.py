@@ -8,10 +8,12 @@ from pathlib import Path
 import pytest
 from harness import (
     ALREADY_EXISTS,
+    FAILED_PRECONDITION,
     INVALID_ARGUMENT,
     MIB,
     NOT_FOUND,
     OUT_OF_RANGE,
+    UNAVAILABLE,
     Csi,
     eventually,
     read_write_many,
@@ -25,15 +27,22 @@ class Driver(Csi):
         super().__init__(folder / "controller")
         self.folder, self.processes, self.node = folder, {}, Csi(folder / "node", "Node")
 
-    def start(self, part):
-        command = ["quarry", "--cluster", self.folder / "csi.toml", "csi", part, "--endpoint", self.folder / part]
-        command += ["--node-id", "test", "--mounter", self.folder / "mounter"] if part == "node" else []
+    def start(self, part, prefix=()):
+        command = [*prefix, "quarry", "--cluster", self.folder / "csi.toml", "csi", part, "--endpoint", self.folder / part]
+        command += ["--node-id", self.folder.name, "--mounter", self.folder / "mounter"] if part == "node" else []
         self.processes[part] = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
         assert self.processes[part].stdout.readline()
 
     def kill(self, part):
         os.killpg(self.processes[part].pid, signal.SIGKILL)
         self.processes[part].wait()
+
+    def stage(self, volume, mode=1, status=0):
+        request = {1: volume, 3: self.folder / f"staged-{volume}", 4: {2: {}, 3: {1: mode}}}
+        return self.node.call("NodeStageVolume", request, status)
+
+    def unstage(self, volume):
+        self.node.call("NodeUnstageVolume", {1: volume, 2: self.folder / f"staged-{volume}"})
 
     def publish(self, volume, pod, group="", read_only=False, status=0):
         staged, target = self.folder / f"staged-{volume}".replace("/", ""), self.folder / pod
@@ -56,6 +65,21 @@ def driver(cluster, tmp_path_factory):
     for line in Path("/proc/mounts").read_text().splitlines():
         if line.split()[1].startswith(str(driver.folder)):
             run("umount", "-l", line.split()[1])
+
+
+@pytest.fixture
+def other(driver, tmp_path_factory):
+    """A second node, with its own mount table."""
+    other = Driver(tmp_path_factory.mktemp("other"))
+    run("cp", driver.folder / "csi.toml", other.folder)
+    unmount = "umount -a -l -i -t fuse.quarry"
+    other.start("mounter", ["unshare", "--mount", "sh", "-c", f'{unmount}; exec "$@"', "sh"])
+    other.inside = ["nsenter", "--mount", f"--target={other.processes['mounter'].pid}"]
+    other.start("node", other.inside)
+    yield other
+    run(*other.inside, *unmount.split())
+    for part in other.processes:
+        other.kill(part)
 
 
 def test_sanity(driver, tmp_path):
@@ -119,12 +143,77 @@ def test_a_restart_keeps_mounts_and_a_dead_mount_is_replaced(driver):
         driver.kill("node")
         driver.start("node")
         file.write("kept")
-    driver.kill("mounter")
-    driver.start("mounter")
+    run("quarry", "umount", "--force", driver.folder / "staged-shared")
     eventually(lambda: "not connected" in run("df", old, fails=True))
     assert (driver.publish("shared", "new") / "file").read_text() == "kept"
     driver.node.call("NodeUnpublishVolume", {1: "shared", 2: old})
     assert "old" not in os.listdir(driver.folder)
+
+
+def test_one_node_has_a_volume_until_it_unstages_or_is_fenced(driver, other):
+    driver.call("CreateVolume", {1: "mixed", 3: [{2: {}, 3: {1: mode}} for mode in (1, 5)]})
+    driver.stage("mixed")
+    other.stage("mixed")
+
+    driver.create("once", 8 * MIB, mode="750", uid="7")
+    driver.stage("once")
+    old = driver.publish("once", "once")
+    (old / "file").write_text("first")
+    for mode in (1, 2, 6, 7):
+        assert f"node '{driver.folder.name}'" in other.stage("once", mode, FAILED_PRECONDITION)
+    other.publish("once", "pod", status=FAILED_PRECONDITION)
+    driver.kill("node")
+
+    def take_after_the_grace_period():
+        run("quarry", "xattr", "set", "/kubernetes/volumes/once", "user.quarry.csi.silent-since", 0)
+        return other.stage("once") == b""
+
+    eventually(take_after_the_grace_period)
+    run("sh", "-c", f"echo late >{old}/new", fails=True)
+    new = other.folder / "staged-once"
+    assert run(*other.inside, "sh", "-c", f"cat {new}/*; stat -c %a:%u {new}") == "first750:7\n"
+    assert varint(8 * MIB) in other.node.call("NodeGetVolumeStats", {1: "once", 2: new})
+    assert run("quarry", "ls", "/kubernetes/volumes/once").split() == ["data"]
+    driver.start("node")
+    eventually(lambda: "not connected" in run("df", old, fails=True))
+    eventually(lambda: f"node '{other.folder.name}'" in driver.stage("once", status=FAILED_PRECONDITION))
+    other.unstage("once")
+    driver.stage("once")
+    assert (driver.publish("once", "again") / "file").read_text() == "first"
+
+
+def test_a_copy_has_the_capacity_of_its_source(driver):
+    def size(snapshot, mebibytes):
+        return b"\x08" + varint(mebibytes * MIB) in driver.call("ListSnapshots", {4: snapshot})
+
+    driver.create("sized", 8 * MIB)
+    # As release 0.3.0 took it.
+    run("quarry", "snapshot", "create", "/kubernetes/volumes/sized", "csi-old")
+    run("quarry", "ln", "-s", "../volumes/sized", "/kubernetes/snapshots/old")
+    assert size("old", 8)
+    assert varint(8 * MIB) in driver.call("CreateSnapshot", {1: "sized", 2: "new"})
+    driver.call("ControllerExpandVolume", {1: "sized", 2: {1: 9 * MIB}})
+    assert varint(9 * MIB) in driver.create("sized-clone", MIB, source={2: {1: "sized"}})
+    driver.call("DeleteVolume", {1: "sized"})
+    assert size("new", 8) and size("old", 9)
+    for _ in range(2):
+        assert varint(9 * MIB) in driver.create("sized-old", 1, source={1: {1: "old"}})
+
+
+def test_the_controller_listens_before_it_is_ready(driver, tmp_path):
+    socket, user = driver.folder / "early", tmp_path / "early.toml"
+    run("quarry", "user", "add", "early", "--out", user)
+    identity = Csi(socket, "Identity")
+    command = ["quarry", "--cluster", user, "csi", "controller", "--root=/late", "--endpoint", socket]
+    with subprocess.Popen(command) as process:
+        try:
+            assert eventually(lambda: identity.call("Probe", {})) == b"\x0a\x00"
+            Csi(socket).create("early", MIB, status=UNAVAILABLE)
+            run("quarry", "mkdir", "/late")
+            run("quarry", "user", "superuser", "early", "/late")
+            eventually(lambda: identity.call("Probe", {}).endswith(b"\x01"))
+        finally:
+            process.kill()
 
 
 def test_bad_requests_name_their_cause_and_change_nothing(driver, tmp_path):

@@ -1,6 +1,7 @@
 //! The calls of the controller service.
 
 use crate::error::{Failure, Result, invalid, required};
+use crate::exclusive::is_exclusive;
 use crate::parameters::{self, Parameters, Size, mount_access};
 use crate::proto::{
     self, ById, Capacity, Confirmed, CreateSnapshot, CreateVolume, Empty, Expand, List,
@@ -18,6 +19,13 @@ fn check_capabilities(all: &[VolumeCapability]) -> Result<()> {
         .try_for_each(|one| mount_access(Some(one)).map(drop))
 }
 
+/// Whether a claim has access modes for both one node and many.
+fn has_mixed_modes(all: &[VolumeCapability]) -> bool {
+    let modes = || all.iter().filter_map(|one| one.access_mode.as_ref());
+    modes().any(|mode| is_exclusive(mode.number, true))
+        && modes().any(|mode| !is_exclusive(mode.number, true))
+}
+
 fn volume_reply(id: &Id, quota: Option<u64>, source: Option<proto::ContentSource>) -> VolumeReply {
     VolumeReply {
         volume: Some(proto::Volume {
@@ -28,10 +36,10 @@ fn volume_reply(id: &Id, quota: Option<u64>, source: Option<proto::ContentSource
     }
 }
 
-fn snapshot_reply(id: &str, volume: &str, snapshot: &Snapshot) -> SnapshotReply {
+fn snapshot_reply(id: &str, volume: &str, snapshot: &Snapshot, size: u64) -> SnapshotReply {
     let (seconds, nanos) = snapshot.at.time().parts();
     let snapshot = proto::Snapshot {
-        size: signed(snapshot.bytes),
+        size: signed(size),
         id: id.to_owned(),
         volume_id: volume.to_owned(),
         created_at: Some(Timestamp {
@@ -54,7 +62,7 @@ fn page_len(request: &List) -> Result<u32> {
 
 pub async fn create_volume(service: &Service, request: CreateVolume) -> Result<VolumeReply> {
     let (store, id) = (
-        &service.store,
+        service.store()?,
         Id::of_name(required("name", &request.name)?),
     );
     check_capabilities(&request.capabilities)?;
@@ -82,8 +90,9 @@ pub async fn create_volume(service: &Service, request: CreateVolume) -> Result<V
     };
     let _volume = service.reserve("volume", id.as_str())?;
     let Some(volume) = store.find_volume(id.as_str()).await? else {
-        store.create_volume(&id, &origin, size.quota()).await?;
-        return Ok(volume_reply(&id, size.quota(), request.source));
+        let is_shared = has_mixed_modes(&request.capabilities);
+        let quota = store.create_volume(&id, &origin, size, is_shared).await?;
+        return Ok(volume_reply(&id, quota, request.source));
     };
     let quota = store.quota(&volume).await?;
     if store.origin(&volume).await? != Some(origin) || !size.accepts(quota) {
@@ -99,7 +108,7 @@ pub async fn create_volume(service: &Service, request: CreateVolume) -> Result<V
 pub async fn delete_volume(service: &Service, request: ById) -> Result<Empty> {
     if let Some(id) = Id::parse(required("volume_id", &request.id)?) {
         let _volume = service.reserve("volume", id.as_str())?;
-        service.store.delete_volume(&id).await?;
+        service.store()?.delete_volume(&id).await?;
     }
     Ok(Empty {})
 }
@@ -111,7 +120,7 @@ pub async fn validate(
     if capabilities.is_empty() {
         return Err(invalid("volume_capabilities is required"));
     }
-    service.store.volume(required("volume_id", &id)?).await?;
+    service.store()?.volume(required("volume_id", &id)?).await?;
     Ok(match check_capabilities(&capabilities) {
         Ok(()) => ValidateReply {
             confirmed: Some(Confirmed { capabilities }),
@@ -125,7 +134,7 @@ pub async fn validate(
 }
 
 pub async fn list_volumes(service: &Service, request: List) -> Result<VolumeList> {
-    let store = &service.store;
+    let store = service.store()?;
     let load = |id: Id| async move {
         let Some(volume) = store.find_volume(id.as_str()).await? else {
             return Ok(None);
@@ -143,13 +152,13 @@ pub async fn list_volumes(service: &Service, request: List) -> Result<VolumeList
 
 pub async fn capacity(service: &Service, _: Empty) -> Result<Capacity> {
     Ok(Capacity {
-        bytes: signed(service.store.client.space().await?.free),
+        bytes: signed(service.store()?.client.space().await?.free),
     })
 }
 
 /// Never shrinks a volume, because a delayed call may arrive after a later one.
 pub async fn expand(service: &Service, request: Expand) -> Result<Capacity> {
-    let (store, id) = (&service.store, required("volume_id", &request.id)?);
+    let (store, id) = (service.store()?, required("volume_id", &request.id)?);
     let wanted = Size::parse(&request.capacity.unwrap_or_default())?.quota();
     let wanted = wanted.ok_or_else(|| invalid("capacity_range is required"))?;
     let _volume = service.reserve("volume", id)?;
@@ -174,24 +183,35 @@ pub async fn create_snapshot(service: &Service, request: CreateSnapshot) -> Resu
         service.reserve("snapshot", id.as_str())?,
         service.reserve("volume", volume)?,
     );
-    let snapshot = service.store.create_snapshot(&id, volume).await?;
-    Ok(snapshot_reply(id.as_str(), volume, &snapshot))
+    let store = service.store()?;
+    let (of, snapshot) = store.create_snapshot(&id, volume).await?;
+    let size = store.restore_size(&of, &snapshot).await?;
+    Ok(snapshot_reply(id.as_str(), volume, &snapshot, size))
 }
 
 pub async fn delete_snapshot(service: &Service, request: ById) -> Result<Empty> {
     if let Some(id) = Id::parse(required("snapshot_id", &request.id)?) {
         let _snapshot = service.reserve("snapshot", id.as_str())?;
-        service.store.delete_snapshot(&id).await?;
+        service.store()?.delete_snapshot(&id).await?;
     }
     Ok(Empty {})
 }
 
 pub async fn list_snapshots(service: &Service, request: List) -> Result<SnapshotList> {
-    let (store, wanted) = (&service.store, request.volume_id.as_str());
+    let (store, wanted) = (service.store()?, request.volume_id.as_str());
     let load = |id: Id| async move {
         let found = store.find_snapshot(id.as_str()).await?;
         let found = found.filter(|(volume, _)| wanted.is_empty() || volume.as_str() == wanted);
-        Ok(found.map(|(volume, snapshot)| snapshot_reply(id.as_str(), volume.as_str(), &snapshot)))
+        let Some((volume, snapshot)) = found else {
+            return Ok(None);
+        };
+        let size = store.restore_size(&volume, &snapshot).await?;
+        Ok(Some(snapshot_reply(
+            id.as_str(),
+            volume.as_str(),
+            &snapshot,
+            size,
+        )))
     };
     let (entries, next_token) = match Id::parse(&request.snapshot_id) {
         Some(id) => (Vec::from_iter(load(id).await?), String::new()),

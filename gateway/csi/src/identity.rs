@@ -21,10 +21,12 @@ pub async fn info(service: &Service, _: Empty) -> Result<PluginInfo> {
     })
 }
 
-/// Ignores the cluster's state, because restarting the driver would not end an outage.
-pub async fn probe(_: &Service, _: Empty) -> Result<ProbeReply> {
+/// Stays ready once the cluster has been reached, because restarting the driver would not end an outage.
+pub async fn probe(service: &Service, _: Empty) -> Result<ProbeReply> {
     Ok(ProbeReply {
-        ready: Some(Flag { value: true }),
+        ready: Some(Flag {
+            value: service.store().is_ok(),
+        }),
     })
 }
 

@@ -1,6 +1,7 @@
 //! The calls of the node service: one mount for each volume, and a bind mount of it for each pod.
 
 use crate::error::{Failure, Result, invalid, not_found, required};
+use crate::exclusive;
 use crate::mounter::MountRequest;
 use crate::parameters::mount_access;
 use crate::proto::{AtPath, ById, Empty, MountAccess, Publish, Stage, Usage, UsageReply, signed};
@@ -27,7 +28,7 @@ pub struct Node {
     pub mounter: PathBuf,
 }
 
-fn node(service: &Service) -> Result<&Node> {
+pub fn node(service: &Service) -> Result<&Node> {
     service
         .node
         .as_ref()
@@ -35,7 +36,7 @@ fn node(service: &Service) -> Result<&Node> {
 }
 
 /// Works on a local path, which blocks while a mount there waits for the cluster.
-async fn at<T: Send + 'static>(
+pub async fn at<T: Send + 'static>(
     path: &str,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -114,7 +115,11 @@ async fn set_group(service: &Service, Volume { attr, .. }: &Volume, group: &str)
             mode: Some(mode),
             ..SetAttr::default()
         };
-        service.store.client.set_attr_inode(attr.inode, set).await?;
+        service
+            .store()?
+            .client
+            .set_attr_inode(attr.inode, set)
+            .await?;
     }
     Ok(())
 }
@@ -130,8 +135,13 @@ pub async fn stage(service: &Service, request: Stage) -> Result<Empty> {
     let path = required("staging_target_path", &request.staging_path)?;
     let access = mount_access(request.capability.as_ref())?;
     let _volume = service.reserve("volume", id)?;
-    ensure_staged(service, &service.store.volume(id).await?, path, &access).await?;
-    Ok(Empty {})
+    let mode = request.capability.and_then(|all| all.access_mode);
+    let volume = exclusive::admit(service, id, mode.unwrap_or_default().number, false).await?;
+    let staged = ensure_staged(service, &volume, path, &access).await;
+    if staged.is_err() {
+        exclusive::release(service, id).await;
+    }
+    staged.map(|()| Empty {})
 }
 
 pub async fn publish(service: &Service, request: Publish) -> Result<Empty> {
@@ -146,7 +156,7 @@ pub async fn publish(service: &Service, request: Publish) -> Result<Empty> {
         .unwrap_or_default();
     let read_only = request.read_only || has("ro") || READER_ONLY.contains(&mode.number);
     let _volume = service.reserve("volume", id)?;
-    let volume = service.store.volume(id).await?;
+    let volume = exclusive::admit(service, id, mode.number, !read_only).await?;
     // The kubelet does not stage a volume again when its mount has died.
     ensure_staged(service, &volume, &staged, &access).await?;
     if !read_only && !access.group.is_empty() {
@@ -186,7 +196,9 @@ pub async fn unpublish(_: &Service, request: AtPath) -> Result<Empty> {
 
 pub async fn unstage(service: &Service, request: AtPath) -> Result<Empty> {
     let _volume = service.reserve("volume", required("volume_id", &request.id)?)?;
-    at(required("staging_target_path", &request.path)?, unmount).await?;
+    let path = required("staging_target_path", &request.path)?;
+    at(path, unmount).await?;
+    exclusive::release(service, &request.id).await;
     Ok(Empty {})
 }
 
@@ -198,7 +210,7 @@ pub async fn statistics(service: &Service, request: AtPath) -> Result<UsageReply
         required("volume_path", &request.path)?,
     );
     // During an outage this fails, before a thread could block on the mount.
-    let volume = service.store.volume(id).await?;
+    let volume = service.store()?.volume(id).await?;
     if !at(path, mounted_at)
         .await?
         .is_some_and(|entry| is_mount_of(&entry, &volume))

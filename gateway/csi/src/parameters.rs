@@ -161,6 +161,12 @@ impl Size {
             .or(self.limit)
     }
 
+    /// The quota of a copy, which is at least the capacity of its source if the range allows that.
+    pub fn quota_for_copy(self, source: u64) -> Option<u64> {
+        let source = source.min(self.limit.unwrap_or(u64::MAX));
+        self.quota().map(|quota| quota.max(source))
+    }
+
     pub fn accepts(self, quota: Option<u64>) -> bool {
         (self.required..=self.limit.unwrap_or(u64::MAX)).contains(&quota.unwrap_or(u64::MAX))
     }

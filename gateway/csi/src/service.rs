@@ -3,7 +3,7 @@
 use crate::error::{Failure, Result};
 use crate::node::Node;
 use crate::store::Store;
-use crate::{controller, identity, node, registration, socket};
+use crate::{controller, exclusive, identity, node, registration, socket};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -11,7 +11,7 @@ use prost::Message;
 use quarry_common::sync::lock;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixListener;
 use tonic::{Code, Status};
@@ -23,7 +23,7 @@ type Response = http::Response<tonic::body::Body>;
 pub struct Service {
     pub(crate) name: String,
     pub(crate) endpoint: PathBuf,
-    pub(crate) store: Store,
+    store: Arc<OnceLock<Store>>,
     pub(crate) node: Option<Node>,
     busy: Mutex<BTreeSet<String>>,
 }
@@ -40,6 +40,17 @@ impl Drop for Reservation<'_> {
 impl Service {
     /// Creates the plugin of `node`, or without one the controller. The kubelet is told to connect to `endpoint`.
     pub fn new(name: String, endpoint: PathBuf, store: Store, node: Option<Node>) -> Service {
+        Service::starting(name, endpoint, Arc::new(store.into()), node)
+    }
+
+    /// Like [`Service::new`], for a service that is not ready until `store` is set.
+    #[doc(hidden)]
+    pub fn starting(
+        name: String,
+        endpoint: PathBuf,
+        store: Arc<OnceLock<Store>>,
+        node: Option<Node>,
+    ) -> Service {
         Service {
             name,
             endpoint,
@@ -52,14 +63,21 @@ impl Service {
     /// Serves until the future is dropped. `registry` is the socket by which the kubelet finds a node's plugin.
     pub async fn serve(self, endpoint: UnixListener, registry: Option<UnixListener>) {
         let service = Arc::new(self);
+        let mut holding = Box::pin(exclusive::hold_mounted(&service));
         loop {
             tokio::select! {
+                never = &mut holding => match never {},
                 stream = socket::accept(&endpoint) => spawn_connection(&service, Box::new(stream)),
                 Some(stream) = async { Some(socket::accept(registry.as_ref()?).await) } => {
                     spawn_connection(&service, Box::new(registration::repaired(stream)));
                 }
             }
         }
+    }
+
+    pub(crate) fn store(&self) -> Result<&Store> {
+        let text = "the driver is waiting for the cluster: its log has the reason";
+        (self.store.get()).ok_or_else(|| Failure(Code::Unavailable, text.to_owned()))
     }
 
     pub(crate) fn reserve(&self, kind: &str, id: &str) -> Result<Reservation<'_>> {

@@ -71,12 +71,12 @@ spec:
   template:
     metadata: {labels: {{ $labels }}}
     spec:
-      {{- include "quarry.pod" . | nindent 6 }}
+      {{- include "quarry.pod" (list $ .Values.csi.controller) | nindent 6 }}
       serviceAccountName: {{ $name }}
       containers:
         - name: quarry
-          args: [client, /kubernetes, csi, controller, --endpoint=/tmp/csi.sock, --name={{ .Release.Name }}]
-          {{- include "quarry.container" . | nindent 10 }}
+          args: [run, csi, controller, --endpoint=/tmp/csi.sock, --name={{ .Release.Name }}]
+          {{- include "quarry.container" (list $ .Values.csi.controller) | nindent 10 }}
           {{- include "quarry.unprivileged" . | nindent 10 }}
           {{- include "quarry.mounts" . | nindent 10 }}
           readinessProbe: {exec: {command: [test, -S, /tmp/csi.sock]}, timeoutSeconds: 10}
@@ -85,6 +85,7 @@ spec:
         - name: {{ $sidecar }}
           image: {{ quote $image }}
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=120s]
+          resources: {{ toJson ($.Values.csi.sidecarResources | default dict) }}
           {{- include "quarry.unprivileged" $ | nindent 10 }}
           volumeMounts: [{name: tmp, mountPath: /csi}]
         {{- end }}

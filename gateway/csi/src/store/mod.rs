@@ -1,12 +1,14 @@
 //! Keeps volumes and snapshots in a directory of the cluster.
 //!
 //! ```text
-//! volumes/ID          has the volume's snapshots, and its origin in an extended attribute; pods cannot reach it
+//! volumes/ID          has the volume's snapshots, and its origin and owner in extended attributes; pods cannot reach it
 //! volumes/ID/data     the volume, with its quota; it exists exactly while the volume does
 //! volumes/ID/new-*    a volume that is being prepared
 //! snapshots/ID        a symbolic link to the volume that has the snapshot csi-ID
 //! ```
 
+mod notes;
+mod owners;
 mod snapshots;
 mod volumes;
 

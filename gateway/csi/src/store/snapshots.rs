@@ -7,6 +7,9 @@ use quarry_common::wire::meta::{Snapshot, SnapshotChange};
 
 const TO_VOLUMES: &str = "../volumes/";
 
+/// The volume's quota when it was last snapshotted or deleted, or 0 for none. Snapshots keep attributes, but no quotas.
+const CAPACITY: &str = "user.quarry.csi.capacity";
+
 fn snapshot_name(id: &str) -> String {
     format!("csi-{id}")
 }
@@ -39,11 +42,36 @@ impl Store {
     pub(super) async fn snapshot_once(&self, volume: &Volume, name: &str) -> Result<Snapshot> {
         match self.named(&volume.id, name).await? {
             Some(snapshot) => Ok(snapshot),
-            None => Ok(self
-                .client
-                .take_snapshot(&self.home(&volume.id), name.as_bytes())
-                .await?),
+            None => {
+                self.record_capacity(volume).await?;
+                let home = self.home(&volume.id);
+                Ok(self.client.take_snapshot(&home, name.as_bytes()).await?)
+            }
         }
+    }
+
+    pub(super) async fn record_capacity(&self, volume: &Volume) -> Result<()> {
+        let bytes = self.quota(volume).await?.unwrap_or(0).to_string();
+        self.set_note(volume.attr.parent, CAPACITY, &bytes).await
+    }
+
+    /// The capacity of a snapshot's volume, or 0 if that is unlimited or unknown.
+    pub(crate) async fn restore_size(&self, volume: &Id, snapshot: &Snapshot) -> Result<u64> {
+        let past = Store {
+            client: self.client.in_snapshot(snapshot, &self.home(volume)),
+            root: self.root.clone(),
+        };
+        let mut capacity = past.number(snapshot.dir, CAPACITY).await?;
+        // Release 0.3.0 recorded none, so the latest capacity stands in.
+        if capacity.is_none() {
+            capacity = match self.find_volume(volume.as_str()).await? {
+                Some(volume) => self.quota(&volume).await?,
+                None => self.number(snapshot.dir, CAPACITY).await?,
+            };
+        }
+        Ok(capacity
+            .filter(|bytes| *bytes > 0)
+            .map_or(0, |bytes| bytes.max(snapshot.bytes)))
     }
 
     pub(super) async fn remove_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
@@ -67,11 +95,11 @@ impl Store {
             .map(|snapshot| (volume, snapshot)))
     }
 
-    pub(crate) async fn create_snapshot(&self, id: &Id, volume: &str) -> Result<Snapshot> {
+    pub(crate) async fn create_snapshot(&self, id: &Id, volume: &str) -> Result<(Id, Snapshot)> {
         if let Some((of, snapshot)) = self.find_snapshot(id.as_str()).await?
             && of.as_str() == volume
         {
-            return Ok(snapshot);
+            return Ok((of, snapshot));
         }
         let volume = self.volume(volume).await?;
         let target = format!("{TO_VOLUMES}{}", volume.id.as_str());
@@ -83,8 +111,10 @@ impl Store {
             let text = format!("snapshot '{}' belongs to another volume", id.as_str());
             return Err(Failure(tonic::Code::AlreadyExists, text));
         }
-        self.snapshot_once(&volume, &snapshot_name(id.as_str()))
-            .await
+        let snapshot = self
+            .snapshot_once(&volume, &snapshot_name(id.as_str()))
+            .await?;
+        Ok((volume.id, snapshot))
     }
 
     pub(crate) async fn delete_snapshot(&self, id: &Id) -> Result<()> {

@@ -1,21 +1,22 @@
 //! Creates, finds and deletes volumes.
 
+use super::owners::SHARED;
 use super::{Id, Store};
 use crate::error::{Failure, Result, not_found, unless};
-use crate::parameters::Parameters;
-use quarry_client::{Keep, LimitChange, QuotaChange, Transfer, TreeOptions, copy_tree};
+use crate::parameters::{Parameters, Size};
+use quarry_client::{Keep, LimitChange, Quota, QuotaChange, Transfer, TreeOptions, copy_tree};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::{Attr, Op, RenameMode, SetAttr, Snapshot, XattrMode};
 use quarry_common::{Code, Error};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-const DATA: &str = "data";
-const NEW: &str = "new-";
+pub(super) const DATA: &str = "data";
+pub(super) const NEW: &str = "new-";
 const ORIGIN: &[u8] = b"user.quarry.csi";
 
 /// Starts the name of a snapshot that exists while a volume is cloned.
-const CLONE: &str = "csi.clone-";
+pub(super) const CLONE: &str = "csi.clone-";
 
 /// The first contents of a volume.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -77,11 +78,15 @@ impl Store {
 
     /// The volume's own limit in bytes.
     pub(crate) async fn quota(&self, volume: &Volume) -> Result<Option<u64>> {
+        Ok(self.limits(volume).await?.bytes)
+    }
+
+    pub(super) async fn limits(&self, volume: &Volume) -> Result<Quota> {
         let all = self.client.quotas_inode(volume.attr.inode).await?;
         Ok(all
             .iter()
             .find(|status| status.dir == volume.attr.inode)
-            .and_then(|status| status.quota.bytes))
+            .map_or(Quota::NONE, |status| status.quota))
     }
 
     pub(crate) async fn set_quota(
@@ -98,13 +103,14 @@ impl Store {
             .await?)
     }
 
-    /// Creates a volume, which appears complete or not at all.
+    /// Creates a volume, which appears complete or not at all. Returns its capacity.
     pub(crate) async fn create_volume(
         &self,
         id: &Id,
         origin: &Origin,
-        quota: Option<u64>,
-    ) -> Result<()> {
+        size: Size,
+        is_shared: bool,
+    ) -> Result<Option<u64>> {
         let source = match &origin.source {
             Source::Empty => None,
             Source::Snapshot(name) => Some(
@@ -120,7 +126,7 @@ impl Store {
                 Some((volume.id, snapshot))
             }
         };
-        let built = Box::pin(self.build(id, origin, quota, source.as_ref())).await;
+        let built = Box::pin(self.build(id, origin, size, is_shared, source.as_ref())).await;
         if let (Source::Volume(_), Some((_, snapshot))) = (&origin.source, &source) {
             self.remove_snapshot(snapshot).await?;
         }
@@ -134,9 +140,11 @@ impl Store {
         &self,
         id: &Id,
         origin: &Origin,
-        quota: Option<u64>,
+        size: Size,
+        is_shared: bool,
         source: Option<&(Id, Snapshot)>,
-    ) -> Result<()> {
+    ) -> Result<Option<u64>> {
+        let mut quota = size.quota();
         let (client, parameters) = (&self.client, &origin.parameters);
         if let (Some(quota), Some((_, snapshot))) = (quota, source)
             && snapshot.bytes > quota
@@ -164,6 +172,8 @@ impl Store {
         };
         if let Some((volume, snapshot)) = source {
             self.copy(volume, snapshot, &path).await?;
+            // Kubernetes keeps the `restoreSize` that release 0.3.0 reported, which was the used size.
+            quota = size.quota_for_copy(self.restore_size(volume, snapshot).await?);
         } else {
             client.mkdir(&path, 0o700).await?;
             set.mode.get_or_insert(0o777);
@@ -177,6 +187,8 @@ impl Store {
                 .set_undelete(&self.home(id), parameters.undelete)
                 .await?;
         }
+        self.set_note(home, SHARED, if is_shared { "yes" } else { "no" })
+            .await?;
         let value = serde_json::to_vec(origin)
             .map_err(|error| Error::bug("cannot encode a volume's origin").with_source(error))?;
         let ops = vec![
@@ -200,11 +212,11 @@ impl Store {
                 ops,
             })
             .await?;
-        Ok(())
+        Ok(quota)
     }
 
     /// Copies a volume as it is in a snapshot. The copy shares its chunks.
-    async fn copy(&self, volume: &Id, snapshot: &Snapshot, to: &[u8]) -> Result<()> {
+    pub(super) async fn copy(&self, volume: &Id, snapshot: &Snapshot, to: &[u8]) -> Result<()> {
         let view = self.client.in_snapshot(snapshot, &self.home(volume));
         let from = self.path(&["volumes", volume.as_str(), DATA]);
         let options = TreeOptions {
@@ -233,6 +245,10 @@ impl Store {
     /// Deletes a volume if it exists. Its snapshots stay.
     pub(crate) async fn delete_volume(&self, id: &Id) -> Result<()> {
         if let Some(volume) = self.find_volume(id.as_str()).await? {
+            // A full cluster must not prevent the deletion.
+            if let Err(Failure(_, text)) = self.record_capacity(&volume).await {
+                tracing::warn!("cannot record the capacity of '{}': {text}", id.as_str());
+            }
             self.client.remove_tree(&volume.path).await?;
         }
         self.remove_leftovers(id).await
