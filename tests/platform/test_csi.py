@@ -30,6 +30,7 @@ class Driver(Csi):
     def start(self, part, prefix=()):
         command = [*prefix, "quarry", "--cluster", self.folder / "csi.toml", "csi", part, "--endpoint", self.folder / part]
         command += ["--node-id", self.folder.name, "--mounter", self.folder / "mounter"] if part == "node" else []
+        command += ["--node-gone", f'test -e {self.folder}/gone-"$1"'] if part == "node" else []
         self.processes[part] = subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True)
         assert self.processes[part].stdout.readline()
 
@@ -150,7 +151,7 @@ def test_a_restart_keeps_mounts_and_a_dead_mount_is_replaced(driver):
     assert "old" not in os.listdir(driver.folder)
 
 
-def test_one_node_has_a_volume_until_it_unstages_or_is_fenced(driver, other):
+def test_one_node_has_a_volume_until_it_unstages_or_is_gone(driver, other):
     driver.call("CreateVolume", {1: "mixed", 3: [{2: {}, 3: {1: mode}} for mode in (1, 5)]})
     driver.stage("mixed")
     other.stage("mixed")
@@ -163,20 +164,14 @@ def test_one_node_has_a_volume_until_it_unstages_or_is_fenced(driver, other):
         assert f"node '{driver.folder.name}'" in other.stage("once", mode, FAILED_PRECONDITION)
     other.publish("once", "pod", status=FAILED_PRECONDITION)
     driver.kill("node")
-
-    def take_after_the_grace_period():
-        run("quarry", "xattr", "set", "/kubernetes/volumes/once", "user.quarry.csi.silent-since", 0)
-        return other.stage("once") == b""
-
-    eventually(take_after_the_grace_period)
-    run("sh", "-c", f"echo late >{old}/new", fails=True)
-    new = other.folder / "staged-once"
-    assert run(*other.inside, "sh", "-c", f"cat {new}/*; stat -c %a:%u {new}") == "first750:7\n"
-    assert varint(8 * MIB) in other.node.call("NodeGetVolumeStats", {1: "once", 2: new})
-    assert run("quarry", "ls", "/kubernetes/volumes/once").split() == ["data"]
+    other.stage("once", status=FAILED_PRECONDITION)
+    run("umount", old, driver.folder / "staged-once")
+    (other.folder / f"gone-{driver.folder.name}").touch()
+    other.stage("once")
+    assert run(*other.inside, "cat", other.folder / "staged-once/file") == "first"
     driver.start("node")
-    eventually(lambda: "not connected" in run("df", old, fails=True))
-    eventually(lambda: f"node '{other.folder.name}'" in driver.stage("once", status=FAILED_PRECONDITION))
+    driver.unstage("once")
+    assert f"node '{other.folder.name}'" in driver.stage("once", status=FAILED_PRECONDITION)
     other.unstage("once")
     driver.stage("once")
     assert (driver.publish("once", "again") / "file").read_text() == "first"

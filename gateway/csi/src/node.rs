@@ -36,7 +36,7 @@ pub fn node(service: &Service) -> Result<&Node> {
 }
 
 /// Works on a local path, which blocks while a mount there waits for the cluster.
-pub async fn at<T: Send + 'static>(
+async fn at<T: Send + 'static>(
     path: &str,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -139,7 +139,7 @@ pub async fn stage(service: &Service, request: Stage) -> Result<Empty> {
     let volume = exclusive::admit(service, id, mode.unwrap_or_default().number, false).await?;
     let staged = ensure_staged(service, &volume, path, &access).await;
     if staged.is_err() {
-        exclusive::release(service, id).await;
+        exclusive::release(service, id).await?;
     }
     staged.map(|()| Empty {})
 }
@@ -198,7 +198,7 @@ pub async fn unstage(service: &Service, request: AtPath) -> Result<Empty> {
     let _volume = service.reserve("volume", required("volume_id", &request.id)?)?;
     let path = required("staging_target_path", &request.path)?;
     at(path, unmount).await?;
-    exclusive::release(service, &request.id).await;
+    exclusive::release(service, &request.id).await?;
     Ok(Empty {})
 }
 

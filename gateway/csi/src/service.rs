@@ -3,7 +3,7 @@
 use crate::error::{Failure, Result};
 use crate::node::Node;
 use crate::store::Store;
-use crate::{controller, exclusive, identity, node, registration, socket};
+use crate::{controller, identity, node, registration, socket};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -24,6 +24,7 @@ pub struct Service {
     pub(crate) name: String,
     pub(crate) endpoint: PathBuf,
     store: Arc<OnceLock<Store>>,
+    pub(crate) node_gone: Option<String>,
     pub(crate) node: Option<Node>,
     busy: Mutex<BTreeSet<String>>,
 }
@@ -55,6 +56,7 @@ impl Service {
             name,
             endpoint,
             store,
+            node_gone: None,
             node,
             busy: Mutex::default(),
         }
@@ -63,16 +65,22 @@ impl Service {
     /// Serves until the future is dropped. `registry` is the socket by which the kubelet finds a node's plugin.
     pub async fn serve(self, endpoint: UnixListener, registry: Option<UnixListener>) {
         let service = Arc::new(self);
-        let mut holding = Box::pin(exclusive::hold_mounted(&service));
+
         loop {
             tokio::select! {
-                never = &mut holding => match never {},
+
                 stream = socket::accept(&endpoint) => spawn_connection(&service, Box::new(stream)),
                 Some(stream) = async { Some(socket::accept(registry.as_ref()?).await) } => {
                     spawn_connection(&service, Box::new(registration::repaired(stream)));
                 }
             }
         }
+    }
+
+    /// Sets the shell command that succeeds if the node `$1` is switched off.
+    #[doc(hidden)]
+    pub fn with_node_gone(self, node_gone: Option<String>) -> Service {
+        Service { node_gone, ..self }
     }
 
     pub(crate) fn store(&self) -> Result<&Store> {

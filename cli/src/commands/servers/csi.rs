@@ -57,6 +57,9 @@ enum Part {
         /// Register with the kubelet through this socket in its directory plugins_registry
         #[arg(long, value_name = "SOCKET", value_parser = socket)]
         register: Option<PathBuf>,
+        /// Shell command that succeeds if the node $1 is switched off, so that its ReadWriteOnce volumes may move here
+        #[arg(long, value_name = "COMMAND")]
+        node_gone: Option<String>,
     },
     /// Start this machine's mounts, and take over those of the previous mounter
     Mounter {
@@ -161,14 +164,15 @@ impl Csi {
     pub fn run(self, context: &Context) -> Result<()> {
         let found = ClientFile::find(context.cluster.as_deref())?;
         service::run(async move |stopped| {
-            let (driver, node, register) = match self.part {
-                Part::Controller(driver) => (driver, None, None),
+            let (driver, node, register, node_gone) = match self.part {
+                Part::Controller(driver) => (driver, None, None, None),
                 Part::Node {
                     driver,
                     node_id: id,
                     mounter,
                     register,
-                } => (driver, Some(Node { id, mounter }), register),
+                    node_gone,
+                } => (driver, Some(Node { id, mounter }), register, node_gone),
                 Part::Mounter {
                     endpoint,
                     cgroups,
@@ -200,6 +204,7 @@ impl Csi {
                 let registry = register.as_deref().map(listen).transpose()?;
                 announce(context, &driver.endpoint);
                 Service::new(driver.name, driver.endpoint, store, node)
+                    .with_node_gone(node_gone)
                     .serve(endpoint, registry)
                     .await;
                 Ok(())

@@ -14,6 +14,8 @@ mod volumes;
 
 pub(crate) use volumes::{Origin, Source, Volume};
 
+pub(crate) use owners::in_use;
+
 use crate::error::{Failure, Result, unless};
 use quarry_client::{Client, escaped};
 use quarry_common::task::BoxFuture;

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 pub(super) const DATA: &str = "data";
-pub(super) const NEW: &str = "new-";
+const NEW: &str = "new-";
 const ORIGIN: &[u8] = b"user.quarry.csi";
 
 /// Starts the name of a snapshot that exists while a volume is cloned.
-pub(super) const CLONE: &str = "csi.clone-";
+const CLONE: &str = "csi.clone-";
 
 /// The first contents of a volume.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// Copies a volume as it is in a snapshot. The copy shares its chunks.
-    pub(super) async fn copy(&self, volume: &Id, snapshot: &Snapshot, to: &[u8]) -> Result<()> {
+    async fn copy(&self, volume: &Id, snapshot: &Snapshot, to: &[u8]) -> Result<()> {
         let view = self.client.in_snapshot(snapshot, &self.home(volume));
         let from = self.path(&["volumes", volume.as_str(), DATA]);
         let options = TreeOptions {
