@@ -4,3 +4,6 @@ description: A distributed file system with an S3 gateway and ReadWriteMany volu
 version: 0.4.0
 appVersion: 0.4.0
 kubeVersion: ">=1.26.0-0"
+annotations:
+  # The highest level that this release supports.
+  quarry/feature-level: "4"

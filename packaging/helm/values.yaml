@@ -9,11 +9,21 @@ replicas: 3
 # For trials only: lets servers, and so the replicas of a chunk, share a node.
 singleNode: false
 
-# In `env`, a server's setting such as cache_mib is QUARRY_CACHE_MIB. An empty storageClass selects the default one.
+# With false, an operation restarts servers although others are down, which can cause an outage.
+waitForRedundancy: true
+
+# Of all pods. On OpenShift, set the three ids to null. Change runAsUser only together with fsGroup.
+podSecurityContext: {runAsNonRoot: true, runAsUser: 10000, runAsGroup: 10000, fsGroup: 10000, fsGroupChangePolicy: OnRootMismatch}
+
+# Every component below accepts priorityClassName, resources, nodeSelector, tolerations and env. In `env`, a server's
+# setting such as cache_mib is QUARRY_CACHE_MIB, and a value may be a source such as {secretKeyRef: {name: n, key: k}}.
+
+# An empty storageClass selects the default one.
 metaserver:
   count: 3 # Cannot change after the installation.
   storageClass: ""
   size: 20Gi
+  checkpoints: {} # A shared volume for /checkpoints, such as {nfs: {server: filer, path: /quarry}}.
   env: {}
   resources: {requests: {cpu: 100m, memory: 1Gi}}
   nodeSelector: {}
@@ -41,6 +51,9 @@ hdfs:
   secret: ""
   resources: {}
 
+# The jobs that maintain the Secrets. By default they run on the metaservers' nodes.
+jobs: {}
+
 csi:
   enabled: true
   kubeletDir: /var/lib/kubelet
@@ -48,6 +61,11 @@ csi:
   reclaimPolicy: Delete
   parameters: {}
   mountOptions: []
+  controller: {}
+  # By default these two run on every Linux node, in the priority class system-node-critical.
+  node: {}
+  mounter: {}
+  sidecarResources: {}
   # An empty image leaves the sidecar out. The snapshotter runs only where the VolumeSnapshot API is installed.
   sidecars:
     provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0

@@ -25,6 +25,7 @@ install -d -m 1777 "$root/tmp"
 install -D "$binary" "$root/bin/quarry"
 install /bin/busybox /usr/bin/{curl,flock} "$here"/packaging/container/*.sh "$root/bin"
 for applet in $(busybox --list); do [ -e "$root/bin/$applet" ] || ln -s busybox "$root/bin/$applet"; done
+# The HDFS gateway loads GSSAPI at run time. It is among the libraries of curl.
 mapfile -t libraries < <(ldd "$root"/bin/{quarry,curl,flock} | grep -oP '\s\K/\S+' | sort -u)
 for file in "${libraries[@]}"; do install -D "$file" "$root$file"; done
 mkdir -p "$root"/{etc/ssl/certs,usr/share/doc/quarry}

@@ -1,8 +1,10 @@
+import os
 import subprocess
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
-from harness import run
+from harness import HERE, run
 
 
 @pytest.fixture(scope="module")
@@ -30,3 +32,14 @@ def mount(cluster, tmp_path):
                 run("quarry", "umount", "--force", place)
 
     return mounted
+
+
+@pytest.fixture(scope="module")
+def node():
+    """Starts Kubernetes, and returns its directory."""
+    folder = Path(os.environ["ENCLOSED"])
+    os.environ["KUBECONFIG"] = str(folder / "config")
+    run(HERE / "node.sh", cwd=folder)
+    yield folder
+    subprocess.run("kubectl get pods -o wide; kubectl events --types Warning | tail -n 20", shell=True)
+    subprocess.run("tail -n 8 /var/log/pods/*/*/*.log", shell=True)

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Starts a one-node Kubernetes that has the image localhost/quarry:test, with its files in the current directory.
+# Starts a one-node Kubernetes that has the images localhost/NAME:test, with its files in the current directory.
 set -euo pipefail
 : "${ENCLOSED:?a kubelet changes settings of the whole machine, so run this within enclose.sh}"
 retry() {
@@ -55,12 +55,18 @@ END
 export CONTAINERS_STORAGE_CONF=$PWD/storage.conf
 printf '[storage]\ndriver = "vfs"\ngraphroot = "%s/images"\nrunroot = "/run/images"\n' "$PWD" >storage.conf
 "$(dirname "$0")/../../scripts/package/image.sh" "$(command -v quarry)" localhost/quarry:test
-pause=$(buildah from scratch)
-buildah copy "$pause" /bin/busybox /sleep
-buildah config --cmd '/sleep 1000000' "$pause"
-buildah commit -q "$pause" localhost/pause:test
+# image NAME BASE FILE TARGET [OPTION...]: adds a file to an image.
+image() {
+  container=$(buildah from --pull-never "$2")
+  buildah copy "$container" "$3" "$4"
+  buildah config --label "name=$1" "${@:5}" "$container"
+  buildah commit -q --rm "$container" "localhost/$1:test"
+}
+image pause scratch /bin/busybox /sleep --cmd '/sleep 1000000'
+image next localhost/quarry:test /etc/hosts /next
+for name in provisioner resizer; do image $name scratch "$(command -v csi-$name)" /sidecar --entrypoint '["/sidecar"]'; done
 retry ctr version
-for name in quarry pause; do
+for name in quarry next pause provisioner resizer; do
   buildah push -q "localhost/$name:test" "docker-archive:$name.tar:localhost/$name:test"
   ctr -n k8s.io images import "$name.tar"
 done
@@ -83,6 +89,7 @@ oomScoreAdj: 0
 makeIPTablesUtilChains: false
 localStorageCapacityIsolation: false
 evictionHard: {memory.available: 1Mi}
+syncFrequency: 10s
 imageGCHighThresholdPercent: 100
 END
 # The kubelet writes these, and gets scratch files in their place.

@@ -1,66 +1,19 @@
-"""The image and the chart on a real kubelet. The tests call the driver's controller in place of the sidecars."""
+"""The image and the chart on a real kubelet. The tests call the driver's controller in place of the snapshotter."""
 
+import contextlib
 import json
 import os
+import signal
 import ssl
-import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import urlopen
 
 import boto3
+import kube
 import pytest
-from harness import HERE, MIB, REPOSITORY, Csi, eventually, run
-
-CHART, IMAGE = REPOSITORY / "packaging/helm", "localhost/quarry:test"
-
-
-@pytest.fixture(scope="module")
-def node():
-    folder = Path(os.environ["ENCLOSED"])
-    os.environ["KUBECONFIG"] = str(folder / "config")
-    run(HERE / "node.sh", cwd=folder)
-    yield folder
-    subprocess.run("kubectl get pods -o wide; kubectl events --types Warning | tail -n 20", shell=True)
-    subprocess.run("tail -n 8 /var/log/pods/*/*/*.log", shell=True)
-
-
-def apply(kind, name, **spec):
-    resource = {"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-    run("kubectl", "apply", "-f-", input=json.dumps(resource))
-
-
-def field(path, *resource):
-    return run("kubectl", "get", *resource, "-o", f"jsonpath={{{path}}}")
-
-
-def component(*names):
-    return "pods", "-l", f"app.kubernetes.io/component in ({','.join(names)})"
-
-
-def shell(pod, script, **options):
-    return run("kubectl", "exec", pod, "--", "sh", "-ec", script, **options)
-
-
-def admin(script):
-    return shell("quarry-metaserver-1", script)
-
-
-def start_pod(name, volume, container, **spec):
-    container = {"name": "main", "image": IMAGE, "volumeMounts": [{"name": "data", "mountPath": "/data"}], **container}
-    apply("Pod", name, containers=[container], volumes=[{"name": "data", **volume}], restartPolicy="Never", **spec)
-    run("kubectl", "wait", "--for=condition=Ready", "--timeout=180s", f"pod/{name}")
-
-
-def start_user(name, claim, script="true"):
-    command = {"command": ["sh", "-ec", f"{script}; sleep 9999"]}
-    volume = {"persistentVolumeClaim": {"claimName": claim}}
-    start_pod(name, volume, command, securityContext={"fsGroup": 777}, terminationGracePeriodSeconds=1)
-
-
-def claim(name):
-    shared, size = {"accessModes": ["ReadWriteMany"], "storageClassName": ""}, {"storage": "32Mi"}
-    apply("PersistentVolume", name, capacity=size, csi={"driver": "quarry", "volumeHandle": name}, **shared)
-    apply("PersistentVolumeClaim", name, volumeName=name, resources={"requests": size}, **shared)
+from harness import MIB, Csi, eventually, run
+from kube import CHART, IMAGE, admin, apply, claim, component, field, helm, shell, start_pod, start_user, wait_for_servers
 
 
 def s3(address, key, secret):
@@ -74,6 +27,15 @@ def test_the_chart_separates_replicas_and_names_bad_values():
     assert text.count("podAntiAffinity") == 2 and '"QUARRY_HOST", value: "$(NODE)"' in text
     for value in ("image=", "replicas=4", "metaserver.count=2", "dataserver.size=1GB", "csi.parameters.colour=red"):
         assert value.split("=")[0].split(".")[-1] in run(*template, "--set", value, fails=True)
+
+
+def test_every_component_can_be_fitted_to_a_platform():
+    parts = ["metaserver", "dataserver", "s3", "hdfs", "jobs", "csi.controller", "csi.node", "csi.mounter"]
+    values = [f"{part}.{key}" for part in parts for key in ("priorityClassName=own", "resources.limits.cpu=7", "env.OWN=1")]
+    values += [f"podSecurityContext.{key}=null" for key in ("runAsUser", "runAsGroup", "fsGroup")]
+    text = helm("template", "hdfs.count=1", *values)
+    assert text.count('priorityClassName: "own"') == text.count('"cpu":7') == text.count('"OWN"') == text.count(" containers:")
+    assert ":10000" not in text
 
 
 def test_the_image_serves_a_cluster_without_arguments(node):
@@ -96,20 +58,13 @@ def test_the_image_serves_a_cluster_without_arguments(node):
         run("kubectl", "delete", "pod/alone")
 
 
-def helm(node, action, *values, **options):
-    values += (f"image={IMAGE}", "singleNode=true", "s3.count=1", "hdfs.count=1", f"csi.kubeletDir={node}/kubelet")
-    values += ("csi.sidecars.provisioner=", "csi.sidecars.resizer=", "csi.sidecars.snapshotter=")
-    return run("helm", action, "quarry", CHART, "--wait", "--timeout=5m", "--set", ",".join(values), **options)
-
-
 @pytest.fixture(scope="module")
 def release(node):
-    terms = [{"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}]
-    usual = {"accessModes": ["ReadWriteOnce"], "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}
-    for name in (f"disk-{number}" for number in range(9)):
-        (node / name).mkdir()
-        apply("PersistentVolume", name, capacity={"storage": "100Gi"}, local={"path": str(node / name)}, **usual)
-    helm(node, "install")
+    kube.add_disks(6)
+    helm("install", "hdfs.count=1")
+    assert f'quarry/feature-level: "{json.loads(admin("quarry upgrade status --json"))["feature_level"]}"' in run(
+        "helm", "show", "chart", CHART
+    )
 
 
 def controller(node):
@@ -118,9 +73,12 @@ def controller(node):
     return Csi(node / f"kubelet/pods/{uid}/volumes/kubernetes.io~empty-dir/tmp/csi.sock")
 
 
-def wait_for_servers():
-    for role in ("metaserver", "dataserver"):
-        run("kubectl", "rollout", "status", f"statefulset/quarry-{role}", "--timeout=240s")
+def kill_mounter():
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if b"quarry\0csi\0mounter\0" in (process / "cmdline").read_bytes():
+                os.kill(int(process.name), signal.SIGKILL)
+    eventually(lambda: field(".items[0].status.containerStatuses[0].restartCount", *component("mounter")) != "0")
 
 
 # Keeps one file open throughout. The pod ends at its first error.
@@ -129,14 +87,17 @@ until [ -e stop ]; do n=$((n + 1)); echo $n >&3; dd if=/bin/sh of=$HOSTNAME.bin 
 exec 3>&-; echo $n >$HOSTNAME.count"""
 
 
-def test_two_pods_share_a_volume_through_restarts(node, release):
-    controller(node).create("shared", 32 * MIB, mode="750", undelete="off")
+def test_pods_write_through_restarts_an_upgrade_and_a_rollback(release):
     claim("shared")
     for pod in "ab":
         start_user(pod, "shared", WRITER)
+    kill_mounter()
+    run("kubectl", "delete", *component("controller", "node", "mounter"), "--grace-period=1")
+    helm("upgrade", "image=localhost/next:test")
+    assert set(field(".items[*].spec.containers[0].image", *component("mounter", "dataserver")).split()) == {"localhost/next:test"}
+    run("helm", "rollback", "quarry", "--wait", "--timeout=8m")
     servers = component("metaserver", "dataserver")
     addresses = set(field(".items[*].status.podIP", *servers).split())
-    run("kubectl", "delete", *component("controller", "node"))
     run("kubectl", "delete", *servers)
     wait_for_servers()
     assert len(set(field(".items[*].status.podIP", *servers).split()) - addresses) == 6
@@ -145,54 +106,54 @@ def test_two_pods_share_a_volume_through_restarts(node, release):
         eventually(lambda: shell(pod, f"cat /data/{other}.count"))
         shell(pod, f"cd /data; seq $(cat {other}.count) | cmp - {other}; head -c 101376 /bin/sh | cmp - {other}.bin")
 
-    driver, fill = controller(node), "dd if=/dev/urandom of=/data/large bs=1M count=48 conv=fsync"
+
+def test_a_claim_grows_and_a_snapshot_is_restored(node, release):
+    fill = "dd if=/dev/urandom of=/data/large bs=1M count=48 conv=fsync"
     assert "quota exceeded" in shell("a", fill, fails=True)
-    driver.call("ControllerExpandVolume", {1: "shared", 2: {1: 128 * MIB}})
+    run("kubectl", "patch", "pvc/shared", "-p", json.dumps({"spec": {"resources": {"requests": {"storage": "128Mi"}}}}))
+    eventually(lambda: field(".status.capacity.storage", "pvc/shared") == "128Mi")
     digest = shell("b", f"{fill}; md5sum /data/large")
     assert shell("a", "df -Pm /data").split()[-5] == "128"
-    driver.call("CreateSnapshot", {1: "shared", 2: "full"})
+    driver = controller(node)
+    driver.call("CreateSnapshot", {1: field(".spec.volumeName", "pvc/shared"), 2: "full"})
     shell("a", "rm /data/large")
     driver.create("restored", 128 * MIB, source={1: {1: "full"}})
-    claim("restored")
-    start_user("c", "restored")
+    by_hand = {"accessModes": ["ReadWriteOnce"], "storageClassName": ""}
+    apply("PersistentVolume", "restored", capacity={"storage": "128Mi"}, csi={"driver": "quarry", "volumeHandle": "restored"}, **by_hand)
+    claim("restored", volumeName="restored", **by_hand)
+    apply("Node", "other")
+    admin("quarry xattr set /kubernetes/volumes/restored user.quarry.csi.node other")
+    with ThreadPoolExecutor() as pool:
+        started = pool.submit(start_user, "c", "restored")
+        eventually(lambda: "node 'other' has it" in run("kubectl", "events", "--for=pod/c"))
+        run("kubectl", "taint", "node/other", "node.kubernetes.io/out-of-service:NoExecute")
+        started.result()
+    run("kubectl", "delete", "node/other")
+    shell("daemonset/quarry-node", "kubernetes.sh gone other; ! kubernetes.sh gone localhost")
     assert shell("c", "md5sum /data/large") == digest
 
-    run("kubectl", "delete", *component("mounter"), "--grace-period=1")
-    assert "not connected" in shell("c", "cat /data/large", fails=True)
-    start_user("d", "restored")
-    assert shell("d", "md5sum /data/large") == digest
-    run("kubectl", "delete", "pods", *"abcd", "--timeout=120s")
+
+def test_the_size_of_the_servers_claims_changes_without_a_restart(release):
+    pods = field(".items[*].metadata.uid", *component("dataserver"))
+    run("kubectl", "delete", "statefulset/quarry-dataserver", "--cascade=orphan")
+    run("helm", "upgrade", "quarry", CHART, "--wait", "--reuse-values", "--set", "dataserver.size=4Ti")
+    assert field(".items[*].metadata.uid", *component("dataserver")) == pods
+
+
+def test_files_survive_a_reinstallation(release):
+    digests = shell("a", "md5sum /data/*")
+    run("kubectl", "delete", "pods", *"abc", "--timeout=120s")
     eventually(lambda: "fuse.quarry" not in Path("/proc/mounts").read_text())
+    run("helm", "uninstall", "quarry", "--wait")
+    helm("install")
+    start_user("d", "shared")
+    assert shell("d", "md5sum /data/*") == digests
+    volume = field(".spec.volumeName", "pvc/shared")
+    run("kubectl", "delete", "pod/d", "pvc/shared")
+    eventually(lambda: volume not in admin("quarry ls /kubernetes/volumes"))
 
-
-def test_an_upgrade_keeps_the_authority_and_waits_for_redundancy(node, release):
-    authority, issued = (field(".data", f"secret/quarry-{name}") for name in ("authority", "csi"))
     key = [line.split("=", 1)[1] for line in admin("quarry user add anna >/dev/null; quarry user key add anna").split()]
     client = s3(field(".items[0].status.podIP", *component("s3")), *key)
     client.create_bucket(Bucket="kept")
     client.put_object(Bucket="kept", Key="object", Body=b"x" * MIB)
-
-    # While one dataserver is away, another that has restarted is not ready.
-    run("kubectl", "cordon", "localhost")
-    run("kubectl", "delete", "pod/quarry-dataserver-2")
-    eventually(lambda: json.loads(admin("quarry status --json || true"))["pools"][0]["unclean"])
-    assert "replicas" in shell("quarry-dataserver-0", "rm /tmp/redundant; kubernetes.sh ready", fails=True)
-    run("kubectl", "uncordon", "localhost")
-
-    helm(node, "upgrade", "dataserver.count=4", "dataserver.env.QUARRY_REPAIR_RATE_MIB=100")
-    assert field(".data", "secret/quarry-authority") == authority and field(".data", "secret/quarry-csi") != issued
-    assert admin("quarry disk list").count("quarry-dataserver-") == 4
-
-    # Servers that lose their volumes are rebuilt by the others.
-    for pod in ("quarry-metaserver-0", "quarry-dataserver-0"):
-        run("kubectl", "delete", f"pvc/data-{pod}", f"pod/{pod}")
-    eventually(lambda: "--replace-disk" in run("kubectl", "logs", "quarry-dataserver-0"))
-    run("kubectl", "annotate", "pod/quarry-dataserver-0", "replace-disk=yes")
-    wait_for_servers()
-    admin("quarry fsck")
     assert client.get_object(Bucket="kept", Key="object")["Body"].read() == b"x" * MIB
-
-    helm(node, "upgrade", "dataserver.count=3", fails=True)
-    assert "dataserver.count is too low" in run("kubectl", "logs", "job/quarry-credentials")
-    admin("quarry dataserver remove 4 --wait")
-    helm(node, "upgrade", "dataserver.count=3", "dataserver.env.QUARRY_REPAIR_RATE_MIB=100")

@@ -1,6 +1,6 @@
 {{- /* The jobs own the Secrets, so Helm can neither replace nor delete the CA. */}}
 {{- $name := .Release.Name }}
-{{- $hook := `{helm.sh/hook: "pre-install,pre-upgrade", helm.sh/hook-weight: "-1"}` }}
+{{- $hook := `{helm.sh/hook: "pre-install,pre-upgrade,pre-rollback", helm.sh/hook-weight: "-1"}` }}
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: {{ $name }}-credentials, annotations: {{ $hook }}}
@@ -9,6 +9,8 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: {{ $name }}-credentials, annotations: {{ $hook }}}
 rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list, patch]}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - apiGroups: [""]
     resources: [secrets]
@@ -28,9 +30,13 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-credentials
-  annotations: {helm.sh/hook: "pre-install,pre-upgrade"}
+  annotations: {helm.sh/hook: "pre-install,pre-upgrade,pre-rollback"}
 spec:
-  {{- include "quarry.job" (list . "credentials" (ternary "install" "upgrade" .Release.IsInstall)) | nindent 2 }}
+  # Argo CD would wait for the job without a limit.
+  activeDeadlineSeconds: 3600
+  # A refusal is final.
+  podFailurePolicy: {rules: [{action: FailJob, onExitCodes: {operator: In, values: [65]}}]}
+  {{- include "quarry.job" (list . "credentials") | nindent 2 }}
 ---
 apiVersion: batch/v1
 kind: CronJob

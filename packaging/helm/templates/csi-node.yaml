@@ -1,6 +1,21 @@
 {{- if .Values.csi.enabled }}
 {{- $kubelet := clean .Values.csi.kubeletDir }}
 {{- $sockets := printf "%s/plugins/%s" $kubelet .Release.Name }}
+{{- $account := printf "%s-node" .Release.Name }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: {{ $account }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: {{ $account }}}
+rules: [{apiGroups: [""], resources: [nodes], verbs: [get]}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: {{ $account }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $account }}}
+subjects: [{kind: ServiceAccount, name: {{ $account }}, namespace: {{ quote .Release.Namespace }}}]
 {{- range $part := list "node" "mounter" }}
 {{- $labels := include "quarry.labels" (list $ $part) }}
 {{- $values := dict "priorityClassName" "system-node-critical" "nodeSelector" (dict "kubernetes.io/os" "linux") "tolerations" (list (dict "operator" "Exists")) }}
@@ -15,7 +30,6 @@ spec:
   {{- if eq $part "mounter" }}
   # The old pod stays until the new one has taken over all mounts, including those that were just starting.
   updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
-  minReadySeconds: 10
   {{- end }}
   selector: {matchLabels: {{ $labels }}}
   template:
@@ -25,7 +39,8 @@ spec:
       annotations: {cluster-autoscaler.kubernetes.io/enable-ds-eviction: "false"}
     spec:
       {{- include "quarry.pod" (list $ $values) | nindent 6 }}
-      automountServiceAccountToken: false
+      serviceAccountName: {{ $account }}
+      automountServiceAccountToken: {{ eq $part "node" }}
       {{- if eq $part "mounter" }}
       # Mounts outlive this pod, and so cannot use its namespaces.
       hostPID: true
@@ -38,15 +53,14 @@ spec:
             {{- if eq $part "node" }}
             - client
             - /kubernetes
-            {{- else }}
-            - run
-            {{- end }}
             - csi
+            {{- end }}
             - {{ $part }}
             - --endpoint={{ $sockets }}/{{ $part }}.sock
             {{- if eq $part "node" }}
             - --name={{ $.Release.Name }}
             - --node-id=$(NODE)
+            - --node-gone=kubernetes.sh gone "$1"
             - --mounter={{ $sockets }}/mounter.sock
             - --register={{ $kubelet }}/plugins_registry/{{ $.Release.Name }}.sock
             {{- else }}
@@ -57,6 +71,7 @@ spec:
           {{- if eq $part "mounter" }}
           readinessProbe:
             exec: {command: [sh, -c, cat /tmp/status && grep -qx ready /tmp/status]}
+            initialDelaySeconds: 10
             periodSeconds: 3
             timeoutSeconds: 10
             failureThreshold: 2
@@ -67,10 +82,15 @@ spec:
             {{- if eq $part "mounter" }}
             - {name: cgroups, mountPath: /cgroups}
             {{- end }}
-      {{- include "quarry.volumes" (list $ "csi") | nindent 6 }}
+      volumes:
+        - {name: tmp, emptyDir: {medium: Memory}}
+        - {name: secret, secret: {secretName: {{ $.Release.Name }}-csi}}
         - {name: kubelet, hostPath: {path: {{ $kubelet }}, type: Directory}}
         {{- if eq $part "mounter" }}
         - {name: cgroups, hostPath: {path: /sys/fs/cgroup, type: Directory}}
+        - {name: data, hostPath: {path: /run/{{ $.Release.Name }}-mounter, type: DirectoryOrCreate}}
+        {{- else }}
+        - {name: data, emptyDir: {medium: Memory}}
         {{- end }}
 {{- end }}
 {{- end }}

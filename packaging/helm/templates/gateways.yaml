@@ -20,19 +20,18 @@ spec:
   template:
     metadata: {labels: {{ $labels }}}
     spec:
-      {{- include "quarry.pod" $ | nindent 6 }}
+      {{- include "quarry.pod" (list $ $values) | nindent 6 }}
       automountServiceAccountToken: false
       containers:
         - name: quarry
-          {{- $usual := list "client" "/buckets" "gateway" $kind (printf "--listen=0.0.0.0:%d" $port) "--metrics-listen=[::]:9400" }}
+          {{- $usual := list "client" "/buckets" "gateway" $kind (printf "--listen=[::]:%d" $port) "--metrics-listen=[::]:9400" }}
           args: {{ concat $usual (get $flags $kind) $values.args | toJson }}
-          {{- include "quarry.container" $ | nindent 10 }}
+          {{- include "quarry.container" (list $ $values) | nindent 10 }}
           {{- include "quarry.unprivileged" $ | nindent 10 }}
           {{- include "quarry.mounts" $ | nindent 10 }}
             {{- if $values.secret }}
             - {name: extra, mountPath: /extra, readOnly: true}
             {{- end }}
-          resources: {{ toJson $values.resources }}
           readinessProbe: {httpGet: {path: /readyz, port: 9400}, periodSeconds: 5, timeoutSeconds: 10}
       {{- include "quarry.volumes" (list $ "gateway") | nindent 6 }}
         {{- with $values.secret }}

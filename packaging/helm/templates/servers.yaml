@@ -38,45 +38,10 @@ spec:
   podManagementPolicy: Parallel
   selector: {matchLabels: {{ $labels }}}
   template:
-    metadata: {labels: {{ $labels }}}
+    metadata:
+      labels: {{ set (fromJson $labels) "quarry/template" (include "quarry.serverHash" (list $ $role)) | toJson }}
     spec:
-      {{- include "quarry.pod" $ | nindent 6 }}
-      automountServiceAccountToken: false
-      nodeSelector: {{ toJson $values.nodeSelector }}
-      tolerations: {{ toJson $values.tolerations }}
-      {{- if not $.Values.singleNode }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {{ $labels }}}}
-      {{- end }}
-      containers:
-        - name: quarry
-          args: [{{ $role }}]
-          {{- include "quarry.container" $ | nindent 10 }}
-            {{- $defaults := dict "QUARRY_DASHBOARD_URL" "https://localhost:7443" }}
-            {{- if eq $role "dataserver" }}
-            {{- $defaults = dict "QUARRY_HOST" (ternary "$(POD)" "$(NODE)" $.Values.singleNode) }}
-            - {name: REPLACE_DISK, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['replace-disk']"}}}
-            {{- end }}
-            {{- range $key, $value := mergeOverwrite $defaults $values.env }}
-            - {name: {{ quote $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
-            {{- end }}
-          {{- include "quarry.unprivileged" $ | nindent 10 }}
-          {{- include "quarry.mounts" $ | nindent 10 }}
-          resources: {{ toJson $values.resources }}
-          livenessProbe: {httpGet: {path: /healthz, port: 9400}, timeoutSeconds: 10, failureThreshold: 12}
-          readinessProbe:
-            {{- if eq $role "dataserver" }}
-            exec: {command: [/bin/kubernetes.sh, ready]}
-            {{- else }}
-            httpGet: {path: /readyz, port: 9400}
-            {{- end }}
-            periodSeconds: 5
-            timeoutSeconds: 20
-      volumes:
-        - {name: tmp, emptyDir: {}}
-        - {name: secret, secret: {secretName: {{ $.Release.Name }}-{{ eq $role "dataserver" | ternary $role "authority" }}}}
+      {{- include "quarry.server" (list $ $role) | nindent 6 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

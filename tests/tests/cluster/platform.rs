@@ -40,6 +40,11 @@ fn the_driver_manages_volumes() -> Result<()> {
 }
 
 #[test]
+fn mounts_outlive_the_mounter() -> Result<()> {
+    pytest(true, &["test_mounter.py", "-k", "not long"])
+}
+
+#[test]
 fn handles_and_positions_are_stable() -> Result<()> {
     pytest(false, &["test_export.py"])
 }
@@ -83,8 +88,23 @@ mod long {
     }
 
     #[test]
+    fn csi_mounter() -> Result<()> {
+        pytest(true, &["test_mounter.py", "-k", "long"])
+    }
+
+    #[test]
     fn kubernetes() -> Result<()> {
         pytest(true, &["test_kubernetes.py"])
+    }
+
+    #[test]
+    fn kubernetes_guards() -> Result<()> {
+        pytest(true, &["test_kubernetes_recovery.py", "-k", "guard"])
+    }
+
+    #[test]
+    fn kubernetes_runbook() -> Result<()> {
+        pytest(true, &["test_kubernetes_recovery.py", "-k", "runbook"])
     }
 
     #[test]
