@@ -126,7 +126,7 @@ def test_a_claim_grows_and_a_snapshot_is_restored(node, release):
     with ThreadPoolExecutor() as pool:
         started = pool.submit(start_user, "c", "restored")
         eventually(lambda: "node 'other' has it" in run("kubectl", "events", "--for=pod/c"))
-        run("kubectl", "taint", "node/other", "node.kubernetes.io/out-of-service:NoExecute")
+        run("kubectl", "taint", "node", "other", "node.kubernetes.io/out-of-service:NoExecute")
         started.result()
     run("kubectl", "delete", "node/other")
     shell("daemonset/quarry-node", "kubernetes.sh gone other; ! kubernetes.sh gone localhost")
