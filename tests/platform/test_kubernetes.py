@@ -150,7 +150,7 @@ def test_files_survive_a_reinstallation(release):
     assert shell("d", "md5sum /data/*") == digests
     volume = field(".spec.volumeName", "pvc/shared")
     run("kubectl", "delete", "pod/d", "pvc/shared")
-    eventually(lambda: volume not in admin("quarry ls /kubernetes/volumes"))
+    eventually(lambda: "data" not in admin(f"quarry ls /kubernetes/volumes/{volume}"))
 
     key = [line.split("=", 1)[1] for line in admin("quarry user add anna >/dev/null; quarry user key add anna").split()]
     client = s3(field(".items[0].status.podIP", *component("s3")), *key)
