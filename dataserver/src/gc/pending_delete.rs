@@ -39,6 +39,7 @@ impl PendingDeletes {
                 state.chunks.remove(&oldest);
             }
         }
+        debug_assert!(state.chunks.len() <= REMEMBERED_MAX, "the set is bounded");
     }
 
     /// Forgets all chunks, because a restore of the metadata has undone the decisions.

@@ -218,6 +218,10 @@ impl Core {
             self.crc = self.crc.then(*crc, part_len as u64);
         }
         self.received += len;
+        debug_assert!(
+            self.received <= self.place.capacity,
+            "a chunk stays within its capacity"
+        );
         vec![Action::Append]
     }
 
@@ -246,6 +250,10 @@ impl Core {
             durable: false,
             words: tail.then(Vec::new),
         });
+        debug_assert!(
+            self.pending.len() <= FLUSHES_MAX as usize + 1,
+            "the pending syncs are bounded"
+        );
         match tail {
             true => vec![Action::Sync(point)],
             false => vec![Action::Forward(point), Action::Sync(point)],
@@ -261,6 +269,10 @@ impl Core {
             return self.refuse(Error::bug("a sync completed that was not requested"));
         };
         first.durable = true;
+        debug_assert!(
+            (self.durable..=self.received).contains(&first.point.len),
+            "syncs complete in order, and cover only received bytes"
+        );
         self.durable = first.point.len;
         self.acknowledge(standing)
     }
@@ -362,9 +374,21 @@ impl Core {
             };
             let mut macs = vec![durable.sign(key, self.place.disk)];
             macs.extend(words.into_iter().flatten());
+            debug_assert!(
+                (self.acknowledged..=self.durable).contains(&point.len),
+                "acknowledgements are in order, and cover only durable bytes"
+            );
+            debug_assert!(
+                macs.len() == 1 + self.place.after.len(),
+                "every downstream member has signed"
+            );
             self.acknowledged = point.len;
             actions.push(Action::Acknowledge { point, macs });
             if point.seal {
+                debug_assert!(
+                    self.pending.is_empty() && self.acknowledged == self.received,
+                    "a seal covers the whole chunk"
+                );
                 self.over = true;
                 actions.push(Action::Finish);
             }

@@ -199,6 +199,10 @@ async fn pack(
             }),
             Err(error) => deliver(Err(error), callers),
         }
+        debug_assert!(
+            in_flight.0.len() <= IN_FLIGHT_MAX + 1,
+            "only one urgent entry exceeds the limit on entries in flight"
+        );
         is_busy = in_flight.has_shared_entry();
     }
 }

@@ -97,6 +97,14 @@ impl Machine {
         read_applied(self.shared.kv.as_ref())
     }
 
+    /// Whether `entry` follows the last applied one, or the state is unreadable.
+    fn is_next(&self, entry: &LogEntry) -> bool {
+        let next = self
+            .applied()
+            .map(|last| last.map_or(0, |last| last.index + 1));
+        next.ok().is_none_or(|next| next == entry.log_id.index)
+    }
+
     /// The members as of the applied index.
     pub(crate) fn membership(&self) -> Result<Membership> {
         read_membership(self.shared.kv.as_ref())
@@ -312,6 +320,11 @@ impl RaftStateMachine<Types> for Machine {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
+        // openraft's storage tests leave gaps.
+        debug_assert!(
+            cfg!(test) || entries.first().is_none_or(|first| self.is_next(first)),
+            "entries are applied in order, and once"
+        );
         self.shared.apply(&entries).map_err(|error| {
             (self.shared.fatal)(&error);
             state_failed(error)

@@ -213,6 +213,10 @@ impl InvalidationTable {
                 self.unacked_keys.remove(&(key, watch));
             }
         }
+        debug_assert!(
+            !self.watches.is_empty() || (self.live, self.revoked) == (0, 0),
+            "ended streams count nothing against the budget"
+        );
         self.reclaim(0);
     }
 
@@ -476,6 +480,10 @@ impl InvalidationTable {
             return Some(Some(Push::Pong(number)));
         }
         if watch.out.is_empty() {
+            debug_assert!(
+                watch.waiting.is_empty(),
+                "a mutation waits only for an invalidation that will be sent"
+            );
             return Some(None);
         }
         let changes = watch.out.take_some();
@@ -552,6 +560,7 @@ fn remember(
     if recent.len() > RECENT_MAX {
         recent.pop_front();
     }
+    debug_assert!(recent.len() <= RECENT_MAX, "the recent changes are bounded");
     let all = (key, InvalidationStreamId(0))..=(key, InvalidationStreamId(u64::MAX));
     let interested = interests.range(all.clone()).copied();
     interested

@@ -221,6 +221,10 @@ impl Leases {
         count_closed(&mut self.openers, lease.open.difference(&open));
         lease.open = open;
         self.open = others + lease.open.len();
+        debug_assert!(
+            self.open <= self.open_max,
+            "open files stay within their limit"
+        );
         Ok(true)
     }
 
@@ -229,6 +233,10 @@ impl Leases {
         if let Some(lease) = self.sessions.remove(&session) {
             self.open -= lease.open.len();
             count_closed(&mut self.openers, lease.open.iter());
+            debug_assert!(
+                self.openers.len() <= self.open,
+                "only a session keeps a file open"
+            );
             self.handle_not_opened(lease.certificate);
         }
     }

@@ -119,6 +119,10 @@ impl LockQueues {
             if line.is_empty() {
                 self.lines.remove(&of);
             }
+            debug_assert!(
+                self.count == 0 || !self.lines.is_empty(),
+                "only queued waiters count against the limit"
+            );
         }
     }
 

@@ -267,6 +267,10 @@ impl Task {
                     match &result {
                         Ok(()) => {
                             if let Some(durable) = file.durable() {
+                                debug_assert!(
+                                    (durable.len, durable.crc) == (len, crc),
+                                    "a flush acknowledges exactly the durable bytes"
+                                );
                                 self.claim.set_durable(durable.entry());
                             }
                         }

@@ -183,6 +183,14 @@ impl Backlog {
         }
         self.len -= len;
         self.ahead = self.ahead.saturating_sub(count);
+        debug_assert!(
+            count + self.ahead <= self.count(),
+            "only waiting commands are ahead"
+        );
+        debug_assert!(
+            count < self.count() || (self.len, self.changes) == (0, 0),
+            "an empty backlog counts nothing against its limits"
+        );
         self.waiting.drain(..count).collect()
     }
 }

@@ -81,6 +81,16 @@ struct Ends {
     last: Option<LogId>,
     /// A purge that has not been written yet, because the snapshot being installed must first be durable in the state.
     owed: Option<LogId>,
+    /// The last entry that was committed since the log was opened.
+    committed: Option<LogId>,
+}
+
+impl Ends {
+    /// Whether an entry at `index` continues the log.
+    fn is_next(&self, index: u64) -> bool {
+        let ends = [self.purged, self.last].into_iter().flatten();
+        ends.map(|end| end.index + 1).max().unwrap_or(0) == index
+    }
 }
 
 impl LogStore {
@@ -110,6 +120,7 @@ impl LogStore {
             purged: stored.purged,
             last: stored.last,
             owed: None,
+            committed: None,
         };
         let writer = Writer::start(Arc::clone(&db), name.clone(), fatal)?;
         let shared = Shared {
@@ -351,6 +362,10 @@ impl Shared {
                 .map_err(|error| rocks_error(&self.name, "cannot be purged", error))
         });
         dropped.map_err(refuse)?;
+        debug_assert!(
+            self.flushed.holds(log_id.index),
+            "only flushed entries are purged"
+        );
         self.ends().owed = None;
         Ok(())
     }
@@ -424,6 +439,10 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             ..*vote
         };
         let given = *self.shared.given();
+        debug_assert!(
+            given.is_none_or(|given| given.leader_id <= vote.leader_id),
+            "votes and terms never go back"
+        );
         // A new vote is synced before the reply. Saving it again for the same leader only records that a majority
         // granted it, which no other member relies on. That write becomes durable with the leader's first entry, which
         // saves two syncs per election.
@@ -449,6 +468,8 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        let before = std::mem::replace(&mut self.shared.ends().committed, committed);
+        debug_assert!(before <= committed, "a commit is final");
         self.shared
             .pipeline
             .handle_committed(committed, Instant::now());
@@ -468,6 +489,11 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         // the snapshot.
         self.shared.settle().await?;
         let entries: Vec<LogEntry> = entries.into_iter().collect();
+        // openraft's storage tests leave gaps.
+        debug_assert!(
+            cfg!(test) || entries.is_empty() || self.shared.ends().is_next(entries[0].log_id.index),
+            "the log has no gaps"
+        );
         self.shared.announce(&entries);
         let mut len = 0;
         let mut changes: Vec<Change> = entries
@@ -502,6 +528,11 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        let ends = *self.shared.ends();
+        debug_assert!(
+            ends.committed.max(ends.purged).map(|id| id.index) < Some(log_id.index),
+            "no committed entry is truncated"
+        );
         self.shared.settle().await?;
         let before = match log_id.index.checked_sub(1) {
             Some(before) => {
@@ -536,6 +567,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         self.shared.tail().purge(log_id.index);
         {
             let mut ends = self.shared.ends();
+            debug_assert!(ends.purged <= Some(log_id), "a purge is final");
             ends.purged = Some(log_id);
             ends.last = ends.last.max(Some(log_id));
             ends.owed = Some(log_id);

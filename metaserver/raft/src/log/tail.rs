@@ -24,6 +24,10 @@ fn len(entry: &LogEntry) -> usize {
 impl Tail {
     /// Adds the entry that follows the last one.
     pub(super) fn push(&mut self, entry: LogEntry) {
+        debug_assert!(
+            self.entries.back().map(|last| last.log_id.index) < Some(entry.log_id.index),
+            "an entry is truncated before it is replaced"
+        );
         self.len += len(&entry);
         self.entries.push_back(entry);
         while self.len > TAIL_LEN_MAX && self.entries.len() > 1 {

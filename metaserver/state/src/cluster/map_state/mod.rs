@@ -119,6 +119,10 @@ fn change_topology(txn: &mut Txn<'_>, after: Topology) -> OpResult<()> {
 /// Ends the epoch in which `rows` were written. Without any, the map keeps its epoch.
 fn end_epoch(txn: &mut Txn<'_>, epoch: Epoch, rows: BTreeSet<(PoolId, PgId)>) {
     if !rows.is_empty() {
+        debug_assert!(
+            !current_epoch(txn).is_ok_and(|current| current > epoch),
+            "the map's epoch never goes back"
+        );
         txn.set_number(SystemKey::Epoch, epoch.0);
         let changes = Changes {
             rows,
@@ -309,6 +313,10 @@ pub fn place(
         let mut after = place::place_in(pool, &before, members, epoch);
         place::forget_holders(&topology, pool_id, pool, *pg, &mut after, epoch);
         if after != before {
+            debug_assert!(
+                after.epoch == epoch || after.chain().eq(before.chain()),
+                "a change of members begins a new epoch"
+            );
             put_row(txn, pool_id, *pg, after);
             changed.insert((pool_id, *pg));
         }
@@ -332,6 +340,10 @@ pub fn complete(txn: &mut Txn<'_>, reports: &[Complete]) -> OpResult<Reply> {
         let before = row(txn, pool, pg)?;
         if let Some(mut after) = place::complete(&before, disk, report.epoch, epoch) {
             place::forget_holders(&topology, pool, in_pool, pg, &mut after, epoch);
+            debug_assert!(
+                after.epoch == before.epoch && after.chain().eq(before.chain()),
+                "a backfill report changes neither the members nor their epoch"
+            );
             put_row(txn, pool, pg, after);
             changed.insert((pool, pg));
         }

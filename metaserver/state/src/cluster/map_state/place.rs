@@ -149,6 +149,11 @@ pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) 
             );
         }
     }
+    let is_kept = |disk| members.contains(&Some(disk)) || holders.iter().any(|it| it.disk == disk);
+    debug_assert!(
+        !in_use || row.chain().all(is_kept),
+        "a member that leaves remains a holder"
+    );
     let members = members.iter().map(|disk| disk.map(new)).collect();
     Some(Row {
         epoch,
@@ -221,6 +226,10 @@ pub fn forget_holders(
     epoch: Epoch,
 ) {
     if !row.holders.is_empty() && is_clean(topology, id, pool, pg, row) {
+        debug_assert!(
+            are_complete(row),
+            "only complete members replace the holders"
+        );
         row.holders.clear();
         row.changed_at = epoch;
     }

@@ -164,6 +164,7 @@ impl Apply for Machine {
             let (answer, ran) = run(&mut txn, command.action)?;
             answers.push(answer);
             all_ran.extend(ran);
+            debug_assert!(txn.version() >= last, "versions never go back");
             // A command can use several versions, for example a list that truncates a file or removes a name that it
             // created.
             last = txn.version();

@@ -168,6 +168,10 @@ pub fn record(
         body_hash,
         answer: answer.to_vec(),
     };
+    debug_assert!(
+        !kept.record.answers.contains_key(&number),
+        "a request runs only once"
+    );
     kept.len += weight(&answer.answer, kept.level);
     kept.record.answers.insert(number, answer);
     kept.changed = true;
