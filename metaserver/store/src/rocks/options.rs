@@ -132,6 +132,9 @@ pub(super) fn open_db(path: &Path, resources: &Resources, purpose: Use) -> Resul
     db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
     db.set_max_background_jobs(jobs as i32);
     db.set_max_subcompactions(jobs.div_ceil(4) as u32);
+    // RocksDB starts this many threads for each family, even an empty one. The open reports an unreadable directory.
+    let files = std::fs::read_dir(path).map_or(0, Iterator::count);
+    db.set_max_file_opening_threads((files / Family::COUNT).clamp(1, 16) as i32);
     db.set_bytes_per_sync(1 << 20);
     db.set_keep_log_file_num(4);
     db.set_max_log_file_size(16 << 20);
