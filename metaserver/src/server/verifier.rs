@@ -4,6 +4,7 @@
 use super::alarm::Alarm;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::task::{self, Stop};
+use quarry_common::test_hooks;
 use quarry_common::worker::{Pace, Progress, Unit, Worker, Workers};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::{Finding, Inspection};
@@ -56,7 +57,9 @@ impl Verifier {
     /// Runs passes until the metaserver stops, and reports damage to `alarm`.
     pub(super) async fn run(self, alarm: Arc<Alarm>) {
         let verifier = Arc::new(self);
-        let (mut rest, mut failures) = (REST_MIN, 0);
+        let hook = test_hooks::value("VERIFY_SECONDS").and_then(|text| text.parse().ok());
+        let rest_min = hook.map_or(REST_MIN, Duration::from_secs);
+        let (mut rest, mut failures) = (rest_min, 0);
         while verifier.stop.sleep(rest).await {
             let began = Instant::now();
             let passing = Arc::clone(&verifier);
@@ -69,7 +72,7 @@ impl Verifier {
                 rest = AGAIN_AFTER;
                 continue;
             }
-            rest = (began.elapsed() * REST_FACTOR).clamp(REST_MIN, REST_MAX);
+            rest = (began.elapsed() * REST_FACTOR).clamp(rest_min, REST_MAX);
             verifier.worker.record(passed.as_ref().copied());
             if let Err(error) = passed
                 && error.code == Code::ChecksumMismatch

@@ -1,81 +1,93 @@
-//! Everything that one run shares: the shards, the network, the disks, and the source of randomness.
+//! Everything that one run shares: the cluster, the source of randomness, and the counts of events.
 
-use crate::disks::Disks;
-use crate::group::Group;
-use crate::model::Tags;
-use crate::network::Network;
-use quarry_common::ids::ShardId;
-use quarry_metaserver::commit::{FaultPoint, Protocol};
+use crate::cluster::{Cluster, Shape};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
-use std::fmt;
-use std::hash::{DefaultHasher, Hasher};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+
+pub use quarry_common::sync::lock;
+
+/// A run that takes longer has hung.
+const RUN_MAX: Duration = Duration::from_secs(3_600);
 
 pub struct World {
-    pub groups: Vec<Group>,
-    /// For transactions with three or more participants.
-    pub protocol: Protocol,
-    pub network: Mutex<Network>,
-    /// The next coordinator that reaches this point delays its message.
-    pub delayed: Mutex<Option<FaultPoint>>,
-    pub disks: Mutex<Disks>,
-    pub tags: Mutex<Tags>,
-    /// A digest of all log entries.
-    pub digest: Mutex<DefaultHasher>,
+    pub cluster: Cluster,
     /// How often things have happened, to show that the seeds cover them.
     pub counts: Mutex<BTreeMap<&'static str, u64>>,
+    /// Notifies the workloads just before a fault.
+    pub fault_ahead: Notify,
     has_faults: AtomicBool,
-    is_traced: bool,
-    began_at: Instant,
     random: Mutex<SmallRng>,
 }
 
-/// Locks a mutex, which only the simulation's one thread uses.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("a task has panicked")
+pub fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap()
+}
+
+/// Sets one of `quarry_common::test_hooks` for all hosts.
+pub fn set_hook(name: &str, value: &str) {
+    // SAFETY: only one simulated thread runs at a time.
+    unsafe { std::env::set_var(format!("QUARRY_TEST_{name}"), value) };
+}
+
+/// Runs the main task of a simulation.
+pub fn block_on(main: impl Future<Output = ()>) {
+    quarry_common::machine::Machine::assume(quarry_common::machine::Machine::SMALL);
+    // At its usual pace, the verifier would take a third of the computing time.
+    set_hook("VERIFY_SECONDS", "150");
+    let runtime = runtime();
+    runtime.block_on(within(RUN_MAX, "the run", Box::pin(main)));
+    std::mem::forget(runtime);
+}
+
+/// Runs the body of a test against a simulated cluster, without random faults.
+pub fn scripted(shape: Shape, body: impl AsyncFnOnce(Arc<World>) + Send + 'static) {
+    quarry_simulator::test(|| block_on(async { body(World::start(shape).await).await }));
+}
+
+/// Fails the run unless `work` ends in time.
+pub async fn within<T>(limit: Duration, what: &str, work: impl Future<Output = T>) -> T {
+    let result = tokio::time::timeout(limit, work).await;
+    result.unwrap_or_else(|_| panic!("{what} has not ended within {limit:?}"))
+}
+
+/// Repeats `check` until it succeeds, and fails the run with its last error if that takes too long.
+pub async fn eventually<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
+    limit: Duration,
+    mut check: impl FnMut() -> F,
+) -> T {
+    let (deadline, mut pause) = (quarry_simulator::now() + limit, Duration::from_millis(100));
+    loop {
+        match Box::pin(check()).await {
+            Ok(value) => return value,
+            Err(error) => assert!(
+                quarry_simulator::now() < deadline,
+                "after {limit:?}: {error}"
+            ),
+        }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(Duration::from_secs(3));
+    }
 }
 
 impl World {
-    pub fn new(seed: u64) -> World {
-        let mut random = SmallRng::seed_from_u64(seed);
-        let shards = [2, 3, 3, 4][random.random_range(0..4)];
-        let protocol = match random.random_bool(0.75) {
-            true => Protocol::ThreePhase,
-            false => Protocol::TwoPhase,
-        };
-        World {
-            groups: (0..shards).map(|_| Group::default()).collect(),
-            protocol,
-            network: Mutex::default(),
-            delayed: Mutex::default(),
-            disks: Mutex::default(),
-            tags: Mutex::default(),
-            digest: Mutex::default(),
+    /// Starts a cluster, and waits until it is healthy.
+    pub async fn start(shape: Shape) -> Arc<World> {
+        Arc::new(World {
+            cluster: Box::pin(Cluster::start(shape)).await,
             counts: Mutex::default(),
+            fault_ahead: Notify::new(),
             has_faults: AtomicBool::new(false),
-            is_traced: std::env::var_os("QUARRY_TRACE").is_some(),
-            began_at: Instant::now(),
-            random: Mutex::new(random),
-        }
-    }
-
-    pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.groups.len() as u32).map(ShardId)
-    }
-
-    pub fn group(&self, shard: ShardId) -> &Group {
-        &self.groups[shard.0 as usize]
-    }
-
-    /// The simulated time since the start.
-    pub fn now(&self) -> Duration {
-        self.began_at.elapsed()
+            random: Mutex::new(SmallRng::from_os_rng()),
+        })
     }
 
     pub fn number(&self, range: Range<u64>) -> u64 {
@@ -86,18 +98,9 @@ impl World {
         self.number(0..100) < percent
     }
 
-    /// Like [`World::chance`], but never while faults are switched off.
-    pub fn fault(&self, percent: u64) -> bool {
-        self.has_faults() && self.chance(percent)
-    }
-
     pub fn pick<T: Clone>(&self, all: &[T]) -> Option<T> {
         let at = self.number(0..all.len().max(1) as u64);
         all.get(at as usize).cloned()
-    }
-
-    pub fn any_shard(&self) -> ShardId {
-        ShardId(self.number(0..self.groups.len() as u64) as u32)
     }
 
     pub fn millis(&self, range: Range<u64>) -> Duration {
@@ -108,6 +111,12 @@ impl World {
         tokio::time::sleep(self.millis(millis)).await;
     }
 
+    /// A workload's pause between bursts of calls. It ends early just before a fault, so that faults hit calls in progress.
+    pub async fn think(&self, millis: Range<u64>) {
+        let _either = tokio::time::timeout(self.millis(millis), self.fault_ahead.notified()).await;
+    }
+
+    /// Workloads start new calls for as long as this holds.
     pub fn has_faults(&self) -> bool {
         self.has_faults.load(Ordering::Relaxed)
     }
@@ -118,20 +127,5 @@ impl World {
 
     pub fn count(&self, what: &'static str) {
         *lock(&self.counts).entry(what).or_default() += 1;
-    }
-
-    pub fn note_entry(&self, entry: &[u8]) {
-        lock(&self.digest).write(entry);
-    }
-
-    pub fn is_traced(&self) -> bool {
-        self.is_traced
-    }
-
-    /// Prints an event if `QUARRY_TRACE` is set.
-    pub fn trace(&self, event: fmt::Arguments<'_>) {
-        if self.is_traced {
-            eprintln!("{:8.3} {event}", self.now().as_secs_f64());
-        }
     }
 }

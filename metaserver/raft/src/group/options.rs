@@ -48,15 +48,17 @@ impl RaftOptions {
     /// The defaults for a group of one. A snapshot every 20,000 entries or 256 MiB limits the replay at a restart to a
     /// few seconds. Entries use the system clock, and a log failure aborts the process.
     pub fn new(dir: &Path, server: ServerId, shard: ShardId) -> RaftOptions {
+        let hook = quarry_common::test_hooks::value("SNAPSHOT_ENTRIES");
+        let snapshot_entries = hook.and_then(|text| text.parse().ok()).unwrap_or(20_000);
         RaftOptions {
             dir: dir.to_owned(),
             server,
             shard,
             network: Network::none(),
             told_of: BTreeMap::new(),
-            snapshot_entries: 20_000,
+            snapshot_entries,
             snapshot_len: 256 << 20,
-            kept_entries: 1_000,
+            kept_entries: snapshot_entries / 20,
             kept_len_max: 16 << 30,
             timing: Timing::default(),
             clock: Arc::new(|| Nanos::now().micros()),
