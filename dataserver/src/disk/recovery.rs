@@ -276,6 +276,12 @@ impl Recovery<'_> {
                 *known = record;
             }
         }
+        // A killed process may have left these records only in the page cache. They must be durable before the index
+        // points to them, and before they end a quarantine.
+        if !found.is_empty() {
+            file.sync_data()
+                .map_err(|error| self.health.sync_error(&path, error))?;
+        }
         let (mut entries, mut healed) = (Vec::with_capacity(found.len()), Vec::new());
         let mut elsewhere = 0;
         for (name, Found { head, verifies }) in found {
