@@ -41,7 +41,7 @@ const FORMER_ASKED_FOR: Duration = Duration::from_secs(5);
 /// How to find the length and CRC of the replacement for a bad or missing replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Decision {
-    /// Use those of this replica on another disk.
+    /// Use those of this replica on another disk, unless more bytes are committed.
     Copy(ReplicaInfo),
     /// Ask the metaservers. If the chunk is not referenced yet, use those of this replica on another disk.
     AskOr(ReplicaInfo),
@@ -62,7 +62,7 @@ fn decide(own: Option<ReplicaInfo>, others: &[ReplicaInfo]) -> Decision {
     match longest {
         // The local replica's length is unknown, so even the longest reported replica may be too short.
         Some(info) if info.len > 0 && own.len == 0 => Decision::AskOr(*info),
-        // The committed length is at most that of the bad replica, so this replacement covers it.
+        // This replacement keeps any flushes that are yet to be committed.
         Some(info) if info.len > 0 && own.len <= info.len => Decision::Copy(*info),
         Some(_) | None => Decision::Ask,
     }
@@ -229,7 +229,11 @@ async fn repair_copy(
         Some(ReplicaState::SetAside) | None => {
             let (others, silent) = ask_others(node, &map, row, id, name).await;
             match decide(own.filter(|_| !disk.is_missing(pool, chunk)), &others) {
-                Decision::Copy(info) => of(info),
+                // Recovery may have cut both replicas back to an earlier flush.
+                Decision::Copy(info) => committed(node, metaservers, group, chunk)
+                    .await?
+                    .filter(|committed| committed.len > info.len)
+                    .unwrap_or_else(|| of(info)),
                 Decision::AskOr(info) => {
                     let committed = committed(node, metaservers, group, chunk).await?;
                     committed.unwrap_or_else(|| of(info))
