@@ -1,7 +1,7 @@
 //! Tests of batches: each member checks and signs a small chunk for itself, and serves many chunks in one reply.
 
 use crate::harness::client::{Client, before};
-use crate::harness::{Cluster, POOL, assert_code, capability, pattern, until};
+use crate::harness::{Cluster, POOL, assert_code, capability, pattern, simulate, until};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId};
@@ -225,33 +225,35 @@ async fn admitted_write<'a>(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_durable_chunk_is_not_signed_after_its_epoch_or_the_lease_has_ended() {
-    let cluster = Cluster::start(3).await;
-    let client = cluster.client("anna");
-    let node = cluster.servers[&1].node();
+#[test]
+fn a_durable_chunk_is_not_signed_after_its_epoch_or_the_lease_has_ended() {
+    simulate(async || {
+        let cluster = Cluster::start(3).await;
+        let client = cluster.client("anna");
+        let node = cluster.servers[&1].node();
 
-    let (id, writing) = admitted_write(node, &client, 0..100).await;
-    until(|| {
-        cluster
-            .disk(1)
-            .prefix_crc(POOL, ChunkId(id), LEN as u32)
-            .unwrap()
-            .is_some()
-    })
-    .await;
-    cluster.place(&[1, 2]).await;
-    assert_eq!(codes(writing.await), [Some(Code::OldMap)]);
+        let (id, writing) = admitted_write(node, &client, 0..100).await;
+        until(|| {
+            cluster
+                .disk(1)
+                .prefix_crc(POOL, ChunkId(id), LEN as u32)
+                .unwrap()
+                .is_some()
+        })
+        .await;
+        cluster.place(&[1, 2]).await;
+        assert_eq!(codes(writing.await), [Some(Code::OldMap)]);
 
-    let (_, writing) = admitted_write(node, &client, 100..200).await;
-    cluster.meta.state.silent.store(true, Ordering::SeqCst);
-    until(|| node.membership.check_lease().is_err()).await;
-    assert_eq!(codes(writing.await), [Some(Code::NoLease)]);
-    assert_code(
-        write(&client, 1, &[new_chunk(&client, 200)]).await,
-        Code::NoLease,
-    );
-    assert!(!has(&cluster, 1, 200));
+        let (_, writing) = admitted_write(node, &client, 100..200).await;
+        cluster.meta.state.silent.store(true, Ordering::SeqCst);
+        until(|| node.membership.check_lease().is_err()).await;
+        assert_eq!(codes(writing.await), [Some(Code::NoLease)]);
+        assert_code(
+            write(&client, 1, &[new_chunk(&client, 200)]).await,
+            Code::NoLease,
+        );
+        assert!(!has(&cluster, 1, 200));
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,7 +1,7 @@
 //! Tests of dataserver startup and shutdown.
 
 use crate::harness::meta::Meta;
-use crate::harness::{CLUSTER, Cluster, assert_code, pattern, until};
+use crate::harness::{CLUSTER, Cluster, assert_code, pattern, simulate, until};
 use bytes::Bytes;
 use quarry_common::Code;
 use quarry_common::identity::{PeerName, SERVER_VALID};
@@ -67,33 +67,35 @@ async fn a_directory_is_formatted_only_after_the_registration() {
     assert_ne!(disks[1].open_number, OpenNumber(0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_metaserver_with_an_expired_certificate_is_skipped() {
-    let cluster = Cluster::bare().await;
-    let (longer, name) = (2 * SERVER_VALID, PeerName::metaserver(CLUSTER, ServerId(3)));
-    let expired = cluster
-        .authority
-        .issue(&name, SERVER_VALID, SystemTime::now() - longer);
-    let third = Meta::start(Arc::new(expired.unwrap()));
-    let mut config = cluster.config(1);
-    // The metaserver with the expired certificate is tried first.
-    config
-        .metaservers
-        .push((ServerId(3), third.address.to_string()));
-    let server = Dataserver::start(config.clone(), cluster.identity_of(1)).await;
-    // It is tried again while the other metaserver is unresponsive.
-    let state = &cluster.meta.state;
-    state.silent.store(true, Ordering::SeqCst);
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    state.silent.store(false, Ordering::SeqCst);
-    state.reports.lock().unwrap().clear();
-    until(|| !state.reports.lock().unwrap().is_empty()).await;
-    server.unwrap().stop().await.unwrap();
-    // If it is the only metaserver, startup fails with the reason.
-    config.metaservers.remove(0);
-    let started = Dataserver::start(config, cluster.identity_of(1)).await;
-    let text = assert_code(started.map(|_| ()), Code::Configuration);
-    assert!(text.contains("metaserver 3"), "{text}");
+#[test]
+fn a_metaserver_with_an_expired_certificate_is_skipped() {
+    simulate(async || {
+        let cluster = Cluster::bare().await;
+        let (longer, name) = (2 * SERVER_VALID, PeerName::metaserver(CLUSTER, ServerId(3)));
+        let expired = cluster
+            .authority
+            .issue(&name, SERVER_VALID, SystemTime::now() - longer);
+        let third = Meta::start(Arc::new(expired.unwrap()));
+        let mut config = cluster.config(1);
+        // The metaserver with the expired certificate is tried first.
+        config
+            .metaservers
+            .push((ServerId(3), third.address.to_string()));
+        let server = Dataserver::start(config.clone(), cluster.identity_of(1)).await;
+        // It is tried again while the other metaserver is unresponsive.
+        let state = &cluster.meta.state;
+        state.silent.store(true, Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        state.silent.store(false, Ordering::SeqCst);
+        state.reports.lock().unwrap().clear();
+        until(|| !state.reports.lock().unwrap().is_empty()).await;
+        server.unwrap().stop().await.unwrap();
+        // If it is the only metaserver, startup fails with the reason.
+        config.metaservers.remove(0);
+        let started = Dataserver::start(config, cluster.identity_of(1)).await;
+        let text = assert_code(started.map(|_| ()), Code::Configuration);
+        assert!(text.contains("metaserver 3"), "{text}");
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

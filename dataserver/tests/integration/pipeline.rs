@@ -2,7 +2,9 @@
 //! have it.
 
 use crate::harness::client::before;
-use crate::harness::{Cluster, POOL, assert_code, capability, capability_key, pattern, until};
+use crate::harness::{
+    Cluster, POOL, assert_code, capability, capability_key, pattern, simulate, until,
+};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, KeyNumber, PoolId};
@@ -200,27 +202,29 @@ async fn forged_foreign_and_expired_capabilities_are_refused() {
     assert_eq!(client.stat(DiskId(1), ChunkId(5)).await.unwrap(), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_of_another_epoch_is_refused_or_waits_for_the_map() {
-    let cluster = Cluster::start(2).await;
-    let client = cluster.client("anna");
-    let data = Bytes::from(pattern(1, 1000));
-    let mut old = client.target(ChunkId(1));
-    old.pg_epoch = before(old.pg_epoch);
-    let small = client.write_small(old.clone(), data.clone()).await;
-    assert_code(small, Code::OldMap);
-    assert_code(client.open(old).await.receipt().await, Code::OldMap);
-    // The map of the metaserver is newer than the servers', and so is the client's.
-    cluster
-        .meta
-        .place(&[(2, MemberState::Complete), (1, MemberState::Complete)]);
-    let newer = client.target(ChunkId(2));
-    assert_eq!(newer.disk, DiskId(2));
-    cluster.check(&client.write_small(newer, data.clone()).await.unwrap());
-    let mut invented = client.target(ChunkId(3));
-    invented.pg_epoch = Epoch(1 << 40);
-    let error = client.write_small(invented, data).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Retry, "{error}");
+#[test]
+fn a_write_of_another_epoch_is_refused_or_waits_for_the_map() {
+    simulate(async || {
+        let cluster = Cluster::start(2).await;
+        let client = cluster.client("anna");
+        let data = Bytes::from(pattern(1, 1000));
+        let mut old = client.target(ChunkId(1));
+        old.pg_epoch = before(old.pg_epoch);
+        let small = client.write_small(old.clone(), data.clone()).await;
+        assert_code(small, Code::OldMap);
+        assert_code(client.open(old).await.receipt().await, Code::OldMap);
+        // The map of the metaserver is newer than the servers', and so is the client's.
+        cluster
+            .meta
+            .place(&[(2, MemberState::Complete), (1, MemberState::Complete)]);
+        let newer = client.target(ChunkId(2));
+        assert_eq!(newer.disk, DiskId(2));
+        cluster.check(&client.write_small(newer, data.clone()).await.unwrap());
+        let mut invented = client.target(ChunkId(3));
+        invented.pg_epoch = Epoch(1 << 40);
+        let error = client.write_small(invented, data).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::Retry, "{error}");
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -320,52 +324,56 @@ async fn garbage_closes_its_stream_and_harms_nothing_else() {
     cluster.check(&client.write(ChunkId(1), &data).await.unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_error_for_a_missing_chunk_depends_on_the_role_of_the_disk() {
-    let cluster = Cluster::start(5).await;
-    let client = cluster.client("anna");
-    use MemberState::{Complete, Filling};
-    // Disk 2 is not in the target, so it does not backfill.
-    *cluster.meta.state.target.lock().unwrap() = vec![1, 3, 4];
-    cluster
-        .place_as(&[(1, Complete), (2, Filling), (3, Complete), (4, Complete)])
-        .await;
-    // Disk 3 remains as a holder.
-    cluster.exchange(&[1, 2, 4]).await;
-    let expected = [
-        (1, Code::ChunkMissing),
-        (2, Code::NotYet),
-        (3, Code::NotYet),
-        (4, Code::ChunkMissing),
-        (5, Code::NotMember),
-    ];
-    for (disk, code) in expected {
-        let wanted = client.wanted(DiskId(disk), ChunkId(1), 0, 1);
-        assert_code(client.read(wanted.clone()).await, code);
-        assert_code(client.read_small(wanted).await, code);
-    }
+#[test]
+fn the_error_for_a_missing_chunk_depends_on_the_role_of_the_disk() {
+    simulate(async || {
+        let cluster = Cluster::start(5).await;
+        let client = cluster.client("anna");
+        use MemberState::{Complete, Filling};
+        // Disk 2 is not in the target, so it does not backfill.
+        *cluster.meta.state.target.lock().unwrap() = vec![1, 3, 4];
+        cluster
+            .place_as(&[(1, Complete), (2, Filling), (3, Complete), (4, Complete)])
+            .await;
+        // Disk 3 remains as a holder.
+        cluster.exchange(&[1, 2, 4]).await;
+        let expected = [
+            (1, Code::ChunkMissing),
+            (2, Code::NotYet),
+            (3, Code::NotYet),
+            (4, Code::ChunkMissing),
+            (5, Code::NotMember),
+        ];
+        for (disk, code) in expected {
+            let wanted = client.wanted(DiskId(disk), ChunkId(1), 0, 1);
+            assert_code(client.read(wanted.clone()).await, code);
+            assert_code(client.read_small(wanted).await, code);
+        }
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_metaservers_writes_end_with_the_lease_and_reads_go_on() {
-    let cluster = Cluster::start(2).await;
-    let client = cluster.client("anna");
-    let data = Bytes::from(pattern(1, 100));
-    let target = client.target(ChunkId(1));
-    client.write_small(target, data.clone()).await.unwrap();
-    let mut writing = client.open(client.target(ChunkId(2))).await;
-    writing.data(&data).await.unwrap();
-    cluster.meta.state.silent.store(true, Ordering::SeqCst);
-    let node = std::sync::Arc::clone(cluster.servers[&1].node());
-    until(|| node.membership.check_lease().is_err()).await;
-    let small = client.write_small(client.target(ChunkId(3)), data.clone());
-    assert_code(small.await, Code::NoLease);
-    writing.point(true).await.unwrap();
-    assert_code(writing.receipt().await, Code::NoLease);
-    let wanted = client.wanted(DiskId(2), ChunkId(1), 0, 100);
-    assert!(client.read(wanted).await.unwrap() == data);
-    cluster.meta.state.silent.store(false, Ordering::SeqCst);
-    until(|| node.membership.check_lease().is_ok()).await;
+#[test]
+fn without_the_metaservers_writes_end_with_the_lease_and_reads_go_on() {
+    simulate(async || {
+        let cluster = Cluster::start(2).await;
+        let client = cluster.client("anna");
+        let data = Bytes::from(pattern(1, 100));
+        let target = client.target(ChunkId(1));
+        client.write_small(target, data.clone()).await.unwrap();
+        let mut writing = client.open(client.target(ChunkId(2))).await;
+        writing.data(&data).await.unwrap();
+        cluster.meta.state.silent.store(true, Ordering::SeqCst);
+        let node = std::sync::Arc::clone(cluster.servers[&1].node());
+        until(|| node.membership.check_lease().is_err()).await;
+        let small = client.write_small(client.target(ChunkId(3)), data.clone());
+        assert_code(small.await, Code::NoLease);
+        writing.point(true).await.unwrap();
+        assert_code(writing.receipt().await, Code::NoLease);
+        let wanted = client.wanted(DiskId(2), ChunkId(1), 0, 100);
+        assert!(client.read(wanted).await.unwrap() == data);
+        cluster.meta.state.silent.store(false, Ordering::SeqCst);
+        until(|| node.membership.check_lease().is_ok()).await;
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,6 @@
 //! At feature level 4, the leader looks up each replica once, and again only if the disk may have missed its deletion.
 
-use crate::harness::{Cluster, POOL, pattern, until_within};
+use crate::harness::{Cluster, POOL, pattern, simulate, until_within};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId};
 use quarry_dataserver::Dataserver;
@@ -79,29 +79,33 @@ async fn until_deleted(cluster: &Cluster, chunk: ChunkId) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_returns_reports_only_the_chunk_that_was_forgotten_meanwhile() {
-    let mut cluster = begun(true).await;
-    assert!(lookups(&cluster).await.len() <= 20);
-    cluster.stop_server(2).await;
-    cluster.exchange(&[1]).await;
-    forget(&cluster, ChunkId(7));
-    cluster.exchange(&[1, 2]).await;
-    start(&mut cluster, 2).await;
-    until_deleted(&cluster, ChunkId(7)).await;
-    assert!(lookups(&cluster).await.iter().all(|chunk| *chunk == 7));
-    assert!(cluster.meta.state.told.lock().unwrap().is_empty());
+#[test]
+fn a_disk_that_returns_reports_only_the_chunk_that_was_forgotten_meanwhile() {
+    simulate(async || {
+        let mut cluster = begun(true).await;
+        assert!(lookups(&cluster).await.len() <= 20);
+        cluster.stop_server(2).await;
+        cluster.exchange(&[1]).await;
+        forget(&cluster, ChunkId(7));
+        cluster.exchange(&[1, 2]).await;
+        start(&mut cluster, 2).await;
+        until_deleted(&cluster, ChunkId(7)).await;
+        assert!(lookups(&cluster).await.iter().all(|chunk| *chunk == 7));
+        assert!(cluster.meta.state.told.lock().unwrap().is_empty());
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn finalizing_an_upgrade_looks_up_only_the_uncommitted_replicas() {
-    let cluster = begun(false).await;
-    cluster
-        .meta
-        .state
-        .is_finalized
-        .store(true, Ordering::SeqCst);
-    assert!(lookups(&cluster).await.is_empty());
-    forget(&cluster, ChunkId(OPEN));
-    until_deleted(&cluster, ChunkId(OPEN)).await;
+#[test]
+fn finalizing_an_upgrade_looks_up_only_the_uncommitted_replicas() {
+    simulate(async || {
+        let cluster = begun(false).await;
+        cluster
+            .meta
+            .state
+            .is_finalized
+            .store(true, Ordering::SeqCst);
+        assert!(lookups(&cluster).await.is_empty());
+        forget(&cluster, ChunkId(OPEN));
+        until_deleted(&cluster, ChunkId(OPEN)).await;
+    });
 }

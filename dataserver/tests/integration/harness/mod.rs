@@ -22,6 +22,18 @@ use std::time::{Duration, SystemTime};
 pub const CLUSTER: ClusterId = ClusterId(*b"a test's cluster");
 pub const POOL: PoolId = PoolId(1);
 
+const TMPFS: &str = "/dev/shm";
+
+/// Runs the body of a test that mostly waits in simulated time, where there is no TCP and no Unix socket.
+pub fn simulate(body: impl AsyncFnOnce() + Send + 'static) {
+    quarry_simulator::test(|| {
+        std::fs::create_dir_all(TMPFS).unwrap();
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(body());
+    });
+}
+
 pub fn capability_key() -> Key {
     Key {
         number: KeyNumber(1),
@@ -62,7 +74,7 @@ impl Cluster {
 
     /// Starts only a metaserver. The disks will be on tmpfs if it has space, because each has hundreds of directories.
     pub async fn bare() -> Cluster {
-        let memory = PathBuf::from("/dev/shm");
+        let memory = PathBuf::from(TMPFS);
         let roomy = |path: &PathBuf| Space::of(path).is_ok_and(|space| space.free > 4 << 30);
         let folder = Some(memory).filter(roomy);
         Cluster::bare_in(folder.unwrap_or_else(build_folder)).await

@@ -165,103 +165,109 @@ async fn a_chunk_missing_at_startup_is_fetched_again_if_it_is_referenced() {
     assert!(!has(disk, 7, &nobodys));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_becomes_clean_despite_chunks_that_no_disk_can_supply() {
-    let mut cluster = Cluster::bare().await;
-    for server in 1..=3 {
-        cluster.start_server(server).await;
-    }
-    cluster.place(&[1, 2]).await;
-    let client = cluster.client("anna");
-    let mut written = Written::new();
-    fill(&client, 100, &mut written).await;
-    let (garbage, lost) = (105, 111);
-    for server in [1, 2] {
-        for chunk in [garbage, lost] {
-            damage(&cluster, server, chunk);
-            cluster
-                .disk(server)
-                .quarantine(POOL, ChunkId(chunk), "test")
-                .unwrap();
+#[test]
+fn a_group_becomes_clean_despite_chunks_that_no_disk_can_supply() {
+    simulate(async || {
+        let mut cluster = Cluster::bare().await;
+        for server in 1..=3 {
+            cluster.start_server(server).await;
         }
-    }
-    // Another unreferenced chunk, which disk 2 lists as good although it is corrupt.
-    let rotten = 117;
-    damage(&cluster, 2, rotten);
-    damage(&cluster, 1, rotten);
-    cluster
-        .disk(1)
-        .quarantine(POOL, ChunkId(rotten), "test")
-        .unwrap();
-    written.remove(&garbage);
-    written.remove(&rotten);
-    refer(&cluster, &written);
-    written.remove(&lost);
-    cluster.exchange(&[1, 2, 3]).await;
-    clean(&cluster).await;
-    check(&cluster, 3, &written);
-    let count = || cluster.servers[&3].node().reports()[0].lost;
-    until(|| count() == 1).await;
-    let reported = || {
-        let reports = cluster.meta.state.reports.lock().unwrap();
-        reports[&ServerId(3)][0].lost
-    };
-    until(|| reported() == 1).await;
-    let is_aside = |server| {
-        let found = cluster.disk(server).stat(POOL, ChunkId(rotten)).unwrap();
-        found.unwrap().state == ChunkState::SetAside
-    };
-    until(|| is_aside(2)).await;
-    let count = |server| cluster.servers[&server].node().reports()[0].lost;
-    until(|| [1, 2, 3].map(count) == [1, 1, 1]).await;
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    assert_eq!([1, 2, 3].map(count), [1, 1, 1]);
+        cluster.place(&[1, 2]).await;
+        let client = cluster.client("anna");
+        let mut written = Written::new();
+        fill(&client, 100, &mut written).await;
+        let (garbage, lost) = (105, 111);
+        for server in [1, 2] {
+            for chunk in [garbage, lost] {
+                damage(&cluster, server, chunk);
+                cluster
+                    .disk(server)
+                    .quarantine(POOL, ChunkId(chunk), "test")
+                    .unwrap();
+            }
+        }
+        // Another unreferenced chunk, which disk 2 lists as good although it is corrupt.
+        let rotten = 117;
+        damage(&cluster, 2, rotten);
+        damage(&cluster, 1, rotten);
+        cluster
+            .disk(1)
+            .quarantine(POOL, ChunkId(rotten), "test")
+            .unwrap();
+        written.remove(&garbage);
+        written.remove(&rotten);
+        refer(&cluster, &written);
+        written.remove(&lost);
+        cluster.exchange(&[1, 2, 3]).await;
+        clean(&cluster).await;
+        check(&cluster, 3, &written);
+        let count = || cluster.servers[&3].node().reports()[0].lost;
+        until(|| count() == 1).await;
+        let reported = || {
+            let reports = cluster.meta.state.reports.lock().unwrap();
+            reports[&ServerId(3)][0].lost
+        };
+        until(|| reported() == 1).await;
+        let is_aside = |server| {
+            let found = cluster.disk(server).stat(POOL, ChunkId(rotten)).unwrap();
+            found.unwrap().state == ChunkState::SetAside
+        };
+        until(|| is_aside(2)).await;
+        let count = |server| cluster.servers[&server].node().reports()[0].lost;
+        until(|| [1, 2, 3].map(count) == [1, 1, 1]).await;
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        assert_eq!([1, 2, 3].map(count), [1, 1, 1]);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_former_member_supplies_chunks_that_no_member_has() {
-    let mut cluster = Cluster::bare().await;
-    for server in 1..=3 {
-        cluster.start_server(server).await;
-    }
-    cluster.place(&[1, 2]).await;
-    let client = cluster.client("anna");
-    let mut written = Written::new();
-    fill(&client, 100, &mut written).await;
-    refer(&cluster, &written);
-    // The map no longer lists the former members, not even as holders.
-    cluster.place(&[3]).await;
-    for (chunk, data) in &written {
-        let wanted = client.wanted(DiskId(3), ChunkId(*chunk), 0, data.len() as u32);
-        assert_code(client.read(wanted).await, Code::ChunkMissing);
-    }
-    let disk = cluster.disk(3);
-    until(|| written.iter().all(|(chunk, data)| has(disk, *chunk, data))).await;
+#[test]
+fn a_former_member_supplies_chunks_that_no_member_has() {
+    simulate(async || {
+        let mut cluster = Cluster::bare().await;
+        for server in 1..=3 {
+            cluster.start_server(server).await;
+        }
+        cluster.place(&[1, 2]).await;
+        let client = cluster.client("anna");
+        let mut written = Written::new();
+        fill(&client, 100, &mut written).await;
+        refer(&cluster, &written);
+        // The map no longer lists the former members, not even as holders.
+        cluster.place(&[3]).await;
+        for (chunk, data) in &written {
+            let wanted = client.wanted(DiskId(3), ChunkId(*chunk), 0, data.len() as u32);
+            assert_code(client.read(wanted).await, Code::ChunkMissing);
+        }
+        let disk = cluster.disk(3);
+        until(|| written.iter().all(|(chunk, data)| has(disk, *chunk, data))).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_irreplaceable_copy_leaves_quarantine_once_it_reads_correctly() {
-    let mut cluster = Cluster::bare().await;
-    for server in 1..=2 {
-        cluster.start_server(server).await;
-    }
-    cluster.place(&[1, 2]).await;
-    let client = cluster.client("anna");
-    let data = Bytes::from(pattern(7, 300_000));
-    client.write(ChunkId(7), &data).await.unwrap();
-    refer(&cluster, &Written::from([(7, data.clone())]));
-    for server in [1, 2] {
-        damage(&cluster, server, 7);
-        let disk = cluster.disk(server);
-        disk.quarantine(POOL, ChunkId(7), "test").unwrap();
-    }
-    let lost = |server| cluster.servers[&server].node().reports()[0].lost;
-    // Nothing triggers a repair here: each disk finds its bad copy in a periodic check, every 10 s.
-    let limit = std::time::Duration::from_secs(60);
-    until_within(limit, || [1, 2].map(lost) == [1, 1]).await;
-    // Undo the damage on disk 1. Disk 2 then copies the chunk from there.
-    damage(&cluster, 1, 7);
-    let is_whole = |server| has_whole(cluster.disk(server), 7, &data);
-    until_within(limit, || is_whole(1) && is_whole(2)).await;
-    until(|| [1, 2].map(lost) == [0, 0]).await;
+#[test]
+fn an_irreplaceable_copy_leaves_quarantine_once_it_reads_correctly() {
+    simulate(async || {
+        let mut cluster = Cluster::bare().await;
+        for server in 1..=2 {
+            cluster.start_server(server).await;
+        }
+        cluster.place(&[1, 2]).await;
+        let client = cluster.client("anna");
+        let data = Bytes::from(pattern(7, 300_000));
+        client.write(ChunkId(7), &data).await.unwrap();
+        refer(&cluster, &Written::from([(7, data.clone())]));
+        for server in [1, 2] {
+            damage(&cluster, server, 7);
+            let disk = cluster.disk(server);
+            disk.quarantine(POOL, ChunkId(7), "test").unwrap();
+        }
+        let lost = |server| cluster.servers[&server].node().reports()[0].lost;
+        // Nothing triggers a repair here: each disk finds its bad copy in a periodic check, every 10 s.
+        let limit = std::time::Duration::from_secs(60);
+        until_within(limit, || [1, 2].map(lost) == [1, 1]).await;
+        // Undo the damage on disk 1. Disk 2 then copies the chunk from there.
+        damage(&cluster, 1, 7);
+        let is_whole = |server| has_whole(cluster.disk(server), 7, &data);
+        until_within(limit, || is_whole(1) && is_whole(2)).await;
+        until(|| [1, 2].map(lost) == [0, 0]).await;
+    });
 }

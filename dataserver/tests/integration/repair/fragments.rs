@@ -1,6 +1,6 @@
 //! Members of a 2+2 pool copy, rebuild and delete fragments.
 
-use crate::harness::{Cluster, pattern, until_within};
+use crate::harness::{Cluster, pattern, simulate, until_within};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::erasure::{self, Fragment, Scheme};
@@ -138,82 +138,90 @@ fn lost(cluster: &Cluster, server: u32) -> u64 {
     disks.map(|disk| disk.lost).sum()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_swap_positions_copy_fragments_by_their_index() {
-    let cluster = Cluster::start(4).await;
-    let coded = Coded::new(1, 1, LEN);
-    // Without the parity fragments, neither can be computed.
-    coded.put(&cluster, &[(0, 1), (1, 2)]).await;
-    coded.commit(&cluster);
-    place(&cluster, "F2 F1 C3 C4").await;
-    until(|| is_clean(&cluster)).await;
-    until(|| !coded.is_listed(&cluster, 0, 1) && !coded.is_listed(&cluster, 1, 2)).await;
-    assert!(coded.is_intact(&cluster, 0, 2) && coded.is_intact(&cluster, 1, 1));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_members_rebuild_what_the_metaservers_list_whatever_a_holder_has() {
-    let cluster = Cluster::start(5).await;
-    // Three pages of the listing.
-    let lens = [LEN, 300_000, 262_144, 200_000, 131_073];
-    let chunks = (1..).zip(lens).map(|(id, len)| Coded::new(id, id, len));
-    let chunks: Vec<Coded> = chunks.collect();
-    for coded in &chunks {
-        coded.put(&cluster, &[(1, 2), (2, 3)]).await;
+#[test]
+fn members_that_swap_positions_copy_fragments_by_their_index() {
+    simulate(async || {
+        let cluster = Cluster::start(4).await;
+        let coded = Coded::new(1, 1, LEN);
+        // Without the parity fragments, neither can be computed.
+        coded.put(&cluster, &[(0, 1), (1, 2)]).await;
         coded.commit(&cluster);
-    }
-    // The holder covers every epoch, but has only one chunk. Its blocks match their CRCs, but not the record.
-    let wrong = Coded::new(2, 99, lens[1]);
-    wrong.put(&cluster, &[(0, 5), (3, 5), (0, 1)]).await;
-    place(&cluster, "F1 C2 C3 F4 H5").await;
-    until(|| is_clean(&cluster)).await;
-    for coded in &chunks {
-        assert!(coded.is_intact(&cluster, 0, 1), "{:?}", coded.record);
-        assert!(coded.is_intact(&cluster, 3, 4), "{:?}", coded.record);
-    }
+        place(&cluster, "F2 F1 C3 C4").await;
+        until(|| is_clean(&cluster)).await;
+        until(|| !coded.is_listed(&cluster, 0, 1) && !coded.is_listed(&cluster, 1, 2)).await;
+        assert!(coded.is_intact(&cluster, 0, 2) && coded.is_intact(&cluster, 1, 1));
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fragment_that_cannot_be_rebuilt_as_recorded_is_reported_and_retried() {
-    let cluster = Cluster::start(5).await;
-    let (scarce, mut misrecorded) = (Coded::new(1, 1, 300_000), Coded::new(2, 2, 300_000));
-    scarce.put(&cluster, &[(3, 4)]).await;
-    misrecorded.put(&cluster, &[(1, 2), (2, 3), (3, 4)]).await;
-    misrecorded.record.fragment_crcs[0].0 ^= 1;
-    scarce.commit(&cluster);
-    misrecorded.commit(&cluster);
-    place(&cluster, "F1 C2 C3 C4").await;
-    until(|| is_clean(&cluster) && lost(&cluster, 1) == 2).await;
-    let counts = cluster.disk(1).counts();
-    assert_eq!(counts.files, 0, "nothing was stored");
-
-    // A disk outside the group turns up with a second fragment.
-    scarce.put(&cluster, &[(1, 5)]).await;
-    misrecorded.record.fragment_crcs[0].0 ^= 1;
-    misrecorded.commit(&cluster);
-    until(|| lost(&cluster, 1) == 0).await;
-    assert!(scarce.is_intact(&cluster, 0, 1) && misrecorded.is_intact(&cluster, 0, 1));
+#[test]
+fn new_members_rebuild_what_the_metaservers_list_whatever_a_holder_has() {
+    simulate(async || {
+        let cluster = Cluster::start(5).await;
+        // Three pages of the listing.
+        let lens = [LEN, 300_000, 262_144, 200_000, 131_073];
+        let chunks = (1..).zip(lens).map(|(id, len)| Coded::new(id, id, len));
+        let chunks: Vec<Coded> = chunks.collect();
+        for coded in &chunks {
+            coded.put(&cluster, &[(1, 2), (2, 3)]).await;
+            coded.commit(&cluster);
+        }
+        // The holder covers every epoch, but has only one chunk. Its blocks match their CRCs, but not the record.
+        let wrong = Coded::new(2, 99, lens[1]);
+        wrong.put(&cluster, &[(0, 5), (3, 5), (0, 1)]).await;
+        place(&cluster, "F1 C2 C3 F4 H5").await;
+        until(|| is_clean(&cluster)).await;
+        for coded in &chunks {
+            assert!(coded.is_intact(&cluster, 0, 1), "{:?}", coded.record);
+            assert!(coded.is_intact(&cluster, 3, 4), "{:?}", coded.record);
+        }
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leftover_stays_until_the_member_at_its_position_has_the_same_fragment() {
-    let cluster = Cluster::start(5).await;
-    let mut chunks = [1, 2, 3, 4].map(|id| Coded::new(id, id, 300_000));
-    chunks.sort_by_key(|coded| coded.name(1).order());
-    let [absent, elsewhere, different, same] = &chunks;
-    for coded in &chunks {
-        coded.put(&cluster, &[(0, 1), (2, 3), (3, 4), (1, 5)]).await;
-    }
-    elsewhere.put(&cluster, &[(1, 3), (0, 2)]).await;
-    let wrong = Coded::new(different.record.chunk.0, 99, 300_000);
-    wrong.put(&cluster, &[(1, 2)]).await;
-    same.put(&cluster, &[(1, 2)]).await;
-    place(&cluster, "C1 C2 C3 C4").await;
-    // It is the last in the order of the pass.
-    until(|| !same.is_listed(&cluster, 1, 5)).await;
-    for kept in [absent, elsewhere, different] {
-        assert!(kept.is_intact(&cluster, 1, 5), "{:?}", kept.record);
-    }
+#[test]
+fn a_fragment_that_cannot_be_rebuilt_as_recorded_is_reported_and_retried() {
+    simulate(async || {
+        let cluster = Cluster::start(5).await;
+        let (scarce, mut misrecorded) = (Coded::new(1, 1, 300_000), Coded::new(2, 2, 300_000));
+        scarce.put(&cluster, &[(3, 4)]).await;
+        misrecorded.put(&cluster, &[(1, 2), (2, 3), (3, 4)]).await;
+        misrecorded.record.fragment_crcs[0].0 ^= 1;
+        scarce.commit(&cluster);
+        misrecorded.commit(&cluster);
+        place(&cluster, "F1 C2 C3 C4").await;
+        until(|| is_clean(&cluster) && lost(&cluster, 1) == 2).await;
+        let counts = cluster.disk(1).counts();
+        assert_eq!(counts.files, 0, "nothing was stored");
+
+        // A disk outside the group turns up with a second fragment.
+        scarce.put(&cluster, &[(1, 5)]).await;
+        misrecorded.record.fragment_crcs[0].0 ^= 1;
+        misrecorded.commit(&cluster);
+        until(|| lost(&cluster, 1) == 0).await;
+        assert!(scarce.is_intact(&cluster, 0, 1) && misrecorded.is_intact(&cluster, 0, 1));
+    });
+}
+
+#[test]
+fn a_leftover_stays_until_the_member_at_its_position_has_the_same_fragment() {
+    simulate(async || {
+        let cluster = Cluster::start(5).await;
+        let mut chunks = [1, 2, 3, 4].map(|id| Coded::new(id, id, 300_000));
+        chunks.sort_by_key(|coded| coded.name(1).order());
+        let [absent, elsewhere, different, same] = &chunks;
+        for coded in &chunks {
+            coded.put(&cluster, &[(0, 1), (2, 3), (3, 4), (1, 5)]).await;
+        }
+        elsewhere.put(&cluster, &[(1, 3), (0, 2)]).await;
+        let wrong = Coded::new(different.record.chunk.0, 99, 300_000);
+        wrong.put(&cluster, &[(1, 2)]).await;
+        same.put(&cluster, &[(1, 2)]).await;
+        place(&cluster, "C1 C2 C3 C4").await;
+        // It is the last in the order of the pass.
+        until(|| !same.is_listed(&cluster, 1, 5)).await;
+        for kept in [absent, elsewhere, different] {
+            assert!(kept.is_intact(&cluster, 1, 5), "{:?}", kept.record);
+        }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,7 +7,7 @@ mod requests;
 mod speed;
 
 use crate::harness::client::Client;
-use crate::harness::{Cluster, POOL, assert_code, pattern};
+use crate::harness::{Cluster, POOL, assert_code, pattern, simulate};
 use bytes::Bytes;
 use quarry_common::Code;
 use quarry_common::checksum::Crc;

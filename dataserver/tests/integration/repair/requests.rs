@@ -44,134 +44,138 @@ async fn confirm_as(client: &Client, disk: u32, wanted: Durable) -> quarry_commo
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_current_member_confirms_only_chunks_that_it_has_or_can_fetch() {
-    let mut cluster = Cluster::bare().await;
-    for server in 1..=4 {
-        cluster.start_server(server).await;
-    }
-    cluster.place(&[1, 2]).await;
-    let client = cluster.client("anna");
-    let mut written = Written::new();
-    fill(&client, 100, &mut written).await;
-    // A chunk that is acknowledged only up to its flush.
-    let data = Bytes::from(pattern(7, 500_000));
-    let mut writing = client.open(client.target(ChunkId(7))).await;
-    writing.data(&data.slice(..200_001)).await.unwrap();
-    writing.point(false).await.unwrap();
-    let flushed = writing.receipt().await.unwrap();
-    // Disk 3 is a temporary substitute, so it does not backfill.
-    *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
-    let epoch = cluster.exchange(&[1, 2, 3]).await;
-    drop(writing);
-    let durable = |chunk: u64, data: &[u8]| Durable {
-        pool: POOL,
-        chunk: ChunkId(chunk),
-        epoch,
-        len: data.len() as u32,
-        crc: Crc::of(data),
-    };
-    for (chunk, data) in &written {
-        let mut macs = Vec::new();
-        for disk in [1, 2, 3] {
-            let confirmed = confirm(&cluster, disk, durable(*chunk, data))
-                .await
-                .unwrap();
-            macs.extend(confirmed.macs);
+#[test]
+fn a_current_member_confirms_only_chunks_that_it_has_or_can_fetch() {
+    simulate(async || {
+        let mut cluster = Cluster::bare().await;
+        for server in 1..=4 {
+            cluster.start_server(server).await;
         }
-        cluster.check(&durable(*chunk, data).receipt(macs));
-        assert!(has_whole(cluster.disk(3), *chunk, data));
-    }
-    // The flushed length can be confirmed, and so can a prefix of it.
-    let prefix = &data[..200_001];
-    assert_eq!((flushed.len, flushed.crc), (200_001, Crc::of(prefix)));
-    for disk in [1, 2, 3] {
-        confirm(&cluster, disk, durable(7, prefix)).await.unwrap();
-        let part = durable(7, &data[..100_000]);
-        confirm(&cluster, disk, part).await.unwrap();
-    }
-    assert!(read(cluster.disk(3), 7, 200_001) == prefix);
-    assert!(!cluster.meta.is_clean());
-    // Refused: bytes that no disk has, a wrong CRC, a wrong epoch, and a disk that is not a member.
-    for disk in [1, 3] {
-        let more = confirm(&cluster, disk, durable(7, &data)).await;
-        assert_code(more, Code::ChunkMissing);
-        let mut other = durable(105, &written[&105]);
-        other.crc.0 ^= 1;
-        assert_code(confirm(&cluster, disk, other).await, Code::ChunkMissing);
-        let unknown = confirm(&cluster, disk, durable(9_999, b"x")).await;
-        assert_code(unknown, Code::ChunkMissing);
-        let mut old = durable(105, &written[&105]);
-        old.epoch = before(epoch);
-        assert_code(confirm(&cluster, disk, old).await, Code::OldMap);
-        assert!(has_whole(cluster.disk(disk), 105, &written[&105]));
-    }
-    let foreign = confirm(&cluster, 4, durable(105, &written[&105])).await;
-    assert_code(foreign, Code::NotMember);
-    let by_client = confirm_as(&client, 1, durable(105, &written[&105])).await;
-    assert_code(by_client, Code::WrongRole);
-    let name = PeerName::dataserver(CLUSTER, ServerId(2));
-    let by_server = confirm_as(&cluster.with_identity(&name), 1, durable(105, b"x")).await;
-    assert_code(by_server, Code::WrongRole);
-    let word = confirm(&cluster, 3, durable(105, &written[&105]))
-        .await
-        .unwrap();
-    assert_eq!(word.macs[0].key, receipt_key(ServerId(3)).number);
+        cluster.place(&[1, 2]).await;
+        let client = cluster.client("anna");
+        let mut written = Written::new();
+        fill(&client, 100, &mut written).await;
+        // A chunk that is acknowledged only up to its flush.
+        let data = Bytes::from(pattern(7, 500_000));
+        let mut writing = client.open(client.target(ChunkId(7))).await;
+        writing.data(&data.slice(..200_001)).await.unwrap();
+        writing.point(false).await.unwrap();
+        let flushed = writing.receipt().await.unwrap();
+        // Disk 3 is a temporary substitute, so it does not backfill.
+        *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
+        let epoch = cluster.exchange(&[1, 2, 3]).await;
+        drop(writing);
+        let durable = |chunk: u64, data: &[u8]| Durable {
+            pool: POOL,
+            chunk: ChunkId(chunk),
+            epoch,
+            len: data.len() as u32,
+            crc: Crc::of(data),
+        };
+        for (chunk, data) in &written {
+            let mut macs = Vec::new();
+            for disk in [1, 2, 3] {
+                let confirmed = confirm(&cluster, disk, durable(*chunk, data))
+                    .await
+                    .unwrap();
+                macs.extend(confirmed.macs);
+            }
+            cluster.check(&durable(*chunk, data).receipt(macs));
+            assert!(has_whole(cluster.disk(3), *chunk, data));
+        }
+        // The flushed length can be confirmed, and so can a prefix of it.
+        let prefix = &data[..200_001];
+        assert_eq!((flushed.len, flushed.crc), (200_001, Crc::of(prefix)));
+        for disk in [1, 2, 3] {
+            confirm(&cluster, disk, durable(7, prefix)).await.unwrap();
+            let part = durable(7, &data[..100_000]);
+            confirm(&cluster, disk, part).await.unwrap();
+        }
+        assert!(read(cluster.disk(3), 7, 200_001) == prefix);
+        assert!(!cluster.meta.is_clean());
+        // Refused: bytes that no disk has, a wrong CRC, a wrong epoch, and a disk that is not a member.
+        for disk in [1, 3] {
+            let more = confirm(&cluster, disk, durable(7, &data)).await;
+            assert_code(more, Code::ChunkMissing);
+            let mut other = durable(105, &written[&105]);
+            other.crc.0 ^= 1;
+            assert_code(confirm(&cluster, disk, other).await, Code::ChunkMissing);
+            let unknown = confirm(&cluster, disk, durable(9_999, b"x")).await;
+            assert_code(unknown, Code::ChunkMissing);
+            let mut old = durable(105, &written[&105]);
+            old.epoch = before(epoch);
+            assert_code(confirm(&cluster, disk, old).await, Code::OldMap);
+            assert!(has_whole(cluster.disk(disk), 105, &written[&105]));
+        }
+        let foreign = confirm(&cluster, 4, durable(105, &written[&105])).await;
+        assert_code(foreign, Code::NotMember);
+        let by_client = confirm_as(&client, 1, durable(105, &written[&105])).await;
+        assert_code(by_client, Code::WrongRole);
+        let name = PeerName::dataserver(CLUSTER, ServerId(2));
+        let by_server = confirm_as(&cluster.with_identity(&name), 1, durable(105, b"x")).await;
+        assert_code(by_server, Code::WrongRole);
+        let word = confirm(&cluster, 3, durable(105, &written[&105]))
+            .await
+            .unwrap();
+        assert_eq!(word.macs[0].key, receipt_key(ServerId(3)).number);
+    });
 }
 
 /// Requests for a hung disk wait for an IO slot, up to the operation timeout.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listings_copies_and_confirmations_wait_for_an_io_slot() {
-    let mut cluster = Cluster::bare().await;
-    for server in 1..=4 {
-        cluster.start_server(server).await;
-    }
-    cluster.place(&[1, 2]).await;
-    let client = cluster.client("anna");
-    let data = Bytes::from(pattern(7, 300_000));
-    client.write(ChunkId(7), &data).await.unwrap();
-    // Disk 3 is not in the target, so it does not backfill.
-    *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
-    let epoch = cluster.exchange(&[1, 2, 3]).await;
-    let (release, hanging) = std::sync::mpsc::channel::<()>();
-    let hanging = std::sync::Arc::new(std::sync::Mutex::new(hanging));
-    let node = std::sync::Arc::clone(cluster.servers[&3].node());
-    let mut hung = tokio::task::JoinSet::new();
-    for _ in 0..64 {
-        let (hanging, node) = (hanging.clone(), node.clone());
-        hung.spawn(async move {
-            let disk = node.disks.get(DiskId(3)).unwrap();
-            let hang = move |_: &Disk| Ok(hanging.lock().unwrap().recv().is_ok());
-            // One requester cannot take every IO slot.
-            let requester = Requester {
-                client: ClientId::unique(),
-                is_brief: false,
-            };
-            requester.scope(node.turns.take(disk, hang)).await
-        });
-    }
-    tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-    let durable = Durable {
-        pool: POOL,
-        chunk: ChunkId(7),
-        epoch,
-        len: data.len() as u32,
-        crc: Crc::of(&data),
-    };
-    let name = PeerName::dataserver(CLUSTER, ServerId(2));
-    let server = cluster.with_identity(&name);
-    let group = pg_of(ChunkId(7), 8);
-    let mut confirming = Box::pin(confirm(&cluster, 3, durable));
-    let mut listing = Box::pin(list(&server, 3, vec![(group, epoch)]));
-    let soon = std::time::Duration::from_millis(300);
-    assert!(tokio::time::timeout(soon, &mut confirming).await.is_err());
-    assert!(tokio::time::timeout(soon, &mut listing).await.is_err());
-    // The other disks keep serving.
-    confirm(&cluster, 1, durable).await.unwrap();
-    drop(release);
-    confirming.await.unwrap();
-    listing.await.unwrap();
-    assert!(has_whole(cluster.disk(3), 7, &data));
+#[test]
+fn listings_copies_and_confirmations_wait_for_an_io_slot() {
+    simulate(async || {
+        let mut cluster = Cluster::bare().await;
+        for server in 1..=4 {
+            cluster.start_server(server).await;
+        }
+        cluster.place(&[1, 2]).await;
+        let client = cluster.client("anna");
+        let data = Bytes::from(pattern(7, 300_000));
+        client.write(ChunkId(7), &data).await.unwrap();
+        // Disk 3 is not in the target, so it does not backfill.
+        *cluster.meta.state.target.lock().unwrap() = vec![1, 2, 4];
+        let epoch = cluster.exchange(&[1, 2, 3]).await;
+        let (release, hanging) = std::sync::mpsc::channel::<()>();
+        let hanging = std::sync::Arc::new(std::sync::Mutex::new(hanging));
+        let node = std::sync::Arc::clone(cluster.servers[&3].node());
+        let mut hung = tokio::task::JoinSet::new();
+        for _ in 0..64 {
+            let (hanging, node) = (hanging.clone(), node.clone());
+            hung.spawn(async move {
+                let disk = node.disks.get(DiskId(3)).unwrap();
+                let hang = move |_: &Disk| Ok(hanging.lock().unwrap().recv().is_ok());
+                // One requester cannot take every IO slot.
+                let requester = Requester {
+                    client: ClientId::unique(),
+                    is_brief: false,
+                };
+                requester.scope(node.turns.take(disk, hang)).await
+            });
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+        let durable = Durable {
+            pool: POOL,
+            chunk: ChunkId(7),
+            epoch,
+            len: data.len() as u32,
+            crc: Crc::of(&data),
+        };
+        let name = PeerName::dataserver(CLUSTER, ServerId(2));
+        let server = cluster.with_identity(&name);
+        let group = pg_of(ChunkId(7), 8);
+        let mut confirming = Box::pin(confirm(&cluster, 3, durable));
+        let mut listing = Box::pin(list(&server, 3, vec![(group, epoch)]));
+        let soon = std::time::Duration::from_millis(300);
+        assert!(tokio::time::timeout(soon, &mut confirming).await.is_err());
+        assert!(tokio::time::timeout(soon, &mut listing).await.is_err());
+        // The other disks keep serving.
+        confirm(&cluster, 1, durable).await.unwrap();
+        drop(release);
+        confirming.await.unwrap();
+        listing.await.unwrap();
+        assert!(has_whole(cluster.disk(3), 7, &data));
+    });
 }
 
 async fn list(
@@ -195,41 +199,43 @@ async fn list(
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_adopts_the_callers_epoch_before_listing() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.start_server(4).await;
-    let client = cluster.client("anna");
-    let chunk = ChunkId(7);
-    let group = pg_of(chunk, 8);
-    let mut writing = client.open(client.target(chunk)).await;
-    writing.data(&pattern(1, 300_000).into()).await.unwrap();
-    writing.point(false).await.unwrap();
-    writing.receipt().await.unwrap();
-    let lister = cluster.with_identity(&PeerName::dataserver(CLUSTER, ServerId(4)));
-    let old = cluster.epoch_of(chunk);
-    let open = (chunk, 300_000, ReplicaState::Open);
-    assert_eq!(list(&lister, 1, vec![(group, old)]).await.unwrap(), [open]);
-    // The members have changed, and disk 1 still has the old map. The listing makes it fetch the new one.
-    let epoch = cluster.meta.exchange(&[1, 2, 4]);
-    assert_eq!(
-        list(&lister, 1, vec![(group, epoch)]).await.unwrap(),
-        [open]
-    );
-    assert!(cluster.servers[&1].node().membership.map().epoch >= epoch);
-    // A seal of the old epoch is not acknowledged after the listing.
-    writing.point(true).await.unwrap_or_default();
-    assert_code(writing.receipt().await, Code::OldMap);
-    assert_code(list(&lister, 1, vec![(group, old)]).await, Code::OldMap);
-    let invented = list(&lister, 1, vec![(group, Epoch(1 << 40))]).await;
-    assert_code(invented, Code::Overloaded);
-    for groups in [vec![], vec![(group, epoch); 2], vec![(PgId(9), epoch)]] {
-        assert!(list(&lister, 1, groups).await.is_err());
-    }
-    assert_code(
-        list(&client, 1, vec![(group, epoch)]).await,
-        Code::WrongRole,
-    );
+#[test]
+fn a_source_adopts_the_callers_epoch_before_listing() {
+    simulate(async || {
+        let mut cluster = Cluster::start(3).await;
+        cluster.start_server(4).await;
+        let client = cluster.client("anna");
+        let chunk = ChunkId(7);
+        let group = pg_of(chunk, 8);
+        let mut writing = client.open(client.target(chunk)).await;
+        writing.data(&pattern(1, 300_000).into()).await.unwrap();
+        writing.point(false).await.unwrap();
+        writing.receipt().await.unwrap();
+        let lister = cluster.with_identity(&PeerName::dataserver(CLUSTER, ServerId(4)));
+        let old = cluster.epoch_of(chunk);
+        let open = (chunk, 300_000, ReplicaState::Open);
+        assert_eq!(list(&lister, 1, vec![(group, old)]).await.unwrap(), [open]);
+        // The members have changed, and disk 1 still has the old map. The listing makes it fetch the new one.
+        let epoch = cluster.meta.exchange(&[1, 2, 4]);
+        assert_eq!(
+            list(&lister, 1, vec![(group, epoch)]).await.unwrap(),
+            [open]
+        );
+        assert!(cluster.servers[&1].node().membership.map().epoch >= epoch);
+        // A seal of the old epoch is not acknowledged after the listing.
+        writing.point(true).await.unwrap_or_default();
+        assert_code(writing.receipt().await, Code::OldMap);
+        assert_code(list(&lister, 1, vec![(group, old)]).await, Code::OldMap);
+        let invented = list(&lister, 1, vec![(group, Epoch(1 << 40))]).await;
+        assert_code(invented, Code::Overloaded);
+        for groups in [vec![], vec![(group, epoch); 2], vec![(PgId(9), epoch)]] {
+            assert!(list(&lister, 1, groups).await.is_err());
+        }
+        assert_code(
+            list(&client, 1, vec![(group, epoch)]).await,
+            Code::WrongRole,
+        );
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,21 +51,25 @@ async fn catches_up_with_one_snapshot(with: fn(RaftOptions) -> RaftOptions) -> b
     installed == sent
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_after_a_snapshot_is_kept_while_it_is_sent() {
-    let with = |options| RaftOptions {
-        kept_entries: 0,
-        ..options
-    };
-    assert!(catches_up_with_one_snapshot(with).await);
+#[test]
+fn the_log_after_a_snapshot_is_kept_while_it_is_sent() {
+    simulate(async || {
+        let with = |options| RaftOptions {
+            kept_entries: 0,
+            ..options
+        };
+        assert!(catches_up_with_one_snapshot(with).await);
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_beyond_its_budget_is_purged_and_the_member_gets_another_snapshot() {
-    let with = |options| RaftOptions {
-        kept_entries: 0,
-        kept_len_max: 100,
-        ..options
-    };
-    assert!(!catches_up_with_one_snapshot(with).await);
+#[test]
+fn a_log_beyond_its_budget_is_purged_and_the_member_gets_another_snapshot() {
+    simulate(async || {
+        let with = |options| RaftOptions {
+            kept_entries: 0,
+            kept_len_max: 100,
+            ..options
+        };
+        assert!(!catches_up_with_one_snapshot(with).await);
+    });
 }

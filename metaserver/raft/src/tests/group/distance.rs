@@ -25,39 +25,47 @@ async fn elects_serves_and_fails_over(mut group: Group) {
     group.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_defaults_work_at_a_round_trip_of_110_ms() {
-    let group = Group::started(|options| options, Duration::from_millis(55)).await;
-    elects_serves_and_fails_over(group).await;
+#[test]
+fn the_defaults_work_at_a_round_trip_of_110_ms() {
+    simulate(async || {
+        let group = Group::started(|options| options, Duration::from_millis(55)).await;
+        elects_serves_and_fails_over(group).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_defaults_work_at_110_ms_each_way() {
-    let group = Group::started(|options| options, Duration::from_millis(110)).await;
-    elects_serves_and_fails_over(group).await;
+#[test]
+fn the_defaults_work_at_110_ms_each_way() {
+    simulate(async || {
+        let group = Group::started(|options| options, Duration::from_millis(110)).await;
+        elects_serves_and_fails_over(group).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_distant_leader_keeps_its_term() {
-    let group = Group::started(|options| options, Duration::from_millis(110)).await;
-    let leader = group.raft(commit(&group, "x".into()).await);
-    let term = leader.metrics().term;
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(group.raft(group.leader().await).metrics().term, term);
-    // A stall raises the estimate of the round trip for a few heartbeats.
-    group.until(|| leader.election_obstacle().is_none()).await;
-    group.stop().await;
+#[test]
+fn an_idle_distant_leader_keeps_its_term() {
+    simulate(async || {
+        let group = Group::started(|options| options, Duration::from_millis(110)).await;
+        let leader = group.raft(commit(&group, "x".into()).await);
+        let term = leader.metrics().term;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!(group.raft(group.leader().await).metrics().term, term);
+        // A stall raises the estimate of the round trip for a few heartbeats.
+        group.until(|| leader.election_obstacle().is_none()).await;
+        group.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_with_different_timeouts_form_a_group() {
-    let with = |options: RaftOptions| RaftOptions {
-        timing: match options.server.0 {
-            1 => Timing::from_millis(1_000, 3_000).unwrap(),
-            2 => Timing::from_millis(20, 1_500).unwrap(),
-            _ => Timing::default(),
-        },
-        ..options
-    };
-    elects_serves_and_fails_over(Group::started(with, Duration::ZERO).await).await;
+#[test]
+fn members_with_different_timeouts_form_a_group() {
+    simulate(async || {
+        let with = |options: RaftOptions| RaftOptions {
+            timing: match options.server.0 {
+                1 => Timing::from_millis(1_000, 3_000).unwrap(),
+                2 => Timing::from_millis(20, 1_500).unwrap(),
+                _ => Timing::default(),
+            },
+            ..options
+        };
+        elects_serves_and_fails_over(Group::started(with, Duration::ZERO).await).await;
+    });
 }

@@ -2,29 +2,31 @@
 
 use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_log_does_not_vote_and_its_member_is_replaced() {
-    let mut group = Group::of_three(steady).await;
-    let damaged = group.followers(group.leader().await)[0];
-    let leader = group.leader().await;
-    for i in 0..50 {
-        propose(&group.raft(leader), &format!("payload {i}")).await;
-    }
-    group.wait_for(damaged, "payload 49", 1).await;
-    group.kill(damaged).await;
-    flip(&group.dir(damaged).join("log"), b"payload 20");
-    let error = group
-        .start(damaged, group.addresses.clone())
-        .await
-        .unwrap_err();
-    assert_eq!(error.code, Code::ChecksumMismatch, "{error}");
-    assert!(error.text.contains("must not vote"), "{error}");
-    // The others go on, and it is replaced.
-    let leader = group.raft(group.leader().await);
-    leader.remove_member(damaged).await.unwrap();
-    add(&mut group, ServerId(4)).await;
-    group.wait_for(ServerId(4), "payload 20", 1).await;
-    group.stop().await;
+#[test]
+fn a_damaged_log_does_not_vote_and_its_member_is_replaced() {
+    simulate(async || {
+        let mut group = Group::of_three(steady).await;
+        let damaged = group.followers(group.leader().await)[0];
+        let leader = group.leader().await;
+        for i in 0..50 {
+            propose(&group.raft(leader), &format!("payload {i}")).await;
+        }
+        group.wait_for(damaged, "payload 49", 1).await;
+        group.kill(damaged).await;
+        flip(&group.dir(damaged).join("log"), b"payload 20");
+        let error = group
+            .start(damaged, group.addresses.clone())
+            .await
+            .unwrap_err();
+        assert_eq!(error.code, Code::ChecksumMismatch, "{error}");
+        assert!(error.text.contains("must not vote"), "{error}");
+        // The others go on, and it is replaced.
+        let leader = group.raft(group.leader().await);
+        leader.remove_member(damaged).await.unwrap();
+        add(&mut group, ServerId(4)).await;
+        group.wait_for(ServerId(4), "payload 20", 1).await;
+        group.stop().await;
+    });
 }
 
 /// Flips a bit after a text in some file of a directory.
@@ -117,14 +119,18 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_does_not_vote_what_was_agreed_with_it_away() {
-    a_member_does_not_vote_what_was_agreed_with_it_away(Left::Nothing).await;
+#[test]
+fn a_member_that_lost_its_directory_does_not_vote_what_was_agreed_with_it_away() {
+    simulate(async || {
+        a_member_does_not_vote_what_was_agreed_with_it_away(Left::Nothing).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_has_caught_up_in_part_does_not_stand_without_what_was_agreed_with_it() {
-    a_member_does_not_vote_what_was_agreed_with_it_away(Left::Part).await;
+#[test]
+fn a_member_that_has_caught_up_in_part_does_not_stand_without_what_was_agreed_with_it() {
+    simulate(async || {
+        a_member_does_not_vote_what_was_agreed_with_it_away(Left::Part).await;
+    });
 }
 
 /// How a leader sends what it has.
@@ -192,14 +198,18 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
     group.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_does_not_follow_a_leader_of_the_past() {
-    a_member_does_not_follow_a_leader_of_the_past(Sends::Entries).await;
+#[test]
+fn a_member_that_lost_its_directory_does_not_follow_a_leader_of_the_past() {
+    simulate(async || {
+        a_member_does_not_follow_a_leader_of_the_past(Sends::Entries).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_takes_no_snapshot_of_a_leader_of_the_past() {
-    a_member_does_not_follow_a_leader_of_the_past(Sends::Snapshot).await;
+#[test]
+fn a_member_that_lost_its_directory_takes_no_snapshot_of_a_leader_of_the_past() {
+    simulate(async || {
+        a_member_does_not_follow_a_leader_of_the_past(Sends::Snapshot).await;
+    });
 }
 
 /// The first leads in the first term; the second led in the next one, which the third knows; all is killed, and the second
@@ -223,67 +233,73 @@ async fn second_leader_lost() -> (Group, [ServerId; 3]) {
     (group, [first, second, third])
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_those_say_who_lost_their_directories_too_does_not_count() {
-    let (mut group, [first, second, third]) = second_leader_lost().await;
-    std::fs::remove_dir_all(group.dir(third)).unwrap();
-    for id in [first, second, third] {
-        group.restart(id).await;
-    }
-    group.nobody_leads().await;
-    group.stop().await;
+#[test]
+fn what_those_say_who_lost_their_directories_too_does_not_count() {
+    simulate(async || {
+        let (mut group, [first, second, third]) = second_leader_lost().await;
+        std::fs::remove_dir_all(group.dir(third)).unwrap();
+        for id in [first, second, third] {
+            group.restart(id).await;
+        }
+        group.nobody_leads().await;
+        group.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
-    let (mut group, [first, second, third]) = second_leader_lost().await;
-    // Else the first would know it too.
-    group.wires.part(first, third);
-    for id in [first, second, third] {
-        group.restart(id).await;
-    }
-    group.nobody_leads().await;
-    group.wires.mend(first);
-    let leader = group.leader().await;
-    assert_eq!(propose(&group.raft(leader), "x").await, 2);
-    group.wait_for(second, "x", 2).await;
-    group.stop().await;
+#[test]
+fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
+    simulate(async || {
+        let (mut group, [first, second, third]) = second_leader_lost().await;
+        // Else the first would know it too.
+        group.wires.part(first, third);
+        for id in [first, second, third] {
+            group.restart(id).await;
+        }
+        group.nobody_leads().await;
+        group.wires.mend(first);
+        let leader = group.leader().await;
+        assert_eq!(propose(&group.raft(leader), "x").await, 2);
+        group.wait_for(second, "x", 2).await;
+        group.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_lost_its_directory_while_somebody_leads_catches_up() {
-    let mut group = Group::of_three(|options| options).await;
-    let leader = group.leader().await;
-    let [lost, other] = group.followers(leader)[..] else {
-        panic!("three members");
-    };
-    for i in 0..50 {
-        propose(&group.raft(leader), &format!("payload {i}")).await;
-    }
-    for id in [lost, other] {
-        group.wait_for(id, "payload 49", 1).await;
-    }
-    group.kill(lost).await;
-    std::fs::remove_dir_all(group.dir(lost)).unwrap();
-    let term = group.raft(leader).metrics().term;
-    group.restart(lost).await;
-    group.wait_for(lost, "payload 49", 1).await;
-    assert_eq!(count(group.kv(lost).as_ref(), "payload 20"), 1);
-    let next = group.raft(group.leader().await);
-    assert!(
-        next.metrics().term > term,
-        "no acknowledgement counts that is lost"
-    );
-    assert_eq!(propose(&next, "x").await, 1);
-    group.wait_for(lost, "x", 1).await;
-    drop(next);
-    // It may succeed from now on.
-    group.settle().await;
-    let next = group.leader().await;
-    for id in group.followers(lost) {
-        group.raft(id).timer.allow(false);
-    }
-    group.wires.cut_off(next);
-    assert_eq!(group.leader_of(&group.followers(next)).await, lost);
-    group.stop().await;
+#[test]
+fn a_member_that_lost_its_directory_while_somebody_leads_catches_up() {
+    simulate(async || {
+        let mut group = Group::of_three(|options| options).await;
+        let leader = group.leader().await;
+        let [lost, other] = group.followers(leader)[..] else {
+            panic!("three members");
+        };
+        for i in 0..50 {
+            propose(&group.raft(leader), &format!("payload {i}")).await;
+        }
+        for id in [lost, other] {
+            group.wait_for(id, "payload 49", 1).await;
+        }
+        group.kill(lost).await;
+        std::fs::remove_dir_all(group.dir(lost)).unwrap();
+        let term = group.raft(leader).metrics().term;
+        group.restart(lost).await;
+        group.wait_for(lost, "payload 49", 1).await;
+        assert_eq!(count(group.kv(lost).as_ref(), "payload 20"), 1);
+        let next = group.raft(group.leader().await);
+        assert!(
+            next.metrics().term > term,
+            "no acknowledgement counts that is lost"
+        );
+        assert_eq!(propose(&next, "x").await, 1);
+        group.wait_for(lost, "x", 1).await;
+        drop(next);
+        // It may succeed from now on.
+        group.settle().await;
+        let next = group.leader().await;
+        for id in group.followers(lost) {
+            group.raft(id).timer.allow(false);
+        }
+        group.wires.cut_off(next);
+        assert_eq!(group.leader_of(&group.followers(next)).await, lost);
+        group.stop().await;
+    });
 }

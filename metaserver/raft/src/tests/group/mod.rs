@@ -1,4 +1,4 @@
-//! Tests of groups with several members, in one process and over real connections.
+//! Tests of groups with several members, over QUIC and in simulated time.
 
 mod bootstrap;
 mod catching_up;
@@ -25,6 +25,15 @@ use std::time::{Instant, SystemTime};
 
 /// Long enough for anything on a busy machine.
 const LONG: Duration = Duration::from_secs(60);
+
+/// Runs the body of a test in simulated time.
+fn simulate(body: impl AsyncFnOnce() + Send + 'static) {
+    quarry_simulator::test(|| {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(body());
+    });
+}
 
 /// A running member.
 struct Node {

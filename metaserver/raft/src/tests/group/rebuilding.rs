@@ -89,62 +89,70 @@ async fn a_rolled_back_member_does_not_vote_an_entry_away(evidence: Evidence) {
     group.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_copy_of_a_directory_does_not_vote() {
-    a_rolled_back_member_does_not_vote_an_entry_away(Evidence::Copy).await;
+#[test]
+fn an_older_copy_of_a_directory_does_not_vote() {
+    simulate(async || {
+        a_rolled_back_member_does_not_vote_an_entry_away(Evidence::Copy).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollback_that_only_another_member_can_tell_does_not_vote() {
-    a_rolled_back_member_does_not_vote_an_entry_away(Evidence::Peer).await;
+#[test]
+fn a_rollback_that_only_another_member_can_tell_does_not_vote() {
+    simulate(async || {
+        a_rolled_back_member_does_not_vote_an_entry_away(Evidence::Peer).await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_whose_directories_were_all_moved_elects_a_leader() {
-    let mut group = Group::of_three(|options| options).await;
-    let agreed = group.commit(group.leader().await, "x").await;
-    for id in ids(1..=3) {
-        group.kill(id).await;
-    }
-    for id in ids(1..=3) {
-        let moved = group.dir.path().join(format!("moved-{id}"));
-        copy(&group.dir(id), &moved);
-        group.replace_dir(id, &moved);
-        group.restart(id).await;
-        assert!(group.raft(id).eligibility.is_new());
-    }
-    let all_vote = || ids(1..=3).all(|id| !group.raft(id).eligibility.is_new());
-    group.check_peers_until(all_vote).await;
-    for id in ids(1..=3) {
-        group.wait_for(id, &agreed, 1).await;
-    }
-    group.stop().await;
+#[test]
+fn a_group_whose_directories_were_all_moved_elects_a_leader() {
+    simulate(async || {
+        let mut group = Group::of_three(|options| options).await;
+        let agreed = group.commit(group.leader().await, "x").await;
+        for id in ids(1..=3) {
+            group.kill(id).await;
+        }
+        for id in ids(1..=3) {
+            let moved = group.dir.path().join(format!("moved-{id}"));
+            copy(&group.dir(id), &moved);
+            group.replace_dir(id, &moved);
+            group.restart(id).await;
+            assert!(group.raft(id).eligibility.is_new());
+        }
+        let all_vote = || ids(1..=3).all(|id| !group.raft(id).eligibility.is_new());
+        group.check_peers_until(all_vote).await;
+        for id in ids(1..=3) {
+            group.wait_for(id, &agreed, 1).await;
+        }
+        group.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_a_group_of_two_is_rebuilt() {
-    let mut group = Group::of_three(|options| options).await;
-    remove(&mut group, ServerId(3)).await;
-    let victim = group.leader().await;
-    let agreed = group.commit(victim, "x").await;
-    group.kill(victim).await;
-    let endpoint = group.endpoint(&group.name(victim));
-    let network = Network::over(endpoint.offering(Revision::LATEST));
-    let mut rebuilder = Rebuilder::new(
-        &group.dir(victim),
-        (victim, ShardId::FIRST),
-        group.addresses.clone(),
-    );
-    let begun = Instant::now();
-    while rebuilder.ask(&network).await != Decision::Rebuild {
-        assert!(begun.elapsed() < LONG, "{}", group.report());
-    }
-    endpoint.close("done").await;
-    assert!(rebuilder.begin().unwrap().join("log/CURRENT").exists());
-    group.restart(victim).await;
-    let raft = group.raft(victim);
-    assert!(raft.is_rebuilding());
-    group.check_peers_until(|| !raft.is_rebuilding()).await;
-    group.wait_for(victim, &agreed, 1).await;
-    group.stop().await;
+#[test]
+fn a_member_of_a_group_of_two_is_rebuilt() {
+    simulate(async || {
+        let mut group = Group::of_three(|options| options).await;
+        remove(&mut group, ServerId(3)).await;
+        let victim = group.leader().await;
+        let agreed = group.commit(victim, "x").await;
+        group.kill(victim).await;
+        let endpoint = group.endpoint(&group.name(victim));
+        let network = Network::over(endpoint.offering(Revision::LATEST));
+        let mut rebuilder = Rebuilder::new(
+            &group.dir(victim),
+            (victim, ShardId::FIRST),
+            group.addresses.clone(),
+        );
+        let begun = Instant::now();
+        while rebuilder.ask(&network).await != Decision::Rebuild {
+            assert!(begun.elapsed() < LONG, "{}", group.report());
+        }
+        endpoint.close("done").await;
+        assert!(rebuilder.begin().unwrap().join("log/CURRENT").exists());
+        group.restart(victim).await;
+        let raft = group.raft(victim);
+        assert!(raft.is_rebuilding());
+        group.check_peers_until(|| !raft.is_rebuilding()).await;
+        group.wait_for(victim, &agreed, 1).await;
+        group.stop().await;
+    });
 }
