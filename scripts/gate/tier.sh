@@ -2,11 +2,10 @@
 # Prints the nextest filter of a tier of scripts/test.sh. Each test is in exactly one of quick, cluster and long.
 set -euo pipefail
 
-# The modules named `long`, the outside suites, the slowest scale and process tests, and all but two drills.
+# The modules named `long`, the outside suites, the slowest scale and process tests, and the drills.
 # Each guarantee of docs/internals/invariants.md keeps a test in the other tiers.
 long='test(/::long::/) or binary(cluster) and (
-  test(/^drills::/) and not (test(drills::appends::) or test(drills::metaservers::leaders_are_paused))
-  or test(/^mounts::(suites::|large_directories_are_listed)/) or test(/^recovery::failover::every_change/)
+  test(/^drills::/) or test(/^mounts::(suites::|large_directories_are_listed)/) or test(/^recovery::failover::every_change/)
   or test(/^cli::(trees::trees_come_back|dev_processes::files_stay_usable)/)
 )'
 # Tests that need root or other programs.

@@ -15,7 +15,7 @@ const DATASERVERS: [&str; 3] = ["dataserver-1", "dataserver-2", "dataserver-3"];
 
 pub struct Cluster {
     /// Its threads are on the host of the clients.
-    pub runtime: Runtime,
+    runtime: Runtime,
     pub processes: Processes<'static>,
     hosts: Arc<Hosts>,
     _disk: LoopDisk,
@@ -127,13 +127,4 @@ impl Cluster {
 
 pub fn kill(leader: String) -> Fault {
     Fault::Killed(vec![leader])
-}
-
-/// Cuts the leader off from its peers. Clients still reach it, so it could give them stale answers.
-pub fn isolate(leader: String) -> Fault {
-    let peers: Vec<&str> = METASERVERS
-        .into_iter()
-        .filter(|peer| *peer != leader)
-        .collect();
-    Fault::cut(&[leader.as_str()], &peers)
 }

@@ -159,11 +159,6 @@ fn add_through_leader_kills(kills: usize) -> Result<()> {
 }
 
 #[test]
-fn sixteen_adders_reach_the_exact_sum_through_three_leader_kills() -> Result<()> {
-    add_through_leader_kills(3)
-}
-
-#[test]
 fn a_command_is_stopped_before_its_lease_ends() -> Result<()> {
     let mut cluster = Cluster::start(&[("QUARRY_SESSION_LEASE_SECONDS", "6")])?;
     let mut paused = Holder::start(&cluster)?;

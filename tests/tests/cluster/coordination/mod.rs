@@ -3,7 +3,5 @@
 mod cluster;
 mod commands;
 mod failovers;
-mod history;
 mod library;
-mod linearizability;
 mod sessions;

@@ -182,47 +182,42 @@ impl Cluster {
     }
 }
 
-#[test]
-fn thirty_days_ahead_for_two_seconds_changes_no_date_and_stalls_nothing() -> Result<()> {
-    Cluster::start([0; 3])?.check_jump_is_ignored(Duration::from_secs(2))
-}
-
-#[test]
-fn an_upload_and_an_open_file_outlast_a_rotation_of_the_keys() -> Result<()> {
-    let cluster = Cluster::start([0; 3])?;
-    let mount = Mount::new(
-        cluster.quarry(&["mount"]),
-        &cluster.scratch.path().join("m"),
-    )?;
-    let mut file = fs::File::create(mount.at("open"))?;
-    let mut upload = cluster.quarry(&["put", "-", "/uploaded"]);
-    let mut upload = upload.stdin(std::process::Stdio::piped()).spawn()?;
-    let mut input = upload.stdin.take().context("a pipe was asked for")?;
-    // More than a chunk, so that the upload holds a receipt with the old keys.
-    (0..700).try_for_each(|_| input.write_all(&DATA))?;
-    let mut rotation = cluster.quarry(&["keys", "rotate"]).spawn()?;
-    let mut written = 0;
-    while rotation.try_wait()?.is_none() {
-        file.write_all(&DATA)?;
-        file.sync_all()?;
-        written += DATA.len();
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    let keys = ok(&mut cluster.quarry(&["keys", "status", "--json"]))?.stdout;
-    let keys: serde_json::Value = serde_json::from_slice(&keys)?;
-    assert_eq!(keys["signing_key"], 2);
-    assert_eq!(keys["accepted_keys"], serde_json::json!([1, 2]));
-    drop((input, file));
-    ensure!(upload.wait()?.success(), "the upload failed");
-    for (path, len) in [("/open", written), ("/uploaded", 700 * DATA.len())] {
-        let read = ok(&mut cluster.quarry(&["cat", path]))?.stdout;
-        ensure!(read == vec![DATA[0]; len], "{path} has other contents");
-    }
-    mount.end()
-}
-
 mod long {
     use super::*;
+
+    #[test]
+    fn an_upload_and_an_open_file_outlast_a_rotation_of_the_keys() -> Result<()> {
+        let cluster = Cluster::start([0; 3])?;
+        let mount = Mount::new(
+            cluster.quarry(&["mount"]),
+            &cluster.scratch.path().join("m"),
+        )?;
+        let mut file = fs::File::create(mount.at("open"))?;
+        let mut upload = cluster.quarry(&["put", "-", "/uploaded"]);
+        let mut upload = upload.stdin(std::process::Stdio::piped()).spawn()?;
+        let mut input = upload.stdin.take().context("a pipe was asked for")?;
+        // More than a chunk, so that the upload holds a receipt with the old keys.
+        (0..700).try_for_each(|_| input.write_all(&DATA))?;
+        let mut rotation = cluster.quarry(&["keys", "rotate"]).spawn()?;
+        let mut written = 0;
+        while rotation.try_wait()?.is_none() {
+            file.write_all(&DATA)?;
+            file.sync_all()?;
+            written += DATA.len();
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        let keys = ok(&mut cluster.quarry(&["keys", "status", "--json"]))?.stdout;
+        let keys: serde_json::Value = serde_json::from_slice(&keys)?;
+        assert_eq!(keys["signing_key"], 2);
+        assert_eq!(keys["accepted_keys"], serde_json::json!([1, 2]));
+        drop((input, file));
+        ensure!(upload.wait()?.success(), "the upload failed");
+        for (path, len) in [("/open", written), ("/uploaded", 700 * DATA.len())] {
+            let read = ok(&mut cluster.quarry(&["cat", path]))?.stdout;
+            ensure!(read == vec![DATA[0]; len], "{path} has other contents");
+        }
+        mount.end()
+    }
 
     #[test]
     fn a_leader_whose_clock_stays_wrong_is_outvoted_and_reported() -> Result<()> {

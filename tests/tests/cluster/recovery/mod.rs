@@ -2,7 +2,6 @@
 
 pub(super) mod checkpoints;
 pub(super) mod failover;
-pub(super) mod flipped_bits;
 pub(super) mod fsck;
 pub(super) mod membership;
 pub(super) mod metaserver_recovery;

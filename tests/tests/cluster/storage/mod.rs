@@ -4,7 +4,6 @@ pub(super) mod balance;
 pub(super) mod conversion;
 pub(super) mod erasure;
 pub(super) mod full_cluster;
-pub(super) mod gc;
 pub(super) mod large_map;
 pub(super) mod merging;
 pub(super) mod pools;

@@ -2,7 +2,6 @@
 
 pub(super) mod decoders;
 pub(super) mod hostile_streams;
-pub(super) mod lossy_network;
 pub(super) mod networks;
 pub(super) mod same_host;
 pub(super) mod tcp_reads;

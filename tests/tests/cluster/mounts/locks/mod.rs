@@ -354,6 +354,13 @@ scenarios! {
     locks_protect_databases: databases(it.one.path(), it.other.path());
     a_killed_mount_releases_its_locks: killed_mount(&it.dev, it.one.path(), &it.at("killed"));
     locks_survive_a_leader_change: counters(it.one.path(), it.other.path(), || leader_dies(&it.dev));
-    // The one test that waits out the default lease.
-    a_paused_mount_loses_its_locks_with_its_lease: paused_mount(&it.dev, it.one.path(), it.scratch.path());
+}
+
+mod long {
+    use super::*;
+
+    scenarios! {
+        it = TwoMounts::start(1, &["--metaservers", "3", "--processes"], &[]);
+        a_paused_mount_loses_its_locks_with_its_lease: paused_mount(&it.dev, it.one.path(), it.scratch.path());
+    }
 }

@@ -35,11 +35,6 @@ fn a_leader_is_elected_and_stays(sync_ms: u64) -> Result<()> {
     })
 }
 
-#[test]
-fn a_leader_is_elected_and_stays_with_syncs_of_450_ms() -> Result<()> {
-    a_leader_is_elected_and_stays(450)
-}
-
 mod long {
     #[test]
     fn a_leader_is_elected_and_stays_with_syncs_of_2_s() -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
 //! Metaservers that are far apart, behind relays that delay every datagram.
 
-use super::{METASERVERS, isolate, put_and_get, wait_for_metaservers};
+use super::{METASERVERS, isolate, put_and_get};
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Place};
 use quarry_tests::mounts::Mount;
@@ -88,18 +88,6 @@ fn start_metaservers(cluster: &mut Processes<'_>, more: &[&str]) -> Result<()> {
         cluster.start_with(name, &[&["--listen", &listen], more].concat())?;
     }
     Ok(())
-}
-
-/// The dataserver and the client are as far from the metaservers as those are from each other.
-#[test]
-fn the_defaults_serve_and_fail_over_at_110_ms_each_way() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let mut cluster = init(scratch.path(), |_| Duration::from_millis(110))?;
-    start_metaservers(&mut cluster, &[])?;
-    cluster.start("dataserver-1")?;
-    let leader = wait_for_metaservers(&cluster)?;
-    cluster.kill(&leader)?;
-    put_and_get(&cluster, "/after")
 }
 
 #[test]

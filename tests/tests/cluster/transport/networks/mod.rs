@@ -67,7 +67,3 @@ impl Admin<'_> {
 fn put_and_get(cluster: &Processes<'_>, path: &str) -> Result<()> {
     Admin(&|args| cluster.quarry(args)).put_and_get(path)
 }
-
-fn wait_for_metaservers(cluster: &Processes<'_>) -> Result<String> {
-    Admin(&|args| cluster.quarry(args)).wait_for_metaservers()
-}

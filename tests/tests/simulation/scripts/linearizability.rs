@@ -3,21 +3,20 @@
 //! The search is exponential, so the run is cut into short rounds, each with its own names. Half of the clients give up
 //! sooner than a failover takes, which produces operations of unknown outcome.
 
-use super::cluster::{Cluster, METASERVERS, isolate, kill};
 use super::history::{Call, Op, Reply, Tag, Verdict, check};
-use anyhow::{Result, ensure};
+use super::leaders::{Fault, strike};
+use super::{script, shape};
+use crate::world::World;
+use anyhow::{Result, bail, ensure};
 use quarry_client::{Client, FileVersion, Options, Upload};
 use quarry_common::wire::meta::{Destination, RenameMode};
 use quarry_common::{Code, Error};
-use quarry_tests::drill::Fault;
-use quarry_tests::processes::CLIENTS;
-use quarry_tests::run::wait_until;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, HashSet};
 use std::mem::discriminant;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -173,84 +172,40 @@ async fn round(clients: &[Client], round: usize) -> Result<Vec<Call>> {
     Ok(history)
 }
 
-#[derive(Default)]
-struct Load {
-    stop: AtomicBool,
-    rounds: AtomicUsize,
-    unknown: AtomicUsize,
-}
-
-impl Load {
-    async fn run(self: Arc<Self>, clients: Vec<Client>) -> Result<Vec<Vec<Call>>> {
-        let mut histories = Vec::new();
-        while !self.stop.load(SeqCst) {
-            let history = round(&clients, histories.len()).await?;
-            let unknown = history.iter().filter(|call| call.end.is_none());
-            self.unknown.fetch_add(unknown.count(), SeqCst);
-            histories.push(history);
-            self.rounds.fetch_add(1, SeqCst);
-        }
-        Ok(histories)
-    }
-
-    fn progress(&self) -> Result<()> {
-        let goal = self.rounds.load(SeqCst) + 10;
-        wait_until("the clients go on", || Ok(self.rounds.load(SeqCst) >= goal))
-    }
-}
-
-fn check_histories_under(faults: &[fn(String) -> Fault]) -> Result<()> {
-    let mut cluster = Cluster::start(&[])?;
-    let patient = Options::default().meta_deadline;
-    let connect = |meta_deadline| {
-        cluster.connect(Options {
-            meta_deadline,
-            ..Options::default()
-        })
-    };
-    let clients = [patient, patient, IMPATIENT, IMPATIENT].map(connect);
-    let clients = clients.into_iter().collect::<Result<_>>()?;
-    let load = Arc::new(Load::default());
-    let running = cluster.runtime.spawn(load.clone().run(clients));
-    let mut strike = |fault| {
-        load.progress()
-            .and_then(|()| cluster.depose(fault, || load.progress()))
-    };
-    let mut struck = faults.iter().copied().try_for_each(&mut strike);
-    // By chance, the impatient clients may have been reading or idle at every fault.
-    for _ in 0..10 {
-        if struck.is_ok() && load.unknown.load(SeqCst) == 0 {
-            struck = strike(isolate);
-        }
-    }
-    load.stop.store(true, SeqCst);
-    let histories = cluster.runtime.block_on(running)??;
-    struck?;
-    drop(cluster);
-
-    for history in &histories {
-        let verdict = check(history);
-        ensure!(
-            verdict == Verdict::Linearizable,
-            "{verdict:?}: {history:#?}"
-        );
-    }
+/// Whether an outcome was unknown, and each of the 14 pairs of operation and reply occurred.
+fn covers_every_outcome(histories: &[Vec<Call>]) -> bool {
     let calls = || histories.iter().flatten();
-    let unknown = load.unknown.load(SeqCst);
-    println!(
-        "{} histories, {} calls, {unknown} of unknown outcome",
-        histories.len(),
-        calls().count()
-    );
-    ensure!(unknown > 0, "no outcome was unknown");
     let kind = |call: &Call| Some((discriminant(&call.op), discriminant(&call.end?.1)));
     let kinds: HashSet<_> = calls().filter_map(kind).collect();
-    ensure!(
-        kinds.len() == 14,
-        "only {} of the 14 pairs of operation and reply occurred",
-        kinds.len()
-    );
-    check_that_a_lost_addition_is_noticed(&histories)
+    kinds.len() == 14 && calls().any(|call| call.end.is_none())
+}
+
+async fn record(world: &World) -> Result<Vec<Vec<Call>>> {
+    let (patient, mut clients) = (Options::default().meta_deadline, Vec::new());
+    for meta_deadline in [patient, patient, IMPATIENT, IMPATIENT] {
+        let options = Options {
+            meta_deadline,
+            ..Options::default()
+        };
+        clients.push(Client::connect_with(world.cluster.client_file("admin"), options).await?);
+    }
+    let mut histories = Vec::new();
+    for _ in 0..5 {
+        let mut burst = async || {
+            for _ in 0..2 {
+                histories.push(round(&clients, histories.len()).await?);
+            }
+            anyhow::Ok(())
+        };
+        for fault in [Fault::Kill, Fault::Isolate, Fault::Pause, Fault::Deafen] {
+            burst().await?;
+            strike(world, fault, &mut burst).await?;
+        }
+        if covers_every_outcome(&histories) {
+            return Ok(histories);
+        }
+    }
+    bail!("some outcomes never occurred")
 }
 
 /// Removes an acknowledged addition from a real history, whose final value then has no explanation.
@@ -275,30 +230,12 @@ fn check_that_a_lost_addition_is_noticed(histories: &[Vec<Call>]) -> Result<()> 
 }
 
 #[test]
-fn histories_are_linearizable_through_leader_kills_and_partitions() -> Result<()> {
-    check_histories_under(&[kill, isolate, kill, isolate])
-}
-
-mod long {
-    use super::*;
-
-    fn pause(leader: String) -> Fault {
-        Fault::Paused(vec![leader])
-    }
-
-    /// The leader's entries still reach its peers, which may commit them later, but no packet reaches it.
-    fn deafen(leader: String) -> Fault {
-        let mut others: Vec<&str> = METASERVERS
-            .into_iter()
-            .filter(|peer| *peer != leader)
-            .collect();
-        others.push(CLIENTS);
-        Fault::cut_one_way(&others, &[leader.as_str()])
-    }
-
-    #[test]
-    fn histories_are_linearizable_through_many_faults() -> Result<()> {
-        let faults: [fn(String) -> Fault; 4] = [kill, isolate, pause, deafen];
-        check_histories_under(&faults.repeat(5))
-    }
+fn histories_are_linearizable_through_leader_kills_pauses_and_partitions() {
+    script(shape(3, 1), async |world| {
+        let histories = record(world).await?;
+        for history in &histories {
+            assert_eq!(check(history), Verdict::Linearizable, "{history:#?}");
+        }
+        check_that_a_lost_addition_is_noticed(&histories)
+    });
 }
