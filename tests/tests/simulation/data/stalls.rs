@@ -4,7 +4,7 @@ use super::files::{CHUNK_FILE, Files, SEGMENT, Work};
 use super::writer::new_name;
 use quarry_client::{Piece, Place, PublishOptions, Source};
 use quarry_common::Result;
-use quarry_common::ids::{Epoch, ServerId};
+use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
 
 /// A hole makes the client finish the chunk before it.
@@ -102,6 +102,9 @@ pub async fn upload(
 
     let ranges = Box::pin(client.locate(path.as_bytes())).await?;
     let afterwards = client.refresh_map().await?;
+    // The map of another shard may lag until a new member completes its backfill.
+    let must_have =
+        |role: &str| role == "complete" || role == "filling" && parent.shard() == ShardId::FIRST;
     for range in ranges {
         let Place::Chunk {
             pool,
@@ -123,7 +126,7 @@ pub async fn upload(
         }
         for replica in replicas
             .iter()
-            .filter(|it| it.role != "holder" && Some(it.server) != rotten)
+            .filter(|it| must_have(it.role) && Some(it.server) != rotten)
         {
             let Ok(info) = &replica.info else { continue };
             assert!(
