@@ -448,25 +448,34 @@ impl MetadataCache {
         let is_as_asked = |parent, name| {
             self.covers(parent) && self.is_fresh(sent_at, self.key(parent, Some(name)))
         };
+        let cached = |parent: InodeId, name: &[u8]| {
+            let mut known = self.names.iter().filter_map(|dirs| dirs.get(&parent));
+            known.find_map(|dir| dir.names.get(name).copied())
+        };
+        let mut overtaken = Changes::default();
         for thing in shown {
             match *thing {
                 Shown::Inode(_, Some(attr)) => attrs.push(attr),
                 Shown::Inode(_, None) => {}
                 Shown::Name(parent, name, leads_to) if is_as_asked(parent, name) => {
+                    // This may be the result of an unanswered rename, whose reply must not take it for what has moved.
+                    if self.removing.contains_key(&parent) && cached(parent, name) != Some(leads_to)
+                    {
+                        overtaken.names.push((parent, name.to_vec()));
+                    }
                     names.push((parent, name, Some(leads_to)));
                 }
                 Shown::Name(..) => {}
                 Shown::Moved { from, to } => {
                     // Otherwise another client changed the source name, either earlier with the invalidation still in
                     // flight, or later with a new lookup since. The cached inode is then not the one that moved.
-                    let led = |dirs: &HashMap<InodeId, Dir>| {
-                        dirs.get(&from.0)?.names.get(from.1).copied()
-                    };
-                    let leads_to = self.names.iter().find_map(led);
+                    let leads_to = cached(from.0, from.1);
                     let is_what_moved = is_changed_here(from)
                         && is_as_asked(from.0, from.1)
                         && !names_have(&watched.since, from);
-                    let is_known = is_what_moved && is_as_asked(to.0, to.1);
+                    // An exchange also moves a name out of its second directory, where overtaking goes unnoticed.
+                    let may_be_return = from.0 != to.0 && self.removing.contains_key(&to.0);
+                    let is_known = is_what_moved && !may_be_return && is_as_asked(to.0, to.1);
                     names.push((to.0, to.1, leads_to.filter(|_| is_known)));
                 }
                 Shown::Left(parent, name) => {
@@ -489,6 +498,7 @@ impl MetadataCache {
             self.covers(attr.inode) && self.is_fresh(sent_at, self.key(attr.inode, None))
         });
         self.handle_changed(&watched.here);
+        self.handle_changed(&overtaken);
         let mut gone = Names::new();
         for attr in attrs {
             self.set_attr(attr);

@@ -398,6 +398,24 @@ fn a_directory_from_which_a_name_is_being_taken_is_not_whole() {
 }
 
 #[test]
+fn a_lookup_that_overtakes_a_rename_does_not_tell_what_has_moved() {
+    for (found, expected) in [
+        (None, None),
+        (Some(InodeId(8)), None),
+        (Some(FILE), Some(Some(7))),
+    ] {
+        let (mut world, nothing) = (World::new(), Watched::default());
+        let sent_at = world.generation();
+        world.answer(sent_at, &[Shown::Name(DIR, b"a", Some(FILE))], &nothing);
+        world.known.begin_removal(&[DIR]);
+        world.answer(sent_at, &[Shown::Name(DIR, b"a", found)], &nothing);
+        let (from, to) = ((DIR, &b"a"[..]), (DIR, &b"b"[..]));
+        world.answer(sent_at, &[Shown::Moved { from, to }], &here(names(&["a"])));
+        assert_eq!(world.leads_to("b"), expected);
+    }
+}
+
+#[test]
 fn a_reply_that_crosses_a_return_is_not_cached() {
     for others in [0, RELEASED_MAX, 3 * RELEASED_MAX] {
         let (mut world, attr) = (World::new(), attr(1));
