@@ -44,6 +44,8 @@ struct Lease {
     open: HashSet<InodeId>,
     /// Whether `open` comes from the latest renewal.
     is_reported: bool,
+    /// Whether the command that ends the session may be in the log.
+    is_ending: bool,
 }
 
 fn count_closed<'a>(
@@ -155,6 +157,7 @@ impl Leases {
                 renewed_at: now,
                 open: HashSet::new(),
                 is_reported: false,
+                is_ending: false,
             },
         );
     }
@@ -189,7 +192,7 @@ impl Leases {
         }
     }
 
-    /// Renews a lease and replaces its set of open inodes. Returns false if the session has no lease.
+    /// Renews a lease and replaces its set of open inodes. Returns false if the session has no lease, or is ending.
     ///
     /// # Errors
     /// `TooManyOpenFiles` if all sessions together would exceed the limit. The lease is still renewed, with its previous
@@ -200,7 +203,8 @@ impl Leases {
         open: Vec<InodeId>,
         now: Instant,
     ) -> Result<bool> {
-        let Some(lease) = self.sessions.get_mut(&session) else {
+        let lease = self.sessions.get_mut(&session);
+        let Some(lease) = lease.filter(|lease| !lease.is_ending) else {
             return Ok(false);
         };
         lease.renewed_at = now;
@@ -250,11 +254,33 @@ impl Leases {
         }
     }
 
+    /// After a long pause of this process, waits for the reports of open files as a new leader does. Orphans have aged
+    /// meanwhile, and their sessions have not.
+    pub(crate) fn await_reports_after(&mut self, pause: Duration, now: Instant) {
+        if pause > self.length / 6 {
+            self.since = now;
+        }
+    }
+
     /// Up to `limit` sessions whose leases have expired. They stay listed until the command that ends them is applied.
     pub fn expired(&self, now: Instant, limit: usize) -> Vec<SessionId> {
         let over = |lease: &Lease| now.saturating_duration_since(lease.renewed_at) > self.length;
-        let sessions = self.sessions.iter().filter(|(_, lease)| over(lease));
+        let sessions = self
+            .sessions
+            .iter()
+            .filter(|(_, lease)| lease.is_ending || over(lease));
         sessions.take(limit).map(|(session, _)| *session).collect()
+    }
+
+    /// Like [`Leases::expired`], but final. A later renewal would promise a lease that the pending command cuts short.
+    pub(crate) fn begin_expiry(&mut self, now: Instant, limit: usize) -> Vec<SessionId> {
+        let expired = self.expired(now, limit);
+        for session in &expired {
+            self.sessions
+                .entry(*session)
+                .and_modify(|lease| lease.is_ending = true);
+        }
+        expired
     }
 
     /// The inodes that must not be purged because a session has them open. Open files are not replicated, so this is

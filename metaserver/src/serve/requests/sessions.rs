@@ -94,7 +94,7 @@ impl ShardService {
         // Too many open files must not hold back the marks, or the session would run out of chunk id ranges.
         let renewed = !matches!(announced, Ok(false));
         if !renewed && callers::find(&*self.kv, session)?.is_some() {
-            // The session exists, but a loss of leadership has cleared the leases. The client retries.
+            // The session is about to end, or a loss of leadership has cleared the leases. The client retries.
             return Err(not_leader(None));
         }
         if !renewed {

@@ -45,7 +45,9 @@ pub async fn run_maintenance(service: Arc<ShardService>) {
         // If this process was paused, renewals may be waiting in its socket, so the pause must not expire leases.
         let stood_still = begun.elapsed().saturating_sub(EVERY);
         if stood_still > EVERY {
-            service.leases().handle_standstill(stood_still);
+            let mut leases = service.leases();
+            leases.handle_standstill(stood_still);
+            leases.await_reports_after(stood_still, Instant::now());
         }
         worker
             .step(pass(&service, &mut first_orphan, &mut reclaim))
@@ -115,7 +117,7 @@ impl ShardService {
 /// Ends a batch of expired sessions concurrently, so that the commands share log entries. Returns whether there were
 /// any.
 async fn end_expired(service: &Arc<ShardService>) -> Result<bool> {
-    let expired = service.leases().expired(Instant::now(), ENDED_AT_ONCE);
+    let expired = service.leases().begin_expiry(Instant::now(), ENDED_AT_ONCE);
     let mut ending = JoinSet::new();
     for session in expired {
         tracing::info!(%session, "ending a session whose lease has expired");
