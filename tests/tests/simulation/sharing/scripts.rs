@@ -1,0 +1,87 @@
+//! Faults whose timing the seeds rarely hit, under the workload's oracles.
+
+use super::Workload;
+use super::coherence::Item;
+use crate::cluster::Shape;
+use crate::world::scripted;
+use quarry_common::ids::ShardId;
+use quarry_simulator::Crash;
+use std::time::Duration;
+use tokio::time::sleep;
+
+fn shape(metaservers: u32) -> Shape {
+    Shape {
+        metaservers,
+        dataservers: 1,
+        ..Shape::default()
+    }
+}
+
+#[test]
+fn a_new_leader_waits_for_the_cache_leases_of_the_last() {
+    scripted(shape(3), async |world| {
+        let Workload(shared) = Box::pin(Workload::prepare(&world)).await;
+        let (members, item) = (shared.members(), Item::Owner(0));
+        for server in world.cluster.metaservers().repeat(2) {
+            world.pause(4_000..5_000).await;
+            members[0].start(|member| member.read(item));
+            shared.join().await;
+            members[0].cut_off(Duration::from_secs(1), true);
+            server.host.crash(Crash::Kill);
+            world.cluster.boot(server);
+            members[1].start(|member| member.change(item));
+            shared.join().await;
+        }
+    });
+}
+
+#[test]
+fn a_paused_leader_keeps_an_open_file_that_was_not_reported_yet() {
+    scripted(shape(1), async |world| {
+        let Workload(shared) = Box::pin(Workload::prepare(&world)).await;
+        let (lease, leader) = (shared.lease(), world.cluster.metaservers()[0]);
+        sleep(2 * lease).await;
+        shared.any_member().start(|member| async move {
+            let unlinked = member.open_and_unlink(0).await?;
+            leader.host.pause(2 * lease);
+            member.cut_off(2 * lease + Duration::from_secs(1), true);
+            sleep(3 * lease).await;
+            member.read_unlinked(unlinked).await
+        });
+        shared.join().await;
+    });
+}
+
+#[test]
+fn a_session_is_not_renewed_while_its_end_is_being_committed() {
+    scripted(
+        Shape {
+            session_lease_seconds: 3,
+            ..shape(3)
+        },
+        async |world| {
+            let Workload(shared) = Box::pin(Workload::prepare(&world)).await;
+            let sync_time = Duration::from_millis(300);
+            for server in world.cluster.metaservers() {
+                server.host.set_sync_time(sync_time..=sync_time);
+            }
+            for _ in 0..5 {
+                for member in shared.members() {
+                    member.start(|member| member.change(Item::Owner(0)));
+                }
+                shared.join().await;
+                for member in shared.members() {
+                    member
+                        .machine
+                        .host
+                        .pause(shared.lease() + world.millis(0..1_000));
+                }
+                sleep(shared.lease()).await;
+                for _ in 0..30 {
+                    shared.live_sessions(ShardId::FIRST).await;
+                    sleep(sync_time / 6).await;
+                }
+            }
+        },
+    );
+}
