@@ -53,6 +53,8 @@ impl Sockets {
             let ids = SocketIds { seed, index, count };
             let mut config = EndpointConfig::new(Arc::new(ResetKey::derive(secret, ids)));
             config.cid_generator(move || Box::new(ids));
+            // After a restart, all former peers need a reset at once. Each is shorter than the packet that it answers.
+            config.min_reset_interval(std::time::Duration::ZERO);
             endpoint(config, Some(server.clone()), socket)
         };
         let group = Udp::wrap(group).map_err(socket_failed)?.into_iter();

@@ -103,9 +103,7 @@ fn appends_and_renames_apply_once_while_leaders_are_killed_paused_and_cut_off() 
             anyhow::Ok(())
         };
         burst().await?;
-        // The kill is last: a restarted server resets only one stale connection per 20 ms, so a failover to it
-        // can exceed the limit for some of several clients.
-        for fault in [Fault::Stall, Fault::Pause, Fault::Isolate, Fault::Kill] {
+        for fault in [Fault::Kill, Fault::Stall, Fault::Pause, Fault::Isolate] {
             let took = strike(world, fault, &mut burst).await?;
             ensure!(
                 took < FAILOVER,
