@@ -7,6 +7,8 @@
 #       Replays one seed with its logs (quarry=info,simulation=debug), and prints the hash of its trace last.
 #   scripts/simulate.sh --planted
 #       Builds a copy with planted bugs, and checks that each is caught within five minutes.
+#
+# With --optimized the build takes minutes, and the same runs are faster.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
@@ -21,12 +23,13 @@ unset SIMULATE_SEED
 SIMULATE_JOBS=$(nproc)
 export SIMULATE_JOBS SIMULATE_SEEDS=100 SIMULATE_FIRST=1 SIMULATE_STEP=1 SIMULATE_FAILURES=10
 export SIMULATE_LOG=quarry=info,simulation=debug
-patch=
+patch='' compiler=default
 while [ $# -gt 0 ]; do
   case $1 in
     -h | --help) exec sed -n '2,/^set /s/^# \?//p' scripts/simulate.sh ;;
     --*=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" ;;
     --planted) patch=tests/tests/simulation/planted-bugs.patch && shift ;;
+    --optimized) compiler=optimized && shift ;;
     --log)
       [ -n "${2-}" ] || refuse "--log needs a filter, such as quarry=debug"
       SIMULATE_LOG=$2 && shift 2
@@ -48,9 +51,10 @@ trap 'rm -rf "$scratch"' EXIT
 # shellcheck disable=SC2016
 scripts/at-fixed-path.sh bash -eo pipefail -c '
   [ -z "$1" ] || git apply -C1 "$1"
+  export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/rustc/$3.sh
   binary=$(cargo build --locked -p quarry-features -p quarry-tests --test simulation --message-format json-render-diagnostics |
     sed -n "s/.*\"executable\":\"\([^\"]*simulation-[^\"]*\)\".*/\1/p")
-  cp "$binary" "$2/simulation"' bash "$patch" "$scratch"
+  cp "$binary" "$2/simulation"' bash "$patch" "$scratch" "$compiler"
 simulate=("$scratch/simulation" seeds::on_request --exact --ignored --nocapture --quiet)
 
 if [ -z "$patch" ]; then

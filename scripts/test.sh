@@ -3,9 +3,9 @@
 #
 #   scripts/test.sh                     the quick tier: unit tests, the simulation, and a real cluster through put, get, a
 #                                       kill, a snapshot, a backup and a mount
-#   scripts/test.sh --cluster           the cluster tier: every interface with real clients, two short fault drills, the
+#   scripts/test.sh --cluster           the cluster tier: every interface with real clients, the
 #                                       whole-system test and the documentation's examples; needs root
-#   scripts/test.sh --long              the long tier: the other drills, upgrades from each release, pjdfstest, fsx, git,
+#   scripts/test.sh --long              the long tier: the fault drills, upgrades from each release, pjdfstest, fsx, git,
 #                                       SQLite and tar on a mount, the Rust API, and the package; needs root
 #   scripts/test.sh --full              all three tiers, with more fuzzing
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement

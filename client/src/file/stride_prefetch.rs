@@ -25,7 +25,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long nothing is prefetched after a batch has failed.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// How long a batch that nobody finishes keeps its memory.
+/// How long an unfinished batch keeps its memory.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// Each stride has a batch that is being read, and up to two after it.

@@ -31,6 +31,7 @@ pub struct Shape {
     pub dataservers: u32,
     pub shards: u32,
     pub commit_protocol: Protocol,
+    pub heartbeat_interval_ms: u64,
     pub session_lease_seconds: u64,
     pub doom_grace_seconds: u64,
     pub out_after_seconds: u64,
@@ -44,6 +45,7 @@ impl Default for Shape {
             dataservers: 3,
             shards: 1,
             commit_protocol: Protocol::ThreePhase,
+            heartbeat_interval_ms: 100,
             session_lease_seconds: 10,
             doom_grace_seconds: 5,
             out_after_seconds: 20,
@@ -235,6 +237,7 @@ impl Cluster {
         let config = MetaserverConfig {
             metaservers: self.addresses(),
             commit_protocol: shape.commit_protocol,
+            heartbeat_interval_ms: shape.heartbeat_interval_ms,
             session_lease_seconds: shape.session_lease_seconds,
             doom_grace_seconds: shape.doom_grace_seconds,
             out_after_seconds: shape.out_after_seconds,

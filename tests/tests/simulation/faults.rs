@@ -66,7 +66,7 @@ pub async fn inject(world: &Arc<World>, duration: Duration) -> JoinSet<()> {
             .pause(if world.chance(30) {
                 0..1_500
             } else {
-                1_500..14_000
+                1_500..18_000
             })
             .await;
         world.fault_ahead.notify_waiters();

@@ -16,4 +16,3 @@ mod seeds;
 mod sharing;
 mod transport;
 mod world;
-

@@ -18,19 +18,18 @@ const HEALED_WITHIN: Duration = Duration::from_secs(900);
 /// The events that each workload must produce in ten seeds. A seed runs the workload at its remainder.
 pub const COVERAGE: [&[(&str, u64)]; 3] = [namespace::COVERAGE, data::COVERAGE, sharing::COVERAGE];
 
-fn shape(metaservers: &[u32], shards: &[u32], dataservers: &[u32]) -> Shape {
-    let pick = |choices: &[u32]| *choices.choose(&mut rand::rng()).unwrap();
-    let metaservers = pick(metaservers);
+/// Each of `groups` is a number of metaservers, a number of shards, and a weight. Large clusters cost more, and so are rarer.
+fn shape(groups: &[(u32, u32, u32)], dataservers: &[u32]) -> Shape {
+    let random = &mut rand::rng();
+    let &(metaservers, shards, _) = groups.choose_weighted(random, |group| group.2).unwrap();
     Shape {
         metaservers,
-        // The cost of a run follows the number of replicas.
-        shards: pick(shards).min(9 / metaservers),
-        dataservers: pick(dataservers),
-        commit_protocol: if rand::random_bool(0.75) {
-            Protocol::ThreePhase
-        } else {
-            Protocol::TwoPhase
-        },
+        shards,
+        dataservers: *dataservers.choose(random).unwrap(),
+        commit_protocol: *[Protocol::ThreePhase, Protocol::TwoPhase]
+            .choose(random)
+            .unwrap(),
+        heartbeat_interval_ms: *[100, 200, 230].choose(random).unwrap(),
         ..Shape::default()
     }
 }
@@ -49,9 +48,29 @@ pub async fn simulate(seed: u64) -> BTreeMap<&'static str, u64> {
         set_hook("SNAPSHOT_ENTRIES", "100");
     }
     let world = match seed % 3 {
-        0 => run!(namespace, shape(&[1, 1, 3, 3, 3, 5], &[1, 2, 3, 4], &[3])),
-        1 => run!(data, shape(&[1, 1, 1, 3], &[1, 1, 1, 2], &[3, 4, 5, 6])),
-        _ => run!(sharing, shape(&[1, 3, 3], &[1, 1, 2], &[3])),
+        0 => run!(
+            namespace,
+            shape(
+                &[
+                    (1, 2, 4),
+                    (1, 3, 4),
+                    (1, 4, 1),
+                    (3, 1, 7),
+                    (3, 2, 2),
+                    (3, 3, 1),
+                    (5, 1, 1)
+                ],
+                &[3]
+            )
+        ),
+        1 => run!(
+            data,
+            shape(&[(1, 1, 7), (1, 2, 2), (3, 1, 1)], &[3, 4, 5, 6])
+        ),
+        _ => run!(
+            sharing,
+            shape(&[(1, 1, 8), (1, 2, 4), (3, 1, 7), (3, 2, 1)], &[3])
+        ),
     };
     let mut counts = lock(&world.counts).clone();
     counts.insert("seconds", quarry_simulator::now().as_secs());

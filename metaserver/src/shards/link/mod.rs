@@ -1,7 +1,7 @@
 //! The environment of everything that a leader does across shards.
 //!
 //! Such code is async over [`Host`]. It opens no socket, spawns no task and reads no clock by itself, so the servers
-//! and the deterministic simulation run the same code.
+//! and the unit tests run the same code.
 
 mod concurrent;
 mod message;

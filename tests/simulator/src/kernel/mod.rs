@@ -59,7 +59,11 @@ impl Kernel {
     pub fn answer(&mut self, call: &Call) -> Answer {
         let [a, b, c, d, ..] = call.args;
         self.calls_in_turn += 1;
-        assert!(self.calls_in_turn < 1_000_000, "{} spins without waiting", self.log_prefix());
+        assert!(
+            self.calls_in_turn < 1_000_000,
+            "{} spins without waiting",
+            self.log_prefix()
+        );
         match call.number {
             SYS_clock_gettime => {
                 let time = self.clock(a as c_int);

@@ -67,7 +67,8 @@ pub async fn run(world: &World, server: Server) {
     while world.has_faults() {
         world.pause(2_000..15_000).await;
         world.think(0..5_000).await;
-        let place = if world.chance(50) {
+        // A disk that returns wrong bytes when a write is read back is rightly failed, and waits for an operator.
+        let place = if world.chance(50) && !server.host.is_syncing() {
             in_segment(world, server)
         } else {
             in_chunk_file(world, server)

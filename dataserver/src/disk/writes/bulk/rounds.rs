@@ -16,7 +16,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// A round takes this many times the device's latency, so that syncs cost at most a quarter of the rate.
 const LATENCIES_PER_ROUND: u32 = 4;
 
-/// Shorter rounds would lose too much to thread wake-ups, and longer ones protect nobody.
+/// Shorter rounds would lose too much to thread wake-ups, and longer ones delay small writes too much.
 const ROUND_MIN: Duration = Duration::from_millis(4);
 const ROUND_MAX: Duration = Duration::from_millis(500);
 
