@@ -75,7 +75,7 @@ pub struct PathLock {
 }
 
 impl PathLock {
-    /// The fencing number. It is greater than that of every lock that was acquired before this one, on any path.
+    /// The fencing number. It is greater than that of every lock that was acquired before this one in the same shard.
     ///
     /// Send it with each request to another system, which should refuse a number below the greatest that it has seen.
     /// That stops a holder that was paused for longer than its lease.

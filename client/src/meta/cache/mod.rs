@@ -14,11 +14,12 @@ use self::last_change::LastChange;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{
-    Attr, Changes, MetaAnswer, MetaBody, MetaReply, Watched, left_by_op, shown_by_op, shown_by_read,
+    Attr, Changes, MetaAnswer, MetaBody, MetaReply, Op, Shown, Watched, left_by_op, shown_by_op,
+    shown_by_read,
 };
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
@@ -86,6 +87,8 @@ pub struct SharedCache {
     /// Set by each cacheable reply, and cleared by the stream, which pings less often without them.
     pub(super) is_active: AtomicBool,
     last_change: Mutex<Option<LastChange>>,
+    /// The number of unanswered mutations that may change a name.
+    name_changes: AtomicUsize,
 }
 
 /// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables
@@ -96,6 +99,19 @@ pub(crate) struct PendingRequest<'a> {
     pub is_sent: bool,
     /// The directories that it removes entries from.
     left: Vec<InodeId>,
+    changes_names: bool,
+}
+
+fn may_change_names(op: &Op) -> bool {
+    !matches!(
+        op,
+        Op::SetAttr { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::GrantRange { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+    )
 }
 
 impl PendingRequest<'_> {
@@ -105,6 +121,10 @@ impl PendingRequest<'_> {
             return;
         };
         self.is_sent = true;
+        if !self.changes_names && may_change_names(op) {
+            self.changes_names = true;
+            self.cache.name_changes.fetch_add(1, Ordering::AcqRel);
+        }
         if self.left.is_empty() && self.cache.is_enabled.load(Ordering::Relaxed) {
             self.left = left_by_op(op);
             if !self.left.is_empty() {
@@ -121,6 +141,9 @@ impl Drop for PendingRequest<'_> {
         }
         if self.is_sent && self.cache.generation().is_some() {
             self.cache.mark_in_doubt();
+        }
+        if self.changes_names {
+            self.cache.name_changes.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }
@@ -158,6 +181,7 @@ impl SharedCache {
             cache: self,
             is_sent: false,
             left: Vec::new(),
+            changes_names: false,
         }
     }
 
@@ -217,6 +241,16 @@ impl SharedCache {
         }
         self.is_active.store(true, Ordering::Relaxed);
         let mut entries = self.entries_mut();
+        // Only its reply announces a change of this client. Until then, the source of a rename may be cached as it was.
+        if self.name_changes.load(Ordering::Acquire) > 1 {
+            let mut sources = Changes::default();
+            for thing in &shown {
+                if let Shown::Moved { from, .. } = thing {
+                    sources.names.push((from.0, from.1.to_vec()));
+                }
+            }
+            entries.handle_changed(&sources);
+        }
         let (own, gone) = entries.handle_reply(sent_at, &shown, watched);
         let inodes = std::mem::take(&mut entries.evicted);
         drop(entries);

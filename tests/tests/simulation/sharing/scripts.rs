@@ -85,3 +85,45 @@ fn a_session_is_not_renewed_while_its_end_is_being_committed() {
         },
     );
 }
+
+#[test]
+fn a_rename_that_overtakes_another_of_its_client_caches_nothing_stale() {
+    scripted(shape(1), async |world| {
+        let Workload(shared) = Box::pin(Workload::prepare(&world)).await;
+        let (members, [left, right]) = (shared.members(), shared.dirs);
+        let silent = members[1].clone();
+        world.pause(1_000..1_001).await;
+        silent.start(|member| async move { member.client.lookup(left, b"file").await.map(drop) });
+        shared.join().await;
+        members[0].start(|member| async move {
+            let (client, mode) = (
+                &member.client,
+                quarry_common::wire::meta::RenameMode::Replace,
+            );
+            let moved = client.lookup(left, b"file").await?.inode;
+            client.lookup(right, b"file").await?;
+            // The first reply waits for the silent client's lease.
+            silent.cut_off(Duration::from_secs(3), true);
+            let second = async {
+                sleep(Duration::from_millis(100)).await;
+                client
+                    .rename_in((right, b"file"), (right, b"last"), mode)
+                    .await
+            };
+            tokio::try_join!(
+                client.rename_in((left, b"file"), (right, b"file"), mode),
+                second
+            )?;
+            let cached =
+                client
+                    .metadata_cache_of(right)
+                    .name(right, b"last", std::time::Instant::now());
+            assert!(
+                cached.is_none_or(|found| found == Some(moved)),
+                "{cached:?} is not {moved}"
+            );
+            Ok(())
+        });
+        shared.join().await;
+    });
+}
