@@ -4,6 +4,10 @@
 //! that the seed decides, and time jumps ahead when all of them wait. UDP, files, clocks and randomness exist only in
 //! memory. There is no TCP, Unix socket, child process or `/proc`.
 
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
+#[cfg(target_arch = "x86_64")]
+mod cpp;
 #[cfg(target_arch = "x86_64")]
 mod disk;
 #[cfg(target_arch = "x86_64")]

@@ -7,7 +7,7 @@ use crate::kernel::{Call, Kernel, Stop};
 use libc::{c_int, c_long, c_void};
 use std::arch::{asm, naked_asm};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering::Relaxed};
 
 const PR_SET_SYSCALL_USER_DISPATCH: usize = 59;
 const SA_RESTORER: c_int = 0x0400_0000;
@@ -15,6 +15,9 @@ const SA_RESTORER: c_int = 0x0400_0000;
 /// Whether system calls are diverted. Linux reads it at each call. It is false within the simulated kernel.
 static DIVERTS: AtomicBool = AtomicBool::new(false);
 static KERNEL: AtomicPtr<Kernel> = AtomicPtr::new(std::ptr::null_mut());
+
+/// Stacks have the same addresses in every run, because a thread's address is its id.
+static NEXT_STACK: AtomicUsize = AtomicUsize::new(1 << 44);
 
 thread_local! {
     static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
@@ -55,6 +58,7 @@ unsafe fn real_call(number: c_long, args: [usize; 6]) -> isize {
 
 /// Makes the calling thread the first of a simulation, for the rest of the process.
 pub fn enter(kernel: Kernel) {
+    crate::cpp::make_deterministic();
     KERNEL.store(Box::leak(Box::new(kernel)), Relaxed);
     let restorer = return_from_signal as *const () as usize;
     let flags = libc::SA_SIGINFO | libc::SA_NODEFER | SA_RESTORER;
@@ -141,7 +145,10 @@ unsafe extern "C" fn switch(from: *mut usize, to: *const usize) {
 ///
 /// # Safety
 /// As for that call.
-unsafe fn simulate(number: c_long, args: [usize; 6]) -> isize {
+unsafe fn simulate(number: c_long, mut args: [usize; 6]) -> isize {
+    if number == libc::SYS_mmap && args[3] as c_int & libc::MAP_STACK != 0 {
+        args[0] = NEXT_STACK.fetch_add(args[1].next_multiple_of(1 << 20), Relaxed);
+    }
     let run_others = || {
         let (from, to) = with_kernel(Kernel::schedule);
         // SAFETY: both point into the table of threads, which has not changed since.
@@ -233,7 +240,7 @@ unsafe extern "C" fn pthread_create(
 ) -> c_int {
     type Create = unsafe extern "C" fn(usize, usize, usize, usize) -> c_int;
     if attributes == 0 && is_diverted() {
-        with_kernel(|kernel| kernel.thread().host_of_child = Some(0));
+        with_kernel(|kernel| kernel.thread().is_child_shared = true);
     }
     // SAFETY: this calls the C library's function with the caller's arguments.
     unsafe {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 /// The gate runs the seeds up to this.
-const SEEDS: u64 = 30;
+const SEEDS: u64 = 6;
 
 /// The test whose process simulates one seed.
 const SIMULATION: &str = "seeds::every_seed_keeps_all_promises";
@@ -112,12 +112,21 @@ fn a_seed_replays_exactly_with_or_without_its_logs() {
             .unwrap()
             .to_owned()
     };
-    let traces = [1, 2, 3].map(|seed| trace(seed, "off"));
-    assert_eq!(
-        traces,
-        [1, 2, 3].map(|seed| trace(seed, "quarry=debug,simulation=debug"))
-    );
-    assert_ne!(traces[0], traces[1]);
+    // This seed flushes RocksDB, whose addresses and ids must not matter.
+    assert_eq!(trace(6, "off"), trace(6, "quarry=debug,simulation=debug"));
+}
+
+mod long {
+    #[test]
+    fn more_seeds_pass_and_so_do_those_that_have_found_faults() {
+        let lines = include_str!("found.txt").lines();
+        let found = lines.filter_map(|line| line.split(' ').next()?.parse().ok());
+        assert!(
+            super::run_seeds(found.chain(super::SEEDS + 1..=30), 1, 5)
+                .failed
+                .is_empty()
+        );
+    }
 }
 
 #[test]

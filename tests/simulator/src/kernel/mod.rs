@@ -69,6 +69,7 @@ impl Kernel {
                 let time = self.clock(a as c_int);
                 call.output(b, |out| *out = [time / SECOND, time % SECOND])
             }
+            SYS_gettimeofday if self.thread().is_shared => call.output(a, |out| *out = [1u64, 0]),
             SYS_gettimeofday => {
                 let time = self.clock(CLOCK_REALTIME);
                 call.output(a, |out| *out = [time / SECOND, time % SECOND / 1_000])

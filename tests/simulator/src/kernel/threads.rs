@@ -26,6 +26,9 @@ pub struct Thread {
     pub host: usize,
     pub boot: u32,
     pub host_of_child: Option<usize>,
+    /// A background thread of RocksDB. Its time stands still, so it runs no periodic task for a crashed host.
+    pub is_shared: bool,
+    pub is_child_shared: bool,
     pub sync: Option<Sync>,
     stack: usize,
     /// The futex that announces its end.
@@ -212,7 +215,8 @@ impl Kernel {
         let key = (address, self.threads.sequence);
         self.threads.futexes.insert(key, self.threads.current);
         self.thread().futex = Some(key);
-        self.wait((timeout != 0).then(|| call.nanos(timeout).saturating_sub(start)))
+        let has_timeout = timeout != 0 && !self.thread().is_shared;
+        self.wait(has_timeout.then(|| call.nanos(timeout).saturating_sub(start)))
     }
 
     pub(super) fn start_thread(&mut self, call: &Call) -> Answer {
@@ -220,7 +224,9 @@ impl Kernel {
         if flags as i32 & libc::CLONE_THREAD == 0 {
             return errno(libc::ENOSYS);
         }
+        let is_shared = std::mem::take(&mut self.thread().is_child_shared);
         let (host, boot) = match self.thread().host_of_child.take() {
+            _ if is_shared => (0, 0),
             Some(host) => (host, self.hosts[host].boot),
             None => (self.thread().host, self.thread().boot),
         };
@@ -228,6 +234,7 @@ impl Kernel {
         self.threads.all.push(Thread {
             host,
             boot,
+            is_shared,
             stack,
             id_address,
             ..Thread::default()

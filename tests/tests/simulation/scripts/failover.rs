@@ -103,7 +103,8 @@ fn appends_and_renames_apply_once_while_leaders_are_killed_paused_and_cut_off() 
             anyhow::Ok(())
         };
         burst().await?;
-        for fault in [Fault::Kill, Fault::Stall, Fault::Pause, Fault::Isolate] {
+        // The long pause is last: during a sync it looks like a slow disk, for which the timeouts then grow.
+        for fault in [Fault::Kill, Fault::Isolate, Fault::Stall, Fault::Pause] {
             let took = strike(world, fault, &mut burst).await?;
             ensure!(
                 took < FAILOVER,

@@ -71,9 +71,12 @@ async fn write_until_refused(sender: echo::Node, receiver: echo::Node) {
         sender.host.cut(receiver.host, REFUSED_AFTER);
         echo::stream(&peer, BUFFER_LEN).await.unwrap();
     };
-    let both = async { tokio::join!(echo::refused_stream(&peer), fill_send_window) };
+    // A task of its own, so that nothing else polls it again.
+    let same_peer = peer.clone();
+    let refused = task::spawn(async move { echo::refused_stream(&same_peer).await });
+    let both = async { tokio::join!(refused, fill_send_window) };
     let (refused, ()) = within(Duration::from_secs(60), "the refused write", both).await;
-    let error = refused.unwrap();
+    let error = refused.unwrap().unwrap();
     assert!(error.text.contains(STOPPED), "{error}");
     sleep(Duration::from_secs(60)).await;
     assert!(
