@@ -61,20 +61,20 @@ impl Call {
     }
 
     pub fn slice<T>(&self, address: usize, len: usize) -> &[T] {
-        // SAFETY: see `new`.
         if len == 0 {
             &[]
         } else {
+            // SAFETY: see `new`.
             unsafe { std::slice::from_raw_parts(address as *const T, len) }
         }
     }
 
     #[expect(clippy::mut_from_ref, reason = "the memory is the caller's")]
     pub fn buffer<T>(&self, address: usize, len: usize) -> &mut [T] {
-        // SAFETY: see `new`.
         if len == 0 {
             &mut []
         } else {
+            // SAFETY: see `new`.
             unsafe { std::slice::from_raw_parts_mut(address as *mut T, len) }
         }
     }
@@ -90,10 +90,10 @@ impl Call {
 
     /// A null pointer gives the empty path.
     pub fn path(&self, address: usize) -> &[u8] {
-        // SAFETY: see `new`.
         if address == 0 {
             b""
         } else {
+            // SAFETY: see `new`.
             unsafe { CStr::from_ptr(address as *const _) }.to_bytes()
         }
     }

@@ -202,8 +202,9 @@ impl Workload {
     pub async fn check(self) {
         for Worker {
             machine, client, ..
-        } in self.workers.iter().cloned()
+        } in &self.workers
         {
+            let client = client.clone();
             machine
                 .spawn(async move { client.close().await })
                 .await
