@@ -178,7 +178,7 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
             meta.last_log_id = Some(openraft::LogId::new(last.leader_id, last.index + 1_000));
             meta
         };
-        // A state that is not what is said of it.
+        // A state that does not match its description.
         let false_meta = openraft::Snapshot {
             meta: ahead(&good.meta),
             snapshot: good.snapshot.clone(),
@@ -241,7 +241,7 @@ fn a_snapshot_that_stands_still_gives_way_to_the_next_one() {
         let target = group.followers(leader)[0];
         let mut machine = group.raft(leader).machine().unwrap();
         let good = machine.build_snapshot().await.unwrap();
-        // Whoever has it keeps the member from stopping.
+        // Holding it keeps the member from stopping.
         drop(machine);
         let vote = Vote::new_committed(group.raft(leader).metrics().term, node_id(leader));
         let forger = Forger::new(&group, &group.name(leader));

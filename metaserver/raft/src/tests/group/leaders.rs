@@ -60,7 +60,7 @@ fn a_leader_whose_machine_says_that_it_does_not_run_is_followed_sooner() {
             let mut group = Group::of_three(|options| options).await;
             let leader = group.leader().await;
             assert_eq!(propose(&group.raft(leader), "x").await, 1);
-            // Who has not caught up since the beginning does not vote.
+            // A member that has never caught up does not vote.
             for id in group.followers(leader) {
                 group.wait_for(id, "x", 1).await;
             }
@@ -135,7 +135,7 @@ fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() {
                 other => panic!("{other:?}"),
             }
         };
-        // Else nobody is voted for since an election runs.
+        // Otherwise the running election would prevent every vote.
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert!(!would_vote(asked, end, None).await);
         assert!(!would_vote(asked, end, Some(node_id(leader))).await);
@@ -161,7 +161,7 @@ fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() {
             panic!("{answer:?}");
         };
         assert!(would_vote(asked, end, None).await);
-        // Who has just voted waits for what comes of it.
+        // A member that has just voted waits for the result.
         let vote = VoteRequest::new(Vote::new(term + 1, node_id(asks)), end);
         let answer = forger.call(&group, asked, RaftCall::Vote(vote)).await;
         let Ok(RaftReply::Vote(VoteResponse {
@@ -187,7 +187,7 @@ fn a_leader_that_is_cut_off_answers_no_read_and_confirms_no_command() {
             let raft = Arc::clone(&cut_off);
             tokio::spawn(async move { raft.propose(Bytes::from("lost")).await })
         };
-        // Whatever it believes of itself, it answers nothing; also once others go on.
+        // It answers no request, before or after the others elect a leader.
         let rest = group.followers(old);
         let next = {
             let next = async {
