@@ -217,6 +217,16 @@ async fn follow(
                         meta.cache.entries_mut().handle_alive(until);
                     }
                 }
+                Push::Evict(items) => {
+                    // This must not wait for a kernel, whose locks may be held by calls that wait for the transaction.
+                    meta.cache.entries_mut().handle_changed(&items);
+                    if !items.names.is_empty() {
+                        let names = items.names.into_iter();
+                        handler
+                            .forgotten(names.map(|(dir, name)| (dir, vec![name.into()])).collect());
+                    }
+                    sink.lock().await.send(PushReply::Evicted).await?;
+                }
                 Push::Changed { number, changes } => {
                     // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
                     meta.cache.entries_mut().handle_changed(&changes);

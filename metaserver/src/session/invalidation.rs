@@ -9,10 +9,12 @@
 //! *revokes* a stream that it wants to end: mutations still wait for it, but its lease is no longer extended.
 
 mod budget;
+mod ordering;
 mod reclaim;
 
 pub(crate) use budget::Budget;
 
+use self::ordering::{AckGuard, Evictions, Renames};
 use self::reclaim::Offer;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_TIMEOUT};
@@ -48,9 +50,6 @@ type Request = (SessionId, RequestNumber);
 /// An inode id or the hash of a name. A collision is rare, and costs one extra message.
 type Key = u64;
 
-/// Held until a client acknowledges an invalidation. The receivers complete when the last guard is dropped.
-type AckGuard = watch::Sender<()>;
-
 /// Completes when all clients have acknowledged the invalidations of a mutation.
 pub type InvalidationsAcked = watch::Receiver<()>;
 
@@ -82,6 +81,7 @@ pub struct InvalidationTable {
     /// The change counter. `recent` holds the keys of the latest changes.
     changed: u64,
     recent: VecDeque<Key>,
+    renames: Renames,
     /// The mutations in flight.
     in_flight: HashMap<Request, InFlight>,
     /// `Some` while cache leases from the previous leader may be valid. This leader does not know the contents of those
@@ -104,6 +104,7 @@ struct InvalidationStream {
     is_idle: bool,
     pong: Option<u64>,
     offer: Option<Offer>,
+    evictions: Evictions,
     /// The unsent invalidations. `out_since` is when the oldest was queued, and `waiting` has their mutations' guards.
     out: Changes,
     out_since: Option<Instant>,
@@ -141,7 +142,8 @@ struct InFlight {
 impl InvalidationStream {
     fn is_overdue(&self, now: Instant) -> bool {
         let sent = self.unacked.front().map(|unacked| unacked.sent_at);
-        let oldest = sent.or(self.out_since);
+        let oldest = [sent, self.out_since, self.evictions.oldest()];
+        let oldest = oldest.into_iter().flatten().min();
         oldest.is_some_and(|since| now.saturating_duration_since(since) > INVALIDATION_TIMEOUT)
     }
 }
@@ -183,6 +185,7 @@ impl InvalidationTable {
             is_idle: false,
             pong: None,
             offer: None,
+            evictions: Evictions::default(),
             out: Changes::default(),
             out_since: None,
             waiting: Vec::new(),
@@ -339,10 +342,9 @@ impl InvalidationTable {
         for AppliedCommand { request, touched } in ran {
             let mut asked = request.and_then(|request| self.in_flight.get_mut(&request));
             let own = asked.as_ref().and_then(|asked| asked.watch);
-            let mut telling = None;
+            let mut guard: Option<AckGuard> = None;
             if let Some(waiting) = self.of_last_leader.as_mut().filter(|_| !touched.is_empty()) {
-                let (telling, _) = telling.get_or_insert_with(|| watch::channel(()));
-                waiting.push(telling.clone());
+                waiting.push(guard.get_or_insert_default().clone());
             }
             if !self.watches.is_empty() {
                 for touched in &touched {
@@ -376,18 +378,17 @@ impl InvalidationTable {
                                 *self.unacked_keys.entry(of).or_default() += 1;
                                 note(&mut known.out, touched);
                                 known.out_since.get_or_insert(now);
-                                let (telling, _) =
-                                    telling.get_or_insert_with(|| watch::channel(()));
-                                known.waiting.push(telling.clone());
+                                known.waiting.push(guard.get_or_insert_default().clone());
                                 known.wake.notify_one();
                             }
                         }
                     }
                 }
             }
+            self.renames.order(&touched, &mut guard);
             if let Some(asked) = asked {
                 asked.ran_at = Some(self.changed);
-                asked.told = telling.map(|(_, told)| told);
+                asked.told = guard.map(|guard| guard.subscribe());
             }
         }
     }
@@ -428,9 +429,9 @@ impl InvalidationTable {
         match &mut self.of_last_leader {
             // The previous leader may have applied it, and failed before it had invalidated the caches.
             Some(waiting) if in_flight.ran_at.is_none() => {
-                let (telling, told) = watch::channel(());
-                waiting.push(telling);
-                Some(told)
+                let guard = AckGuard::default();
+                waiting.push(guard.clone());
+                Some(guard.subscribe())
             }
             _ => in_flight.told.clone(),
         }
@@ -478,6 +479,9 @@ impl InvalidationTable {
         let watch = served(&mut self.watches, watch)?;
         if let Some(number) = watch.pong.take() {
             return Some(Some(Push::Pong(number)));
+        }
+        if let Some(items) = watch.evictions.next() {
+            return Some(Some(Push::Evict(items)));
         }
         if watch.out.is_empty() {
             debug_assert!(
@@ -527,6 +531,9 @@ impl InvalidationTable {
         };
         let quiet_since = *watch.quiet_since.get_or_insert(now);
         watch.is_idle = now.saturating_duration_since(quiet_since) >= IDLE_AFTER;
+        if reply == PushReply::Evicted {
+            watch.evictions.confirm();
+        }
         if let PushReply::Told(number) = reply {
             let heard = watch.unacked.partition_point(|sent| sent.number <= number);
             for heard in watch.unacked.drain(..heard) {

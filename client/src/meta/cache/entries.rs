@@ -12,6 +12,7 @@
 //! Each shard has a cache of its own, for its inodes and the names in its directories. A reply may also show those of
 //! other shards. They are not cached, because their changes are not reported on this shard's stream.
 
+use super::renaming::Renaming;
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::machine::Machine;
 use quarry_common::wire::meta::{Attr, Changes, DirEntry, FileKind, Shown, Watched};
@@ -122,6 +123,7 @@ pub struct MetadataCache {
     released: [HashMap<u64, u64>; 2],
     /// The number of unanswered requests that remove entries, by directory.
     removing: HashMap<InodeId, u32>,
+    pub(super) renaming: Renaming,
 }
 
 impl MetadataCache {
@@ -255,6 +257,9 @@ impl MetadataCache {
     /// Looks up a cached name. `Some(None)` is a negative entry, and `None` is a cache miss.
     pub fn name(&self, parent: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
         self.generation(now)?;
+        if self.renaming.affects(parent, Some(name)) {
+            return None;
+        }
         self.names
             .iter()
             .find_map(|dirs| dirs.get(&parent)?.names.get(name).copied())
@@ -280,7 +285,7 @@ impl MetadataCache {
 
     /// Returns whether all entries of a directory are cached, so that any other name does not exist.
     pub fn is_complete(&self, dir: InodeId, now: Instant) -> bool {
-        if self.removing.contains_key(&dir) {
+        if self.removing.contains_key(&dir) || self.renaming.affects(dir, None) {
             return false;
         }
         let known = self.names.iter().filter_map(|dirs| dirs.get(&dir));
@@ -458,7 +463,7 @@ impl MetadataCache {
                 Shown::Inode(_, Some(attr)) => attrs.push(attr),
                 Shown::Inode(_, None) => {}
                 Shown::Name(parent, name, leads_to) if is_as_asked(parent, name) => {
-                    // This may be the result of an unanswered rename, whose reply must not take it for what has moved.
+                    // This may be the result of an unanswered rename, whose reply must not use it as the source.
                     if self.removing.contains_key(&parent) && cached(parent, name) != Some(leads_to)
                     {
                         overtaken.names.push((parent, name.to_vec()));

@@ -4,6 +4,7 @@
 mod entries;
 mod evicted;
 mod last_change;
+mod renaming;
 
 pub(super) use entries::Capacity;
 pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
@@ -38,7 +39,7 @@ pub trait InvalidationHandler: Send + Sync + 'static {
     /// Called when a request by this client has changed `inodes`, before that request returns. It must not block.
     fn changed_here(&self, inodes: &[OwnChange]);
 
-    /// Called when `names` are evicted from the metadata cache. No further invalidations arrive for them.
+    /// Called when `names` are evicted from the metadata cache. Invalidations may no longer arrive for them.
     fn forgotten(&self, names: Names);
 
     /// Called when the invalidation stream of a shard has ended, so anything in that shard may have changed. `names` are
@@ -99,6 +100,7 @@ pub(crate) struct PendingRequest<'a> {
     pub is_sent: bool,
     /// The directories that it removes entries from.
     left: Vec<InodeId>,
+    renamed: Vec<renaming::Place>,
     changes_names: bool,
 }
 
@@ -125,22 +127,30 @@ impl PendingRequest<'_> {
             self.changes_names = true;
             self.cache.name_changes.fetch_add(1, Ordering::AcqRel);
         }
-        if self.left.is_empty() && self.cache.is_enabled.load(Ordering::Relaxed) {
-            self.left = left_by_op(op);
-            if !self.left.is_empty() {
-                self.cache.entries_mut().begin_removal(&self.left);
+        if !self.hides_names() && self.cache.is_enabled.load(Ordering::Relaxed) {
+            (self.left, self.renamed) = (left_by_op(op), renaming::places(op));
+            if self.hides_names() {
+                let mut entries = self.cache.entries_mut();
+                entries.begin_removal(&self.left);
+                entries.renaming.begin(&self.renamed);
             }
         }
+    }
+
+    fn hides_names(&self) -> bool {
+        !(self.left.is_empty() && self.renamed.is_empty())
     }
 }
 
 impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
-        if !self.left.is_empty() {
-            self.cache.entries_mut().end_removal(&self.left);
-        }
         if self.is_sent && self.cache.generation().is_some() {
             self.cache.mark_in_doubt();
+        }
+        if self.hides_names() {
+            let mut entries = self.cache.entries_mut();
+            entries.end_removal(&self.left);
+            entries.renaming.end(&self.renamed);
         }
         if self.changes_names {
             self.cache.name_changes.fetch_sub(1, Ordering::AcqRel);
@@ -181,6 +191,7 @@ impl SharedCache {
             cache: self,
             is_sent: false,
             left: Vec::new(),
+            renamed: Vec::new(),
             changes_names: false,
         }
     }

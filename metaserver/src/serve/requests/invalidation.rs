@@ -9,7 +9,8 @@ use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::machine::Machine;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::{MetaReply, PushReply, Release};
+use quarry_common::wire::Revision;
+use quarry_common::wire::meta::{MetaReply, Push, PushReply, Release};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::engine::delegations::Table;
 use quarry_metaserver_state::engine::txn::AppliedCommand;
@@ -141,7 +142,7 @@ impl ShardService {
             changed = self.rights_changed(peer) => {
                 Ending::Revoked(changed.err().unwrap_or_else(|| ended("the user's rights have changed")))
             }
-            ending = self.run_stream(watch, &wake, (send, reader), &mut cached_until) => ending,
+            ending = self.run_stream(peer, watch, &wake, (send, reader), &mut cached_until) => ending,
         };
         let error = match ending {
             Ending::Broken(error) if !peer.connection.is_closed_locally() => error,
@@ -158,6 +159,7 @@ impl ShardService {
     /// Sends invalidations and answers pings. Each ping advances `cached_until`.
     async fn run_stream(
         &self,
+        peer: &Peer,
         watch: InvalidationStreamId,
         wake: &Notify,
         (send, mut reader): (SendStream, BulkReader),
@@ -210,6 +212,11 @@ impl ShardService {
             loop {
                 let next = self.invalidations.table().next(watch, Instant::now());
                 match next {
+                    // An older client learns of a transaction only at its commit.
+                    Some(Some(Push::Evict(_))) if peer.connection.revision() < Revision::V4 => {
+                        let mut table = self.invalidations.table();
+                        table.handle_reply(watch, PushReply::Evicted, Instant::now());
+                    }
                     Some(Some(push)) => {
                         if let Err(error) = writer.write_message(&push).await {
                             return Ending::Broken(error);

@@ -11,10 +11,11 @@ use quarry_common::wire::meta::txn::InDoubt;
 use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
-use quarry_metaserver_state::shards::prepared::Part;
-use quarry_metaserver_store::KvRead;
+use quarry_metaserver_state::protocol::TxnId;
+use quarry_metaserver_state::shards::prepared::{self, Part};
+use quarry_metaserver_store::{KvRead, blocking};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Recovers and forgets this shard's transactions until it is dropped.
 pub(in crate::serve) async fn finish_transactions(service: Arc<ShardService>) {
@@ -66,6 +67,22 @@ impl Host for ShardService {
             // The end of a leadership ends the wait too, although clients may still have their leases.
             self.check_leading()?;
             Ok(reply)
+        })
+    }
+
+    fn evict_prepared(&self, id: TxnId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if self.invalidations.table().has_caches() {
+                let touched = blocking(|| prepared::touched(&*self.kv.view(), id))?;
+                let acked = self
+                    .invalidations
+                    .table()
+                    .handle_prepared(&touched, Instant::now());
+                if let Some(mut acked) = acked {
+                    while acked.changed().await.is_ok() {}
+                }
+            }
+            self.check_leading()
         })
     }
 

@@ -516,3 +516,44 @@ fn bytes_per_registration() {
         (resident() - before) / count
     );
 }
+
+#[test]
+fn a_chain_of_renames_waits_for_the_first_and_other_names_do_not() {
+    let mut world = World::new();
+    let slow = world.open();
+    world.show(slow, &[shown("0")]);
+    let mut last = None;
+    for from in 0..20_000_u64 {
+        last = world.run(
+            None,
+            from,
+            &[from, from + 1].map(|at| name(&at.to_string())),
+        );
+    }
+    let last = last.expect("the first name is still cached");
+    assert!(world.run(None, 20_000, &[name("a"), name("b")]).is_none());
+    let (number, changes) = changed(world.watches.next(slow, world.now));
+    assert_eq!(changes.names, [(DIR, b"0".to_vec())]);
+    world
+        .watches
+        .handle_reply(slow, PushReply::Told(number), world.now);
+    assert!(last.has_changed().is_err());
+}
+
+#[test]
+fn an_eviction_names_only_cached_items_and_keeps_them_registered() {
+    let mut world = World::new();
+    let (client, touched) = (world.open(), [name("a"), name("b")]);
+    world.show(client, &[shown("a")]);
+    let acked = world.watches.handle_prepared(&touched, world.now).unwrap();
+    let Some(Some(Push::Evict(items))) = world.watches.next(client, world.now) else {
+        panic!("no eviction was sent");
+    };
+    assert_eq!(items.names, [(DIR, b"a".to_vec())]);
+    assert!(acked.has_changed().is_ok());
+    let late = world.now + 2 * INVALIDATION_TIMEOUT;
+    assert!(!world.watches.handle_reply(client, PushReply::Ping(1), late));
+    assert!(world.watches.handle_reply(client, PushReply::Evicted, late));
+    assert!(acked.has_changed().is_err());
+    assert!(world.run(None, 1, &touched).is_some());
+}

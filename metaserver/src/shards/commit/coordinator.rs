@@ -1,7 +1,7 @@
 //! Runs one transaction, from its prepares to the confirmation of its outcome.
 
 use super::exchange::{Exchange, Sender, call};
-use super::participant::{Request, log, unexpected};
+use super::participant::{Request, unexpected, vote};
 use super::{Driver, FaultPoint};
 use crate::shards::link::{Host, join_all, timeout};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::engine::sharding::commit_records;
 use quarry_metaserver_state::format::reply::{Response, Veto};
 use quarry_metaserver_state::protocol::{Header, Outcome, Round, State, TxnId};
-use quarry_metaserver_state::shards::commit::{Command, Prepare};
+use quarry_metaserver_state::shards::commit::Prepare;
 use quarry_metaserver_state::shards::prepared::Part;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -143,7 +143,7 @@ async fn send_prepare(
 ) -> Result<Response> {
     host.reach(FaultPoint::Prepare(to)).await;
     match to == host.shard() {
-        true => log(host, seen, Command::Prepare(prepare)).await,
+        true => vote(host, seen, prepare).await,
         false => call(host, to, Request::Prepare(prepare)).await,
     }
 }

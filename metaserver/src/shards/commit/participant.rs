@@ -32,7 +32,7 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
                 let text = format!("shard {shard} takes no part in transaction {}", header.id);
                 return Err(Error::malformed(text));
             }
-            log(host, Version::default(), Command::Prepare(prepare)).await
+            vote(host, Version::default(), prepare).await
         }
         Request::Step(id, Step::VoteYes) => Err(Error::malformed(format!(
             "the vote in transaction {id} needs a prepare"
@@ -54,6 +54,20 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
             commit_records::horizon(&*state, host.shard()).map(Response::Horizon)
         }
     }
+}
+
+/// Prepares this shard's part. After a yes other shards may show the transaction, so caches must not contradict it.
+pub(super) async fn vote(
+    host: &dyn Host,
+    seen: Version,
+    prepare: Box<Prepare>,
+) -> Result<Response> {
+    let id = prepare.header.id;
+    let response = log(host, seen, Command::Prepare(prepare)).await?;
+    if let Response::Voted { .. } = response {
+        host.evict_prepared(id).await?;
+    }
+    Ok(response)
 }
 
 /// Runs a command in this shard.

@@ -16,6 +16,7 @@ use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
 use quarry_metaserver_state::format::quota_demand::Demand;
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::protocol::TxnId;
 use quarry_metaserver_state::shards::prepared::Part;
 use quarry_metaserver_store::KvRead;
 use std::pin::Pin;
@@ -41,6 +42,12 @@ pub trait Host: Send + Sync {
         action: Action,
     ) -> BoxFuture<'_, Result<Reply>> {
         self.propose(seen, action)
+    }
+
+    /// Waits until clients have evicted the names that a prepared transaction changes from their caches.
+    #[doc(hidden)]
+    fn evict_prepared(&self, _id: TxnId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// A view of the state after a read barrier. It contains everything that was acknowledged before the call.

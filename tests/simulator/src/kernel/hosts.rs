@@ -5,7 +5,7 @@ use crate::Crash;
 use rand::Rng;
 use std::ops::RangeInclusive;
 
-/// What the clocks show at the start.
+/// The initial readings of the clocks.
 const WALL_START: u64 = 1_800_000_000 * SECOND;
 const UPTIME_START: u64 = 1_000_000 * SECOND;
 

@@ -32,7 +32,7 @@ pub struct Worker {
     pub gate: Arc<RwLock<()>>,
 }
 
-/// What a client is asked to do.
+/// A task for a client.
 #[derive(Clone, Copy)]
 pub enum Job {
     Random,

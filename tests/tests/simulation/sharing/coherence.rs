@@ -154,6 +154,18 @@ impl Member {
         *lock(&self.shared.coherence.moves)
     }
 
+    /// Like a consumer of a queue, finds out without the cache whether a rename in progress has been applied.
+    pub async fn follow_rename(self) -> Result<()> {
+        let begun = self.moves().begun;
+        let (dir, name) = self.place(begun);
+        let page = self.client.list_page(dir, None, 100, false).await?;
+        if page.entries.iter().any(|entry| entry.name == name) {
+            let mut moves = lock(&self.shared.coherence.moves);
+            moves.applied = moves.applied.max(begun);
+        }
+        self.change(Item::Name).await
+    }
+
     async fn rename(&self) -> Result<u64> {
         let (moves, next) = (&self.shared.coherence.moves, self.moves().applied + 1);
         lock(moves).begun = next;

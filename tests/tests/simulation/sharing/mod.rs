@@ -178,6 +178,10 @@ impl Workload {
             world.pause(0..3).await;
             shared.any_member().start(|member| member.read(item));
         }
+        if let Item::Name = item {
+            world.pause(0..100).await;
+            shared.any_member().start(Member::follow_rename);
+        }
     }
 
     pub async fn check(self) {

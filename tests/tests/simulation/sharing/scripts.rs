@@ -2,11 +2,13 @@
 
 use super::Workload;
 use super::coherence::Item;
+use super::member::Member;
 use crate::cluster::Shape;
 use crate::world::scripted;
 use quarry_common::ids::ShardId;
+use quarry_common::wire::meta::RenameMode;
 use quarry_simulator::Crash;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 fn shape(metaservers: u32) -> Shape {
@@ -96,10 +98,7 @@ fn a_rename_that_overtakes_another_of_its_client_caches_nothing_stale() {
         silent.start(|member| async move { member.client.lookup(left, b"file").await.map(drop) });
         shared.join().await;
         members[0].start(|member| async move {
-            let (client, mode) = (
-                &member.client,
-                quarry_common::wire::meta::RenameMode::Replace,
-            );
+            let (client, mode) = (&member.client, RenameMode::Replace);
             let moved = client.lookup(left, b"file").await?.inode;
             client.lookup(right, b"file").await?;
             // The first reply waits for the silent client's lease.
@@ -114,10 +113,9 @@ fn a_rename_that_overtakes_another_of_its_client_caches_nothing_stale() {
                 client.rename_in((left, b"file"), (right, b"file"), mode),
                 second
             )?;
-            let cached =
-                client
-                    .metadata_cache_of(right)
-                    .name(right, b"last", std::time::Instant::now());
+            let cached = client
+                .metadata_cache_of(right)
+                .name(right, b"last", Instant::now());
             assert!(
                 cached.is_none_or(|found| found == Some(moved)),
                 "{cached:?} is not {moved}"
@@ -126,4 +124,63 @@ fn a_rename_that_overtakes_another_of_its_client_caches_nothing_stale() {
         });
         shared.join().await;
     });
+}
+
+/// Renames `left/file` to `right/next` while a silent client caches only that the new name is free. Another client then
+/// creates the old name again, which touches nothing that the silent one has cached.
+fn check_change_after_unanswered_rename(shards: u32) {
+    scripted(Shape { shards, ..shape(1) }, async |world| {
+        let Workload(shared) = Box::pin(Workload::prepare(&world)).await;
+        let (members, [left, right]) = (shared.members(), shared.dirs);
+        let (author, silent) = (members[0].clone(), members[1].clone());
+        let cached = move |member: &Member| {
+            let cache = member.client.metadata_cache_of(right);
+            cache.name(right, b"next", Instant::now())
+        };
+        sleep(Duration::from_secs(1)).await;
+        for member in [&author, &silent] {
+            member.start(|member| async move {
+                member.client.lookup(right, b"next").await.unwrap_err();
+                assert_eq!(cached(&member), Some(None));
+                Ok(())
+            });
+        }
+        shared.join().await;
+        silent.cut_off(Duration::from_secs(3), true);
+        author.start(|member| async move {
+            let renamed =
+                member
+                    .client
+                    .rename_in((left, b"file"), (right, b"next"), RenameMode::Replace);
+            let meanwhile = async {
+                sleep(Duration::from_millis(100)).await;
+                assert_eq!(cached(&member), None, "the author's cache");
+            };
+            tokio::join!(renamed, meanwhile).0
+        });
+        sleep(Duration::from_millis(100)).await;
+        members[2].start(|member| async move {
+            member
+                .client
+                .create_in(left, b"file", 0o644, true)
+                .await
+                .unwrap();
+            silent.start(|member| async move {
+                assert_eq!(cached(&member), None, "the silent client's cache");
+                Ok(())
+            });
+            Ok(())
+        });
+        shared.join().await;
+    });
+}
+
+#[test]
+fn no_cache_predates_a_rename_that_a_returned_change_builds_on() {
+    check_change_after_unanswered_rename(1);
+}
+
+#[test]
+fn no_cache_predates_a_rename_that_another_shard_has_applied() {
+    check_change_after_unanswered_rename(2);
 }

@@ -74,16 +74,18 @@ impl Release {
 /// From the leader to a client, on a `Push` stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Push {
-    /// To `Ping`, with its number: when that came the metaserver led, and knew the watch.
+    /// Answers the `Ping` with this number. When that arrived, the metaserver was the leader and knew the stream.
     Pong(u64),
-    /// Somebody else changed something that the client was shown. It is answered to who did it when the client has said
-    /// `Told`, or its watch has ended.
+    /// Another client has changed cached items. Its reply waits for `Told`, or for the end of this stream.
     Changed {
         /// Counts up from 1.
         number: u64,
-        /// What it was.
+        /// The changed items.
         changes: Changes,
     },
+    /// A transaction across shards is about to change cached items. From revision 4 on.
+    #[doc(hidden)]
+    Evict(Changes),
 }
 
 /// From a client to the leader, on a `Push` stream.
@@ -91,8 +93,11 @@ pub enum Push {
 pub enum PushReply {
     /// Asks for a `Pong` with this number.
     Ping(u64),
-    /// Nothing of what was told up to this number is cached any more.
+    /// Acknowledges the invalidations up to this number.
     Told(u64),
+    /// Confirms the oldest unconfirmed `Evict`.
+    #[doc(hidden)]
+    Evicted,
 }
 
 /// What an answer says to a client that has a watch.

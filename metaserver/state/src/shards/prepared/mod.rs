@@ -21,7 +21,7 @@ use super::border;
 use crate::dispatch::{delegation, planning};
 use crate::engine::sharding::footprint::Footprint;
 use crate::engine::sharding::locks::{self, Lock, Mode, Resource};
-use crate::engine::txn::{Actor, Txn, load};
+use crate::engine::txn::{Actor, Touched, Txn, load};
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::quota_demand::Demand;
@@ -191,6 +191,18 @@ pub fn demands(txn: &mut Txn<'_>, part: &Part) -> OpResult<Vec<Demand>> {
     facts::check(txn, &part.facts)?;
     part.run_steps(txn)?;
     quota::demands(txn)
+}
+
+/// The inodes and names that the commit of a prepared transaction will change. Empty if it is not prepared here.
+#[doc(hidden)]
+pub fn touched(state: &dyn KvRead, id: TxnId) -> Result<Vec<Touched>> {
+    let mut txn = Txn::new(state);
+    txn.load_level()?;
+    txn.load_shard()?;
+    let version = Version(txn.number(SystemKey::LastVersion)?.saturating_add(1));
+    txn.begin(version);
+    commit(&mut txn, id, version)?;
+    Ok(txn.take_touched())
 }
 
 /// Runs a part and rolls it back. Returns what it must lock, the delegations that it entered, and its result.
