@@ -2,11 +2,11 @@
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
-use quarry_common::Result;
 use quarry_common::ids::ServerId;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{BUSIEST_USERS_MAX, BusyUser, ShareOwner, UserLoad};
+use quarry_common::{Code, Result};
 use quarry_metaserver_state::cluster::accounts;
 use quarry_metaserver_state::engine::callers;
 use std::cmp::Reverse;
@@ -46,7 +46,11 @@ impl ClusterService {
 
     /// Names the users that `peer` may see: all for an admin, and otherwise only itself.
     pub(super) fn busiest_users(&self, peer: &Peer, loads: UserLoads) -> Result<Vec<BusyUser>> {
-        let caller = self.caller(peer, None, &[])?;
+        let caller = match self.caller(peer, None, &[]) {
+            // The dashboard polls the status without an account.
+            Err(error) if error.code == Code::AccessDenied => return Ok(Vec::new()),
+            caller => caller?,
+        };
         let mut busy = Vec::new();
         for ((role, server), (_, mut loads)) in loads {
             loads.retain(|load| caller.superuser || load.uid == caller.uid);

@@ -228,6 +228,11 @@ fn the_overview_and_the_charts_show_the_cluster(
         one["health"]["sentence"] == "The cluster is healthy." && one["capacity"]["files"] == 101
     };
     let overview = admin.wait_for("api/overview", is_current)?;
+    let notices = overview["health"]["notices"].to_string();
+    ensure!(
+        !notices.contains("is unknown"),
+        "the dashboard cannot read all of the status: {notices}"
+    );
     let host = &overview["racks"][0]["hosts"][1];
     let disk = &host["servers"][0]["disks"][0];
     ensure!(
