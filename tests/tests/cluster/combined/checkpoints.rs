@@ -338,6 +338,9 @@ mod long {
         let second = site.convert("second", || site.checkpoint(&["--release-older"]).map(drop))?;
         site.wait_deleted(&first)?;
 
+        // The disks share a file system, so the first to report would look fuller than the others and lose its groups.
+        // As a holder it would learn of deletions only after five minutes.
+        site.cluster.ok(["balance", "pause"])?;
         let _low = fill(&site.disk.path().join("low"), 87)?;
         site.wait_for_output("status", "short of space, but keep the old copies")?;
         let third = site.convert("third", checkpoint)?;
