@@ -122,6 +122,10 @@ impl Scrubber {
         }
         if was_running && !cursor.is_running() {
             tracing::info!("disk {} has finished the requested scrub", self.id);
+            // The scrub skips replicas that others have quarantined, and repair may not have listed them yet.
+            for name in self.disk.bad_copies() {
+                self.node.backlog.add(self.id, name);
+            }
             // Before the report, so that a crash cannot repeat a scrub that was shown as finished.
             self.save(cursor).await;
         }

@@ -228,7 +228,7 @@ impl Cluster {
     pub fn boot(&self, server: Server) {
         match server.is_metaserver {
             true => self.boot_metaserver(server),
-            false => self.boot_dataserver(server),
+            false => serve(server, self.start_dataserver(server)),
         }
     }
 
@@ -262,7 +262,11 @@ impl Cluster {
         serve(server, Metaserver::start(config, identity, authority, seed));
     }
 
-    fn boot_dataserver(&self, server: Server) {
+    /// The future must run on the server's host.
+    pub fn start_dataserver(
+        &self,
+        server: Server,
+    ) -> impl Future<Output = quarry_common::Result<Dataserver>> + Send + use<> {
         let config = DataserverConfig {
             listen: server.address(),
             advertise: None,
@@ -279,7 +283,7 @@ impl Cluster {
             server,
             &PeerName::dataserver(self.authority.cluster(), server.id),
         );
-        serve(server, Dataserver::start(config, identity));
+        Dataserver::start(config, identity)
     }
 
     /// Succeeds if every server answers, every shard has a leader, and every placement group is clean.

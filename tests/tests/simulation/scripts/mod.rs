@@ -10,6 +10,7 @@ mod leases;
 mod linearizability;
 mod merging;
 mod networks;
+mod scrub;
 
 use crate::cluster::Shape;
 use crate::world::{World, eventually, scripted};
