@@ -297,14 +297,7 @@ impl InvalidationTable {
                 Shown::Inode(_, Some(attr)) => is_behind && attr.kind == FileKind::Directory,
                 _ => false,
             };
-            let touched = match thing {
-                Shown::Inode(inode, _) => Touched::Inode(*inode),
-                Shown::Name(parent, name, _)
-                | Shown::Left(parent, name)
-                | Shown::Moved {
-                    to: (parent, name), ..
-                } => Touched::Name(keys::dentry(*parent, name).into()),
-            };
+            let touched = item_of(thing);
             let key = key_of(&touched);
             if let Some(offer) = &mut known.offer {
                 offer.withdraw(key);
@@ -454,7 +447,9 @@ impl InvalidationTable {
             self.in_flight.remove(&request);
         }
         let watch = watch?;
-        for key in left {
+        // The client uses its old copy until the reply arrives, even if it may not cache the new one.
+        let kept: BTreeSet<Key> = shown.iter().map(|item| key_of(&item_of(item))).collect();
+        for key in left.into_iter().filter(|key| !kept.contains(key)) {
             self.end_interest((key, watch));
         }
         let since = self.handle_shown(watch, ran_at?, shown)?;
@@ -573,6 +568,17 @@ fn remember(
     interested
         .chain(unacked_keys.range(all).map(|(of, _)| *of))
         .collect()
+}
+
+fn item_of(shown: &Shown<'_>) -> Touched {
+    match shown {
+        Shown::Inode(inode, _) => Touched::Inode(*inode),
+        Shown::Name(parent, name, _)
+        | Shown::Left(parent, name)
+        | Shown::Moved {
+            to: (parent, name), ..
+        } => Touched::Name(keys::dentry(*parent, name).into()),
+    }
 }
 
 fn keys_of(changes: &Changes) -> impl Iterator<Item = Key> {

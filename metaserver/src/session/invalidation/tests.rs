@@ -557,3 +557,17 @@ fn an_eviction_names_only_cached_items_and_keeps_them_registered() {
     assert!(acked.has_changed().is_err());
     assert!(world.run(None, 1, &touched).is_some());
 }
+
+#[test]
+fn an_item_stays_registered_when_its_authors_replies_are_reordered() {
+    let mut world = World::new();
+    let (author, touched) = (world.open(), [Touched::Inode(InodeId(7))]);
+    world.show(author, &[inode(7)]);
+    for number in [1, 2] {
+        world.run(Some(author), number, &touched);
+    }
+    for number in [2, 1] {
+        world.watches.finish(request(number), &[inode(7)]).unwrap();
+    }
+    assert!(world.run(None, 3, &touched).is_some());
+}
