@@ -19,6 +19,7 @@ fn a_finished_scrub_counts_a_replica_that_another_task_has_quarantined_meanwhile
             .context("no chunk")?;
         server.host.crash(Crash::Kill);
         let start = world.cluster.start_dataserver(server);
+        let leader = world.cluster.metaservers()[0];
         let (quarantine, asked) = tokio::sync::oneshot::channel();
         server.host.spawn(move || {
             runtime().block_on(async {
@@ -26,11 +27,11 @@ fn a_finished_scrub_counts_a_replica_that_another_task_has_quarantined_meanwhile
                 asked.await.unwrap();
                 // The start of the scrub wakes repair. Compaction may find damage just after that, and wakes nothing.
                 running.node().backlog.subscribe().changed().await.unwrap();
-                sleep(SECOND / 1_000).await;
+                leader.host.pause(SECOND / 10);
+                sleep(SECOND / 100).await;
                 let disk = running.node().disks.get(DiskId(1)).unwrap();
-                server
-                    .host
-                    .set_sync_time(Default::default()..=Default::default());
+                let file = format!("chunks/{:02x}/0001-{:016x}", chunk.0 % 256, chunk.0);
+                std::fs::remove_file(server.dir().join(file)).unwrap();
                 disk.quarantine(PoolId(1), chunk, "a test").unwrap();
                 std::future::pending::<()>().await;
             });
