@@ -73,8 +73,9 @@ def test_fscrypt(tmp_path):
         # The page cache keeps the good bytes while the device has bad ones.
         [chunk] = [path for path in (top / "disk/chunks").glob("*/*") if path.stat().st_size > MIB]
         good = chunk.read_bytes()
-        block = int(re.search(r"0\.\. *\d+: *(\d+)", run("filefrag", "-sv", chunk))[1])
-        run("dd", "if=/dev/urandom", f"of={image}", "bs=4K", f"seek={block + 50}", "count=1", "conv=notrunc")
+        extents = re.findall(r"(?m)^ *\d+: *(\d+)\.\. *(\d+): *(\d+)", run("filefrag", "-sv", chunk))
+        [block] = [int(start) + 50 - int(first) for first, last, start in extents if int(first) <= 50 <= int(last)]
+        run("dd", "if=/dev/urandom", f"of={image}", "bs=4K", f"seek={block}", "count=1", "conv=notrunc")
         assert chunk.read_bytes() == good
         site("scrub", "start")
         eventually(lambda: "1 bad replica" in str(site.json("status")["problems"]), 60)
