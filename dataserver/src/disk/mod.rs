@@ -43,6 +43,7 @@ pub(crate) use directory::space::Reservation;
 pub use directory::space::Space;
 pub use format::layout::Run;
 pub use format::name::{ChunkName, fragment_pool, is_storable};
+pub(crate) use format::segment_format::SegmentId;
 pub use index::Counts;
 pub(crate) use index::options::size_thread_pools;
 pub use reads::reading::{ChunkData, ChunkLayout};
@@ -160,6 +161,7 @@ struct DiskInner {
     shared: Arc<Shared>,
     read_buffers: Arc<ReadBuffers>,
     report: Report,
+    unverified: damage::unverified::Unverified,
     small_writes: Mutex<Option<mpsc::Sender<Vec<SmallWrite>>>>,
     /// One permit for each queued byte of small chunks.
     small_room: Semaphore,

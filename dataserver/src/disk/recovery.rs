@@ -7,7 +7,7 @@
 //!    know whether the chunk was deleted or lost.
 //!
 //! A footer is trusted without reading the data: nothing it covers was acknowledged before it was
-//! synced, and readers verify every block against it.
+//! synced, and readers verify every block against it. Files that may be torn are left to the scrubber as [`Unverified`].
 //!
 //! An index that is unusable, or ahead of the disk's contents, is moved away and rebuilt.
 
@@ -19,6 +19,7 @@ pub use examine::part_of;
 pub(super) use self::examine::{FileState, examine};
 use self::records::{Found, read_with_gaps, scan};
 use super::damage::quarantine::Quarantine;
+use super::damage::unverified::Unverified;
 use super::directory::data_file::Buffers;
 use super::directory::health::{Health, io_error};
 use super::directory::identity::{DiskIdentity, DiskPaths};
@@ -108,6 +109,7 @@ pub struct Recovery<'a> {
     pub health: &'a Health,
     pub quarantine: &'a Quarantine,
     pub trash: &'a Trash,
+    pub unverified: &'a Unverified,
 }
 
 impl Recovery<'_> {
@@ -403,9 +405,20 @@ impl Recovery<'_> {
         };
         match finding {
             // Already quarantined: listings need its entry, but the file is not modified.
-            FileState::Sealed(entry) if self.quarantine.reason(name).is_some() => Ok(Some(entry)),
+            FileState::Sealed { entry, .. } if self.quarantine.reason(name).is_some() => {
+                Ok(Some(entry))
+            }
             _ if self.quarantine.reason(name).is_some() => Ok(None),
-            FileState::Sealed(entry) | FileState::Part(entry) => {
+            // If its seal is torn, nothing in it was acknowledged, and garbage collection removes it.
+            FileState::Sealed {
+                entry,
+                was_flushed: false,
+            } => {
+                report.files_found += 1;
+                Ok(Some(entry))
+            }
+            FileState::Sealed { entry, .. } | FileState::Part(entry) => {
+                self.unverified.add(name, &path);
                 report.files_found += 1;
                 Ok(Some(entry))
             }

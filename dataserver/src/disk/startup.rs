@@ -2,6 +2,7 @@
 
 use super::damage::missing::Missing;
 use super::damage::quarantine::Quarantine;
+use super::damage::unverified::Unverified;
 use super::directory::data_file::{self, Buffers};
 use super::directory::health::Health;
 use super::directory::identity::{self, DiskIdentity, DiskPaths, State};
@@ -66,6 +67,7 @@ impl Disk {
         let health = Arc::new(Health::default());
         let quarantine = Quarantine::open(&paths.quarantine)?;
         let trash = Trash::open(&paths.trash, opens.current)?;
+        let unverified = Unverified::default();
         let Recovered {
             index,
             next_segment,
@@ -79,6 +81,7 @@ impl Disk {
             health: &health,
             quarantine: &quarantine,
             trash: &trash,
+            unverified: &unverified,
         }
         .run()?;
         index.begin_use(Arc::clone(&health));
@@ -116,6 +119,7 @@ impl Disk {
             shared,
             read_buffers: Arc::default(),
             report,
+            unverified,
             small_writes: Mutex::new(Some(small_writes)),
             small_room: Semaphore::new(SMALL_ROOM_LEN),
             large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),

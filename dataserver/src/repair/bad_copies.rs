@@ -251,6 +251,14 @@ async fn repair_copy(
         Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(RepairOutcome::Done),
         // Ask again before declaring it lost: it may have become unreferenced and been deleted everywhere.
         Outcome::Nobody => match committed(node, metaservers, group, chunk).await? {
+            // The longer replica that was chosen may be torn like this one.
+            Some(shorter)
+                if shorter.len < wanted.len
+                    && fetch::fetch(node, disk, shorter, &sources, Priority::Paced).await
+                        == Outcome::Stored =>
+            {
+                Ok(RepairOutcome::Done)
+            }
             Some(wanted) if is_assembled(node, disk, own, wanted, &map, row).await? => {
                 Ok(RepairOutcome::Done)
             }

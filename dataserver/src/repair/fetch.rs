@@ -4,7 +4,7 @@ mod assemble;
 
 pub use assemble::assemble;
 
-use crate::disk::{CopyWriter, Disk};
+use crate::disk::{ChunkName, CopyWriter, Disk};
 use crate::node::Node;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
@@ -69,7 +69,8 @@ pub enum Priority {
     Now,
 }
 
-/// Copies a chunk to `disk` from the first of `sources` that can supply it.
+/// Copies a chunk to `disk` from the first of `sources` that can supply it. A longer, quarantined replica on `disk` is
+/// rewritten from its own intact prefix if possible, because a writer may yet commit more than is wanted now.
 pub async fn fetch(
     node: &Node,
     disk: &Disk,
@@ -80,17 +81,26 @@ pub async fn fetch(
     if node.doomed.contains(wanted.pool, wanted.chunk) {
         return Outcome::Nobody;
     }
-    // It may have been written or copied meanwhile.
-    match is_held(node, disk, wanted).await {
-        Ok(true) => return Outcome::Stored,
-        Ok(false) => {}
+    let look = move |disk: &Disk| {
+        let (pool, chunk) = (wanted.pool, wanted.chunk);
+        let is_held = has(disk, wanted)?;
+        let intact = disk.intact_prefix(ChunkName { pool, chunk }, wanted.len, wanted.crc)?;
+        Ok((is_held, intact))
+    };
+    let own = disk.identity().disk;
+    let local = match node.turns.take(disk, look).await {
+        // It was written or copied meanwhile.
+        Ok((true, _)) => return Outcome::Stored,
+        Ok((_, intact)) => intact.map(|(len, crc)| (&own, ExpectedChunk { len, crc, ..wanted })),
         Err(error) => return Outcome::Later(error),
-    }
+    };
     let map = node.membership.map();
     let mut later = None;
-    let own = disk.identity().disk;
     let others = sources.iter().filter(|source| **source != own);
-    for (attempt, source) in others.enumerate() {
+    let attempts = local
+        .into_iter()
+        .chain(others.zip(std::iter::repeat(wanted)));
+    for (attempt, (source, wanted)) in attempts.enumerate() {
         // After a failed attempt, wait for its aborted copy to release the chunk. On the first attempt, a busy chunk
         // belongs to another operation, which may take long.
         let busy_timeout = if attempt == 0 {

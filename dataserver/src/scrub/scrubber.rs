@@ -4,7 +4,7 @@ use super::cursor::{Cursor, Tally};
 use super::inventory::{Inventory, PENDING_MAX, check_backlog};
 use super::orders::Orders;
 use super::pace::{Activity, Limits, Pacer};
-use crate::disk::{Batch, ChunkName, DeviceReader, Disk, Findings};
+use crate::disk::{ChunkName, DeviceReader, Disk, Findings, SegmentId};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::repair::fragments::stored_pools;
@@ -72,7 +72,8 @@ impl Scrubber {
             let has_more = match orders {
                 Some(orders) => {
                     let cursor = cursor.get_or_insert_with(|| Cursor::new(orders.now()));
-                    self.round(cursor, &orders, worker).await
+                    let has_more = self.round(cursor, &orders, worker).await;
+                    self.verify_recovered(&orders).await || has_more
                 }
                 None => {
                     // Nothing is scrubbed yet, but the leader still learns of bad replicas.
@@ -90,6 +91,24 @@ impl Scrubber {
         if let Some(cursor) = &mut cursor {
             self.save(cursor).await;
         }
+    }
+
+    /// Verifies a chunk that the last crash may have torn, and returns whether there was one. Such damage says nothing
+    /// about the device, so it does not count as a finding.
+    async fn verify_recovered(&mut self, orders: &Orders) -> bool {
+        let Some(name) = self.disk.take_unverified() else {
+            return false;
+        };
+        let limits = Limits::new(0, orders.interval());
+        let read = self
+            .read(vec![name], Vec::new(), limits, &mut Tally::default())
+            .await;
+        if let Err(error) = read
+            && !self.stop.is_cancelled()
+        {
+            tracing::warn!("cannot verify {name}: {error}");
+        }
+        true
     }
 
     /// Does a step if one is due. Returns whether to go on without waiting for new orders.
@@ -168,12 +187,19 @@ impl Scrubber {
         compared
             .unwrap_or_else(|| Err(Error::new(Code::Stopping, "this dataserver is stopping")))?;
         let (last, limits) = (batch.last, Limits::new(disk_len, orders.interval()));
-        self.read(batch, limits, tally).await?;
+        self.read(batch.files().collect(), batch.segments, limits, tally)
+            .await?;
         Ok(last)
     }
 
-    /// Reads a batch on a thread of low priority.
-    async fn read(&mut self, batch: Batch, limits: Limits, tally: &mut Tally) -> Result<()> {
+    /// Reads chunk files and segments on a thread of low priority.
+    async fn read(
+        &mut self,
+        files: Vec<ChunkName>,
+        segments: Vec<SegmentId>,
+        limits: Limits,
+        tally: &mut Tally,
+    ) -> Result<()> {
         let (node, disk, stop) = (Arc::clone(&self.node), self.disk.clone(), self.stop.clone());
         let (mut activity, mut counted) = (self.activity, *tally);
         let (reply, answer) = oneshot::channel();
@@ -185,7 +211,7 @@ impl Scrubber {
                 limits,
                 stop: &stop,
             };
-            let result = verify(&disk, &batch, pacer, &mut counted);
+            let result = verify(&disk, files, segments, pacer, &mut counted);
             // Before the reply, after which the dataserver may close the disk.
             drop((node, disk));
             reply.send((result, activity, counted)).ok();
@@ -236,8 +262,14 @@ impl Scrubber {
     }
 }
 
-/// Verifies the files and segments of a batch, and hands each bad replica to repair. Blocks.
-fn verify(disk: &Disk, batch: &Batch, mut pacer: Pacer<'_>, tally: &mut Tally) -> Result<()> {
+/// Verifies chunk files and segments, and hands each bad replica to repair. Blocks.
+fn verify(
+    disk: &Disk,
+    files: Vec<ChunkName>,
+    segments: Vec<SegmentId>,
+    mut pacer: Pacer<'_>,
+    tally: &mut Tally,
+) -> Result<()> {
     let node = pacer.node;
     let mut reader = DeviceReader::new(|len, took| {
         tally.bytes += len;
@@ -251,13 +283,13 @@ fn verify(disk: &Disk, batch: &Batch, mut pacer: Pacer<'_>, tally: &mut Tally) -
             node.backlog.add(disk.identity().disk, name);
         }
     };
-    for name in batch.files() {
+    for name in files {
         let result = disk.scrub_chunk(name, &mut reader, &mut findings);
         report(&mut findings);
         result?;
     }
-    for segment in &batch.segments {
-        let result = disk.scrub_segment(*segment, &mut reader, &mut findings);
+    for segment in segments {
+        let result = disk.scrub_segment(segment, &mut reader, &mut findings);
         report(&mut findings);
         result?;
     }

@@ -106,6 +106,38 @@ impl Disk {
         }
     }
 
+    /// For a quarantined chunk file that has more than `len` bytes: the length and CRC of its longest flush or seal that
+    /// verifies, if that starts with `len` bytes whose CRC is `crc`. Blocks.
+    ///
+    /// Errors: those that do not imply a bad replica.
+    pub(crate) fn intact_prefix(
+        &self,
+        name: ChunkName,
+        len: u32,
+        crc: Crc,
+    ) -> Result<Option<(u32, Crc)>> {
+        let shared = &self.0.shared;
+        if !shared.is_bad(name) {
+            return Ok(None);
+        }
+        let is_longer = |entry: &Entry| matches!(entry, Entry::File { .. }) && entry.len() > len;
+        let Some(entry) = shared.index.get(name)?.filter(is_longer) else {
+            return Ok(None);
+        };
+        let path = shared.chunk_path(name);
+        let intact = match reading::verify(&path, name, &entry) {
+            Ok(()) => Some(entry),
+            Err(error) if is_of_chunk(&error) => {
+                recovery::part_of(&path, shared.owner(name)).unwrap_or_default()
+            }
+            Err(error) => return Err(error),
+        };
+        let intact = intact.filter(|intact| {
+            intact.len() >= len && reading::prefix_crc(&path, name, intact, len) == Ok(crc)
+        });
+        Ok(intact.map(|intact| (intact.len(), intact.crc())))
+    }
+
     /// Truncates a damaged chunk to its longest flush that verifies, if that has at least `needed` bytes.
     fn is_shortened(&self, claim: &ChunkGuard, entry: &Entry, needed: u32) -> bool {
         let (shared, name) = (&self.0.shared, claim.name());

@@ -200,7 +200,8 @@ fn verified(
     len: u32,
     crc: Option<Crc>,
 ) -> Result<Option<Entry>> {
-    let (FileState::Sealed(entry) | FileState::Part(entry)) = examine(path, shared.owner(name))?
+    let (FileState::Sealed { entry, .. } | FileState::Part(entry)) =
+        examine(path, shared.owner(name))?
     else {
         return Ok(None);
     };

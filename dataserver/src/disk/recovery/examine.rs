@@ -15,7 +15,8 @@ use std::path::Path;
 
 /// The result of examining a chunk file.
 pub enum FileState {
-    Sealed(Entry),
+    /// The file has a valid footer. Its data was not read.
+    Sealed { entry: Entry, was_flushed: bool },
     /// The data verifies up to a flush, but more may have been acknowledged. The file is not modified.
     Part(Entry),
     /// The file is not sealed, and this prefix verifies.
@@ -131,12 +132,14 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
                     return Ok(FileState::Part(prefix.entry()));
                 }
             }
-            return Ok(FileState::Sealed(Entry::File {
+            let entry = Entry::File {
                 len,
                 crc,
                 cuts,
                 blocks,
-            }));
+            };
+            let was_flushed = !records.is_empty();
+            return Ok(FileState::Sealed { entry, was_flushed });
         }
         Err(error) if error.code == Code::TooNew => return Err(error.context(path.display())),
         Err(_) => {}

@@ -271,3 +271,26 @@ fn an_irreplaceable_copy_leaves_quarantine_once_it_reads_correctly() {
         until(|| [1, 2].map(lost) == [0, 0]).await;
     });
 }
+
+#[test]
+fn repair_keeps_a_flush_that_is_acknowledged_but_not_yet_committed() {
+    simulate(async || {
+        let cluster = Cluster::start(2).await;
+        let data = write_flushed(&cluster, &cluster.client("anna"), 7, 400_000).await;
+        refer(&cluster, &Written::from([(7, data.slice(..100_000))]));
+        for server in [1, 2] {
+            let path = chunk_file(&cluster, server, 7);
+            let mut bytes = std::fs::read(&path).unwrap();
+            let at = bytes.len() - 20_000;
+            bytes[at] ^= 4;
+            std::fs::write(&path, bytes).unwrap();
+            assert!(!cluster.disk(server).verify(POOL, ChunkId(7)).unwrap());
+        }
+        let is_repaired = |server| cluster.disk(server).bad_copies().is_empty();
+        let limit = std::time::Duration::from_secs(60);
+        until_within(limit, || is_repaired(1) && is_repaired(2)).await;
+        for server in [1, 2] {
+            assert!(has_whole(cluster.disk(server), 7, &data.slice(..200_001)));
+        }
+    });
+}

@@ -56,6 +56,42 @@ fn acknowledged_writes_survive_an_immediate_power_cut() {
 }
 
 #[test]
+fn replicas_that_are_torn_after_a_flush_are_repaired_without_a_scrub() {
+    scripted(shape(3), async |world| {
+        let (files, servers) = (Files::new(&world), world.cluster.dataservers());
+        let set_sync_time = |ms| {
+            let time = Duration::from_millis(ms);
+            for server in &servers {
+                server.host.set_sync_time(time..=time);
+            }
+        };
+        for round in 0..8 {
+            let path = format!("/{round}");
+            files.publish(&path, files.bytes(0..1)).await.unwrap();
+            let mut file = files.open(&path).await.unwrap();
+            let mut append = async || {
+                let (at, bytes) = (files.latest(&path).len() as u64, files.bytes(CHUNK_FILE));
+                files.write(&path, &mut file, at, bytes).await.unwrap();
+            };
+            append().await;
+            append().await;
+            set_sync_time(200);
+            let cut = async {
+                world.pause(100..101).await;
+                set_sync_time(1);
+                for server in &servers {
+                    restart(&world, *server, Crash::PowerCut);
+                }
+            };
+            tokio::join!(append(), cut);
+            wait_healthy(&world).await;
+        }
+        wait_redundant(&world, None).await;
+        files.read_all().await;
+    });
+}
+
+#[test]
 fn a_stalled_upload_outlasts_collection_and_reaches_new_members() {
     scripted(shape(4), async |world| {
         let files = Files::new(&world);
