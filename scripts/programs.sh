@@ -10,6 +10,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 programs="$PWD/scripts/programs"
+# The copy that scripts/at-fixed-path.sh makes has no history.
+checkout=${QUARRY_CHECKOUT:-$PWD}
 all=(git cargo sqlite postgres rsync tar fio editors python overlay takeovers)
 for name in "$@"; do
   [[ " ${all[*]} " == *" $name "* ]] || { echo "programs: '$name' is none of: ${all[*]}" >&2; exit 2; }
@@ -102,7 +104,7 @@ check_git() {
     git -C "$1/large" fsck --full --strict
     [ -z "$(git -C "$1/large" status --porcelain)" ]
   fi
-  git clone -q --no-local "file://$PWD" "$1/clone"
+  git clone -q --no-local "file://$checkout" "$1/clone"
   cd "$1/clone"
   git fsck --full --strict
   [ -z "$(git status --porcelain)" ]
@@ -121,7 +123,7 @@ check_git() {
 }
 
 check_cargo() {
-  git clone -q --depth 1 "file://$PWD" "$1/quarry"
+  git clone -q --depth 1 "file://$checkout" "$1/quarry"
   cd "$1/quarry"
   export CARGO_TARGET_DIR=$1/target CARGO_PROFILE_DEV_OPT_LEVEL=0
   local build=(cargo build --offline -p quarry-cli --no-default-features --features client)
