@@ -504,7 +504,11 @@ impl MetadataCache {
         });
         self.handle_changed(&watched.here);
         self.handle_changed(&overtaken);
-        let mut gone = Names::new();
+        // The invalidations of these names may be lost with the stream, whose end reports only what is still cached.
+        let mut gone: Names = (watched.since.names.iter())
+            .filter(|(parent, name)| self.holds(*parent, Some(name)))
+            .map(|(parent, name)| (*parent, vec![name[..].into()]))
+            .collect();
         for attr in attrs {
             self.set_attr(attr);
         }

@@ -445,3 +445,18 @@ fn a_large_machine_caches_more_names() {
     let names = [Machine::SMALL, Machine::LARGE].map(|machine| Capacity::of(machine).0);
     assert_eq!(names, [1 << 17, 1 << 18]);
 }
+
+#[test]
+fn a_cached_name_that_an_overtaken_reply_drops_is_reported_as_evicted() {
+    let mut world = World::new();
+    let shown = [b"old", b"new"].map(|name| Shown::Name(DIR, name, Some(FILE)));
+    world.answer(world.generation(), &shown[..1], &Watched::default());
+    let overtaken = Watched {
+        since: names(&["old", "new"]),
+        ..Watched::default()
+    };
+    let sent_at = Some(world.generation());
+    let (_, evicted) = world.known.handle_reply(sent_at, &shown, &overtaken);
+    assert_eq!(world.known.handle_lost(), Names::new());
+    assert_eq!(evicted, [(DIR, vec![Box::from(&b"old"[..])])]);
+}
