@@ -57,6 +57,7 @@ fn refused(status: &Value) -> u64 {
 
 #[test]
 fn status_shows_the_workers_of_leaders_followers_and_disks() -> Result<()> {
+    const NAMES: [&str; 4] = ["trash and compaction", "key rotation", "backfill", "scrub"];
     let scratch = tempfile::tempdir()?;
     let (cluster, _) = start(scratch.path(), 2, 1, &[])?;
     wait_until("every server has reported finished rounds", || {
@@ -73,7 +74,9 @@ fn status_shows_the_workers_of_leaders_followers_and_disks() -> Result<()> {
             count("metaserver", "placement"),
             count("dataserver", "surplus replicas"),
         ];
-        Ok(found == [2, 1, 1])
+        // A dataserver's first report can precede the start of some of its workers.
+        let have_started = NAMES.map(|name| workers.iter().any(|w| w["name"] == name));
+        Ok(found == [2, 1, 1] && !have_started.contains(&false))
     })?;
     let brief = String::from_utf8(cluster.ok(["status"])?.stdout)?;
     ensure!(
@@ -81,13 +84,7 @@ fn status_shows_the_workers_of_leaders_followers_and_disks() -> Result<()> {
         "{brief}"
     );
     let full = String::from_utf8(cluster.ok(["status", "--workers"])?.stdout)?;
-    for part in [
-        "trash and compaction",
-        "key rotation",
-        "backfill",
-        "scrub",
-        "every 5s",
-    ] {
+    for part in NAMES.into_iter().chain(["every 5s"]) {
         ensure!(full.contains(part), "{part}: {full}");
     }
     Ok(())
