@@ -14,7 +14,7 @@ import time
 from posixpath import basename
 
 from driver import DENIED, CallFailed
-from interfaces import S3, WritebackMount
+from interfaces import S3, Mount, WritebackMount
 from model import ADMIN, is_live
 from operations import Operations
 from race.restores import Restored
@@ -177,8 +177,27 @@ def main(owner, seed, shards, erasure=None):
     except (AssertionError, CallFailed):
         # This tells a wrong state of the cluster from a wrong view of one interface.
         ops = worker.operations
-        log(f"differences in the admin's view:{ops.tree.differences(ops.observe()) or ' none'}")
+        found = ops.observe()
+        log(f"differences in the admin's view:{ops.tree.differences(found) or ' none'}")
+        for mount in (Mount, WritebackMount):
+            log_stale_names(mount.point, found)
         raise
+
+
+def log_stale_names(point, tree):
+    """Shows the paths that lead to other inodes on a mount than in the cluster, and then the end of the mount's log."""
+    stale = []
+    for path in filter(is_live, tree):
+        try:
+            inode = f"i{os.lstat(point + path).st_ino:x}"
+        except OSError as error:
+            inode = error.strerror
+        if inode != tree[path].inode:
+            stale.append(f"{path}: {inode} instead of {tree[path].inode}")
+    log(f"stale names on '{point}': {'; '.join(stale) or 'none'}")
+    if stale:
+        with open(f"logs/{point}") as file:
+            log("".join(file.readlines()[-12:]))
 
 
 def serve(worker):

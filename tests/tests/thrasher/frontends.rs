@@ -32,7 +32,7 @@ impl Frontends {
         let command = |name: &str, user: &str, words: &str| {
             let mut command = admin::command(drill, user, words);
             command
-                .env("QUARRY_LOG", "info")
+                .env("QUARRY_LOG", "info,quarry_client::meta::invalidation=debug")
                 .env("QUARRY_TEST_DAY_SECONDS", DAY_SECONDS)
                 .stderr(admin::log(drill, name)?);
             anyhow::Ok(command)
