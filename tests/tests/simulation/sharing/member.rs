@@ -1,16 +1,15 @@
 //! One client of the workload, on its own host.
 
 use super::Shared;
+use super::dentries::Kernel;
 use crate::cluster::Machine;
 use crate::world::lock;
-use quarry_client::{
-    BoxFuture, Client, InvalidationHandler, Names, Options, OwnChange, SharedFile,
-};
+use quarry_client::{BoxFuture, Client, Options, SharedFile};
 use quarry_common::error::{Code, Kind, Result};
 use quarry_common::ids::SessionId;
-use quarry_common::wire::meta::Changes;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// Like a mount, the clients wait through any outage.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -20,29 +19,9 @@ pub(super) struct Member {
     pub shared: Arc<Shared>,
     pub machine: Machine,
     pub client: Client,
+    pub kernel: Arc<Kernel>,
     /// All that it has opened, oldest first.
     pub sessions: Arc<Mutex<Vec<SessionId>>>,
-}
-
-/// Stands in for a kernel, which takes this long to invalidate its caches.
-struct Kernel(Duration);
-
-impl InvalidationHandler for Kernel {
-    fn changed(&self, _: Changes) -> BoxFuture<'_> {
-        Box::pin(async {
-            if !self.0.is_zero() {
-                tokio::time::sleep(self.0).await;
-            }
-        })
-    }
-
-    fn changed_here(&self, _: &[OwnChange]) {}
-
-    fn forgotten(&self, _: Names) {}
-
-    fn all_changed(&self, _: Names) -> BoxFuture<'_> {
-        self.changed(Changes::default())
-    }
 }
 
 impl Member {
@@ -60,13 +39,13 @@ impl Member {
             shared: Arc::clone(shared),
             machine,
             client,
+            kernel: Kernel::new(shared.world.millis(0..3)),
             sessions,
         }
     }
 
     pub async fn subscribe(self) -> Result<()> {
-        self.client
-            .subscribe_invalidations(Arc::new(Kernel(self.shared.world.millis(0..3))));
+        self.client.subscribe_invalidations(self.kernel.clone());
         Ok(())
     }
 
@@ -75,6 +54,15 @@ impl Member {
         &self,
         work: impl FnOnce(Member) -> F,
     ) {
+        let task = self.spawn(work);
+        lock(&self.shared.tasks).push(task);
+    }
+
+    /// Like [`Member::start`], for a caller that waits for the task itself.
+    pub fn spawn<F: Future<Output = Result<()>> + Send + 'static>(
+        &self,
+        work: impl FnOnce(Member) -> F,
+    ) -> JoinHandle<()> {
         let (work, world) = (Box::pin(work(self.clone())), Arc::clone(&self.shared.world));
         let checked: BoxFuture<'static> = Box::pin(async move {
             let Err(error) = work.await else { return };
@@ -89,8 +77,7 @@ impl Member {
             );
             world.count("failed-shared-calls");
         });
-        let task = self.machine.spawn(checked);
-        lock(&self.shared.tasks).push(task);
+        self.machine.spawn(checked)
     }
 
     /// Pauses the client, or cuts it off.

@@ -2,6 +2,7 @@
 
 mod coherence;
 mod counters;
+mod dentries;
 mod locks;
 mod member;
 mod scripts;
@@ -9,6 +10,7 @@ mod sessions;
 
 use self::coherence::{Coherence, Item};
 use self::counters::Counters;
+use self::dentries::Tree;
 use self::locks::Locks;
 use self::member::Member;
 use self::sessions::Sessions;
@@ -24,6 +26,8 @@ pub const COVERAGE: &[(&str, u64)] = &[
     ("cached-lookups", 50),
     ("cached-negative-lookups", 100),
     ("cached-listings", 20),
+    ("kept-dentries", 100),
+    ("restores", 5),
     ("reads-after-open", 100),
     ("additions", 40),
     ("shared-appends", 20),
@@ -44,6 +48,7 @@ struct Shared {
     dirs: [InodeId; 2],
     coherence: Coherence,
     counters: Counters,
+    tree: Tree,
     locks: Locks,
     sessions: Sessions,
     /// The clients that never crash.
@@ -101,6 +106,7 @@ impl Workload {
             dirs,
             coherence: Box::pin(Coherence::create(admin, dirs)).await,
             counters: Box::pin(Counters::create(admin, dirs)).await,
+            tree: Box::pin(Tree::create(world)).await,
             locks: Locks::default(),
             sessions: Sessions::default(),
             members: Mutex::default(),
@@ -124,6 +130,12 @@ impl Workload {
                 self.change_cached_item().await;
             }
         };
+        let names = async {
+            while world.has_faults() {
+                world.think(4_000..12_000).await;
+                shared.change_dentries().await;
+            }
+        };
         let crash = async {
             world.pause(0..40_000).await;
             let crash = world.pick(&[Crash::Kill, Crash::PowerCut]).unwrap();
@@ -137,7 +149,7 @@ impl Workload {
                     .await;
             }
         };
-        tokio::join!(bursts, Box::pin(crash), Box::pin(watch));
+        tokio::join!(bursts, Box::pin(names), Box::pin(crash), Box::pin(watch));
         shared.join().await;
     }
 
