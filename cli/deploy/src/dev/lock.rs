@@ -50,6 +50,11 @@ impl Lock {
     /// The file cannot be created.
     pub fn take(path: &Path) -> Result<Option<Lock>> {
         let file = open(path)?;
+        // Otherwise the last holder would seem to be ready until this one has written its pid.
+        if file.try_lock_shared().is_ok() {
+            file.set_len(0)?;
+            file.unlock()?;
+        }
         let until = Instant::now() + PROBE_WAIT;
         while let Err(error) = file.try_lock() {
             if let TryLockError::Error(error) = error {
@@ -198,6 +203,22 @@ mod tests {
             drop(probe);
         });
         assert!(Lock::take(&path).unwrap().is_some());
+    }
+
+    #[test]
+    fn the_last_pid_is_erased_before_the_lock_is_taken() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("lock");
+        std::fs::write(&path, "1 ready\n").unwrap();
+        let probe = open(&path).unwrap();
+        probe.lock_shared().unwrap();
+        let taking = std::thread::spawn(move || Lock::take(&path).unwrap());
+        while probe.metadata().unwrap().len() > 0 {
+            assert!(!taking.is_finished());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        drop(probe);
+        assert!(taking.join().unwrap().is_some());
     }
 
     #[test]
