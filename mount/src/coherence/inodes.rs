@@ -5,10 +5,11 @@ use crate::coherence::eviction::InodeCache;
 use crate::coherence::page_invalidator::PAGE_LEN;
 use crate::restart::entry::{Entry, SavedInode};
 use crate::restart::store::Store;
+use crate::state::Dentry;
 use fuser::INodeNo;
 use quarry_common::ids::{Gid, InodeId, Uid, Version};
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::Attr;
+use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::num::NonZeroU64;
@@ -25,6 +26,9 @@ const WRITE_GRACE: Duration = Duration::from_secs(1);
 
 /// The dentries that are remembered for a file that has many hard links or is often renamed.
 const NAMES_MAX: usize = 16;
+
+/// A directory and a name in it.
+pub type Place = (InodeId, Box<[u8]>);
 
 /// The inodes that the kernel has cached.
 ///
@@ -59,7 +63,9 @@ struct CachedInode {
     /// dentry and the attributes.
     cached_dentry: Option<DentryKey>,
     /// The dentries through which the kernel reaches the inode without a lookup, if it checks permissions.
-    names: Vec<(InodeId, Box<[u8]>)>,
+    names: Vec<Place>,
+    /// The dentry of a directory, even if it has expired.
+    place: Option<Box<Place>>,
     /// The state of the file's page cache.
     pages: PageState,
     /// The largest size that the kernel was given since the last local truncation.
@@ -181,7 +187,7 @@ impl InodeTable {
 
     /// Increments an inode's lookup count for a reply that names it. Returns whether the inode is
     /// new to the kernel.
-    pub fn add_lookup(&self, attr: &Attr) -> bool {
+    pub fn add_lookup(&self, attr: &Attr, named: Option<Dentry<'_>>) -> bool {
         let mut cached = self.cached();
         let new = CachedInode {
             contents: attr.data_version,
@@ -193,7 +199,31 @@ impl InodeTable {
         let entry = cached.add_lookups(attr.inode, 1, new);
         entry.note(attr);
         entry.contents = entry.contents.min(attr.data_version);
+        if let Some(Dentry { parent, name }) = named
+            && attr.kind == FileKind::Directory
+            && !matches!(name, b"." | b"..")
+        {
+            entry.place = Some(Box::new((parent, name.into())));
+        }
         is_new
+    }
+
+    /// Records that the kernel has renamed an inode.
+    pub fn handle_renamed(&self, inode: InodeId, Dentry { parent, name }: Dentry<'_>) {
+        if let Some(place) = self
+            .cached()
+            .get_mut(&inode)
+            .and_then(|it| it.place.as_mut())
+        {
+            **place = (parent, name.into());
+        }
+    }
+
+    /// The kernel's dentry of a directory, unless it is in `parent`.
+    pub fn place_outside(&self, dir: InodeId, parent: InodeId) -> Option<Place> {
+        let cached = self.cached();
+        let place = cached.get(&dir)?.place.as_deref();
+        place.filter(|place| place.0 != parent).cloned()
     }
 
     /// Adds an inode that the kernel got from an earlier process. Anything may be cached of it.
@@ -212,6 +242,7 @@ impl InodeTable {
     pub fn save(&self, losses: u64) -> Vec<SavedInode> {
         let saved = |(inode, cached): (InodeId, &CachedInode)| SavedInode {
             inode,
+            place: cached.place.clone(),
             owners: cached.owners,
             pages: match cached.pages {
                 PageState::Of(pages) if pages.losses == losses => Some(pages.version),
@@ -233,6 +264,7 @@ impl InodeTable {
                 cached.pages = saved.pages.map_or(PageState::Mixed, pages);
                 (cached.owners, cached.size_bound) = (saved.owners, saved.size_bound);
                 (cached.was_read, cached.is_shared) = (saved.was_read, saved.is_shared);
+                cached.place = saved.place;
             }
         }
     }
@@ -534,8 +566,8 @@ mod tests {
         file.mode = 0o640;
         inodes.note(&file);
         assert_eq!(inodes.mode(file.inode, LONG), None, "nobody asked for it");
-        inodes.add_lookup(&file);
-        inodes.add_lookup(&file);
+        inodes.add_lookup(&file, None);
+        inodes.add_lookup(&file, None);
         file.mode = 0o4755;
         inodes.note(&file);
         let contents = |version, losses| ContentVersion {

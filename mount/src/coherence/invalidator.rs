@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The longest wait for a dentry invalidation, which still completes once its directory is
 /// unlocked, or for the attributes of an open file.
-const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
+pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The longest wait for pages that are being read or written. Their write-back may be waiting for
 /// another mount's invalidation, which may in turn be waiting for this mount.
@@ -492,7 +492,14 @@ impl InvalidationHandler for Invalidator {
             return;
         };
         state.inodes.handle_dentries_evicted();
-        self.invalidate_dentries(dentries(&state, names), DentryAction::Expire);
+        let (mut names, again) = (dentries(&state, names), self.clone());
+        self.expire_dentries(names.clone());
+        // Repeat for replies in flight. The end of the stream would not cover these names.
+        self.runtime.spawn(async move {
+            sleep(REPLY_GRACE).await;
+            names.retain(|(parent, _)| state.inodes.contains(state.inodes.inode(*parent)));
+            again.expire_dentries(names);
+        });
     }
 
     fn all_changed(&self, names: CachedNames) -> BoxFuture<'_> {

@@ -68,6 +68,7 @@
 //!
 //! An acknowledgement waits at most 300 ms for each directory lock or locked page range, because
 //! the holder may be waiting for another mount. The invalidation then completes in the background.
+//! [`stale_names`] limits the harm of a dentry that is still there.
 
 pub mod dir_cache;
 pub mod dir_refs;
@@ -83,5 +84,6 @@ pub mod resizes;
 pub mod search_permission;
 pub mod size_probe;
 pub mod sizes;
+pub mod stale_names;
 pub mod ttl;
 pub mod zeroing;

@@ -192,7 +192,7 @@ impl DirReply for ReplyDirectoryPlus {
         let by = stream.map(|stream| state.inodes.dentry_key(stream, entry.dir, entry.name));
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, generation);
         if !full && !matches!(entry.name, b"." | b"..") {
-            state.inodes.add_lookup(attr);
+            state.inodes.add_lookup(attr, Some(named));
             state.inodes.set_cached_dentry(attr.inode, by);
             if ttl == LEASED {
                 state.note_dentry(attr.inode, named);

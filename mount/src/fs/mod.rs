@@ -311,7 +311,7 @@ fn ttl_for_created(
     named: Option<Dentry<'_>>,
     attr: &Attr,
 ) -> Ttl {
-    let is_new = state.inodes.add_lookup(attr);
+    let is_new = state.inodes.add_lookup(attr, named);
     let mut ttl = state.ttl_for(cached, named, attr);
     if !is_new && state.uses_invalidations {
         ttl.attributes = Duration::ZERO;
@@ -330,7 +330,7 @@ fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
 fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
     let cached = state.client.metadata_cache_of(named.parent);
     if let Some(attr) = attr {
-        state.inodes.add_lookup(&attr);
+        state.inodes.add_lookup(&attr, Some(named));
         let ttl = state.ttl_for(&cached, Some(named), &attr);
         let shown = state.file_attr(&attr);
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, state.generation(&attr));
@@ -346,7 +346,7 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
 
 /// Replies to the lookup of a size probe.
 fn probed(state: &MountState, reply: ReplyEntry, attr: Attr) {
-    state.inodes.add_lookup(&attr);
+    state.inodes.add_lookup(&attr, None);
     reply.entry(
         &Duration::ZERO,
         &state.file_attr(&attr),
@@ -391,7 +391,9 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
         let cached = state.client.metadata_cache_of(dir);
         if let Some(Some(inode)) = cached.name(dir, name, now) {
-            state.note_dentry(inode, Dentry { parent: dir, name });
+            let named = Dentry { parent: dir, name };
+            state.note_dentry(inode, named);
+            state.inodes.handle_renamed(inode, named);
         }
         let is_covered =
             state.caches_dentries_in(&cached, dir) && cached.name(dir, name, now).is_some();

@@ -53,6 +53,9 @@ impl MountState {
             return Ok(self.current_attr(attr.inode).await?);
         }
         if attr.kind == FileKind::Directory {
+            if let Some((old_parent, old_name)) = self.inodes.place_outside(attr.inode, parent) {
+                Box::pin(self.remove_old_dentry(old_parent, old_name)).await;
+            }
             self.recheck_search_permission(attr.inode).await;
         }
         Ok(self.with_pending_writes(attr).await?)

@@ -167,8 +167,8 @@ impl MountState {
     }
 
     /// Opens a file without truncating it. The kernel truncates it afterwards, unless it is being
-    /// executed.
-    pub async fn open(&self, number: INodeNo, flags: i32) -> FsResult<OpenFile> {
+    /// executed. `may_retry` says that the kernel repeats the lookup after `ESTALE`.
+    pub async fn open(&self, number: INodeNo, flags: i32, may_retry: bool) -> FsResult<OpenFile> {
         if let Some(snap) = self.snapshots.inodes.get(number) {
             let (file, attr) = snap.open(AccessMask::of_open(flags).bits()).await?;
             return Ok(OpenFile {
@@ -200,6 +200,10 @@ impl MountState {
             }
         };
         let (file, attr) = opened?;
+        if attr.links == 0 && is_for_change && may_retry {
+            // If a stale dentry led here, the writes would be lost with the deleted file.
+            return Err(Errno::ESTALE.into());
+        }
         // A concurrent open must not find stale pages either.
         self.revalidate_pages(&attr).await;
         let version = self.contents(&attr);
@@ -253,7 +257,7 @@ impl MountState {
                 self.flush_deferred(attr.inode).await?;
                 client.check_access(attr.inode, want).await?;
                 let number = self.inodes.number(attr.inode);
-                let mut open = self.open(number, flags).await?;
+                let mut open = self.open(number, flags, false).await?;
                 let attr = match flags & libc::O_TRUNC {
                     0 => self.attr_of(&open.file).await?,
                     // The kernel assumes that the file is new, and will not truncate it.

@@ -299,7 +299,14 @@ impl Filesystem for FileSystem {
     }
 
     fn open(&self, request: &Request, number: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let work = move |state: Arc<MountState>| async move { state.open(number, flags.0).await };
+        let thread = request.pid();
+        let work = move |state: Arc<MountState>| async move {
+            // An NFS server opens files by their handles, and does not retry.
+            let may_retry = state.open_retries.begin(thread) && state.export.is_none();
+            state
+                .open_retries
+                .end(thread, state.open(number, flags.0, may_retry).await)
+        };
         self.answer(request, "open", reply, work, move |state, reply, open| {
             let (flags, version) = (open.flags(), open.version);
             let inode = state.inodes.inode(number);
@@ -338,9 +345,12 @@ impl Filesystem for FileSystem {
     ) {
         let operation = Operation::making("create", parent, name);
         let (requester, name, told) = (Requester::of(request), owned(name), owned(name));
+        let thread = request.pid();
         let work = move |state: Arc<MountState>| async move {
             let mode = new_mode(mode, umask);
-            state.create(requester, (parent, &name), mode, flags).await
+            state.open_retries.begin(thread);
+            let made = state.create(requester, (parent, &name), mode, flags).await;
+            state.open_retries.end(thread, made)
         };
         let finish = move |state: &MountState, reply, new| {
             let (parent, name) = (state.inodes.inode(parent), &told[..]);

@@ -29,6 +29,14 @@ impl From<Errno> for FsError {
 }
 
 impl FsError {
+    /// Whether its errno is `ESTALE`.
+    pub fn is_stale(&self) -> bool {
+        match self {
+            FsError::Cluster(error) => error.kind() == Kind::Posix(libc::ESTALE),
+            FsError::Refused(errno) => errno.code() == libc::ESTALE,
+        }
+    }
+
     /// The errno for the program. `doing` names the operation in the log.
     pub fn errno(&self, doing: &'static str) -> Errno {
         match self {

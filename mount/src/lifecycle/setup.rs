@@ -188,7 +188,7 @@ pub async fn new_state(
         .map_err(|error| Error::new(Code::Io, format!("cannot create shared memory: {error}")))?;
     let inodes = Arc::new(InodeTable::new(root.inode, store.clone()));
     // The kernel has the root inode without a lookup.
-    inodes.add_lookup(&root);
+    inodes.add_lookup(&root, None);
     let writeback = match settings.writeback {
         Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
         None => None,
@@ -222,6 +222,7 @@ pub async fn new_state(
         lookup_stats: LookupStats::default(),
         busy_dirs: Arc::default(),
         stale_dirs: Arc::default(),
+        open_retries: Default::default(),
         readable: Arc::default(),
         awaiting_lock: Arc::default(),
         invalidator: OnceLock::new(),

@@ -2,7 +2,7 @@
 //!
 //! A later release reads what an earlier one wrote. So variants are only added, at the end, and never changed.
 
-use crate::coherence::inodes::HasXattrs;
+use crate::coherence::inodes::{HasXattrs, Place};
 use quarry_client::{SavedPart, TreeAtRisk};
 use quarry_common::ids::{Gid, InodeId, LockOwner, SessionId, Uid, Version};
 use quarry_common::token::OpenFileToken;
@@ -103,6 +103,7 @@ pub struct SavedSnapshotInode {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SavedInode {
     pub inode: InodeId,
+    pub place: Option<Box<Place>>,
     pub owners: Option<((Uid, Gid), Version)>,
     /// The version of all cached pages, if they have one.
     pub pages: Option<Version>,

@@ -14,6 +14,7 @@ use crate::coherence::mappings::MappableFiles;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::resizes::Resizes;
 use crate::coherence::size_probe::SizeProbes;
+use crate::coherence::stale_names::OpenRetries;
 use crate::coherence::ttl::Ttl;
 use crate::export::Positions;
 use crate::fs::dir::OpenDir;
@@ -98,6 +99,8 @@ pub struct MountState {
     pub busy_dirs: Arc<DirRefCounts>,
     /// Directories with stale dentries whose invalidation was acknowledged but is still pending.
     pub stale_dirs: Arc<DirRefCounts>,
+    /// The opens that the kernel is about to retry.
+    pub open_retries: OpenRetries,
     /// Files that are open for reading, or are being opened. No program can see the pages of any other file.
     pub readable: Arc<DirRefCounts>,
     /// Files for whose lock a write-only descriptor is waiting.

@@ -322,6 +322,10 @@ scenarios! {
     // This mount receives no invalidations, so it makes the changes itself.
     a_continued_listing_revives_no_stale_entry_with_a_ttl:
         it.with_third("ttl=60", |ttl| caching::invalidation::a_listing_that_goes_on_brings_nothing_old_back(ttl, ttl));
+    a_stale_name_sends_no_write_to_a_deleted_file:
+        it.with_third("ttl=60", |ttl| caching::stale_names::a_write_reaches_the_file_that_has_the_name(&it.one, ttl));
+    a_stale_name_does_not_fail_the_rename_of_a_directory:
+        it.with_third("strict", |strict| caching::stale_names::a_moved_directory_can_be_moved_on(&it.one, strict));
     a_strict_mount_sees_remote_changes:
         it.with_third("strict", |strict| caching::invalidation::changes_are_seen_at_once(it.one.path(), strict.path()));
     a_strict_mount_sees_remote_writes:

@@ -6,3 +6,4 @@ pub(super) mod old_kernel;
 pub(super) mod pages;
 pub(super) mod races;
 pub(super) mod returns;
+pub mod stale_names;
