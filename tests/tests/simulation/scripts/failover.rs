@@ -2,10 +2,12 @@
 
 use super::leaders::{Fault, leader, strike};
 use super::{MINUTE, SECOND, check_contents, open, put, random_bytes, script, shape};
+use crate::cluster::Shape;
 use crate::world::{World, eventually, within};
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, LockOptions, Removal};
 use quarry_common::Code;
+use quarry_common::ids::ShardId;
 use quarry_common::wire::meta::RenameMode;
 use quarry_simulator::Crash;
 use std::collections::BTreeSet;
@@ -246,6 +248,40 @@ fn a_leader_is_elected_and_stays_with_syncs_of_450_ms() {
         assert_eq!(term().await?, before);
         set_syncs(1);
         eventually(MINUTE, || slow_disks_are(0)).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn every_shard_resumes_soon_after_a_pause_of_the_majority() {
+    let shape = Shape {
+        shards: 3,
+        ..shape(3, 1)
+    };
+    script(shape, async |world| {
+        let admin = world.cluster.admin();
+        // A pause can then interrupt a sync, which makes the disk look slow.
+        for server in world.cluster.metaservers() {
+            server.host.set_sync_time(SECOND / 100..=SECOND / 50);
+        }
+        let burst = async || {
+            for shard in (0..3).map(ShardId) {
+                let path = format!("/{}", rand::random::<u64>());
+                admin.mkdir_in_shard(path.as_bytes(), 0o755, shard).await?;
+            }
+            anyhow::Ok(())
+        };
+        for _ in 0..3 {
+            let (pause, mut servers) = (world.millis(2_000..25_000), world.cluster.metaservers());
+            servers.remove(world.number(0..3) as usize);
+            let outage = async {
+                world.pause(0..150).await;
+                servers.iter().for_each(|server| server.host.pause(pause));
+                tokio::time::sleep(pause).await;
+                within(FAILOVER, "a burst after the pause", burst()).await
+            };
+            tokio::try_join!(Box::pin(burst()), Box::pin(outage))?;
+        }
         Ok(())
     });
 }
