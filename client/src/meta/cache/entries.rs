@@ -504,7 +504,7 @@ impl MetadataCache {
         });
         self.handle_changed(&watched.here);
         self.handle_changed(&overtaken);
-        // The invalidations of these names may be lost with the stream, whose end reports only what is still cached.
+        // Report these names now: if the stream fails first, the handler is notified only of names that are cached.
         let mut gone: Names = (watched.since.names.iter())
             .filter(|(parent, name)| self.holds(*parent, Some(name)))
             .map(|(parent, name)| (*parent, vec![name[..].into()]))
