@@ -1,8 +1,8 @@
 apiVersion: v2
 name: quarry
 description: A distributed file system with an S3 gateway and ReadWriteMany volumes
-version: 0.4.0
-appVersion: 0.4.0
+version: 0.5.0
+appVersion: 0.5.0
 kubeVersion: ">=1.26.0-0"
 annotations:
   # The highest level that this release supports.
