@@ -1,6 +1,6 @@
 //! Recalls on a real leader, with a scripted holder and another client.
 
-use crate::fake::{Cluster, Link};
+use crate::fake::{Cluster, Link, simulate};
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
 use quarry_common::wire::meta::delegation::{
     Batch, BatchStep, DelegationOp, DelegationReply, RECALL_READ_WAIT, RecallPoll,
@@ -112,61 +112,65 @@ async fn snapshot(other: &Other, number: u64) -> View {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn reads_snapshots_and_changes_of_others_recall_a_tree() {
-    let mut holder = Cluster::start(1, 3, 600).await;
-    holder.open_session().await;
-    let other = Other::connect(&holder).await;
+#[test]
+fn reads_snapshots_and_changes_of_others_recall_a_tree() {
+    simulate(async || {
+        let mut holder = Cluster::start(1, 3, 600).await;
+        holder.open_session().await;
+        let other = Other::connect(&holder).await;
 
-    // A slow machine may need longer to flush than these two wait.
-    let tree = delegate(&holder, "read").await;
-    let started = Instant::now();
-    let read = has_file(&other.link, View::Live, tree.0);
-    let (is_there, ()) = tokio::join!(read, flush_on_recall(&holder, tree));
-    assert!(is_there || started.elapsed() >= RECALL_READ_WAIT);
+        let tree = delegate(&holder, "read").await;
+        let read = has_file(&other.link, View::Live, tree.0);
+        let (is_there, ()) = tokio::join!(read, flush_on_recall(&holder, tree));
+        assert!(is_there);
 
-    let tree = delegate(&holder, "snapshot").await;
-    let (dir, started) = (tree.0, Instant::now());
-    let (view, ()) = tokio::join!(snapshot(&other, 1), flush_on_recall(&holder, tree));
-    assert!(has_file(&other.link, view, dir).await || started.elapsed() >= RECALL_READ_WAIT);
+        let tree = delegate(&holder, "snapshot").await;
+        let dir = tree.0;
+        let (view, ()) = tokio::join!(snapshot(&other, 1), flush_on_recall(&holder, tree));
+        assert!(has_file(&other.link, view, dir).await);
 
-    let tree = delegate(&holder, "change").await;
-    let dir = tree.0;
-    let (first, ()) = tokio::join!(other.mutate(2, create(dir)), flush_on_recall(&holder, tree));
-    let code = first.unwrap_err().code;
-    assert!(matches!(code, Code::Exists | Code::Overloaded), "{code:?}");
-    let again = other.mutate(2, create(dir)).await;
-    assert_eq!(again.unwrap_err().code, Code::Exists);
-    holder.stop().await;
+        let tree = delegate(&holder, "change").await;
+        let dir = tree.0;
+        let (first, ()) =
+            tokio::join!(other.mutate(2, create(dir)), flush_on_recall(&holder, tree));
+        let code = first.unwrap_err().code;
+        assert!(matches!(code, Code::Exists | Code::Overloaded), "{code:?}");
+        let again = other.mutate(2, create(dir)).await;
+        assert_eq!(again.unwrap_err().code, Code::Exists);
+        holder.stop().await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_silent_holder_blocks_only_changes_and_only_while_its_session_lasts() {
-    let mut holder = Cluster::start(1, 3, 600).await;
-    holder.open_session().await;
-    let (dir, batch) = delegate(&holder, "d").await;
-    assert!(!has_file(&holder.client, View::Live, dir).await);
-    let recalled = poll(&holder, Vec::new()).await;
-    assert_eq!(recalled, Ok(Vec::new()), "the holder's own read");
+#[test]
+fn a_silent_holder_blocks_only_changes_and_only_while_its_session_lasts() {
+    simulate(async || {
+        let mut holder = Cluster::start(1, 3, 600).await;
+        holder.open_session().await;
+        let (dir, batch) = delegate(&holder, "d").await;
+        assert!(!has_file(&holder.client, View::Live, dir).await);
+        let recalled = poll(&holder, Vec::new()).await;
+        assert_eq!(recalled, Ok(Vec::new()), "the holder's own read");
 
-    let other = Other::connect(&holder).await;
-    let started = Instant::now();
-    assert!(!has_file(&other.link, View::Live, dir).await);
-    assert!(started.elapsed() >= RECALL_READ_WAIT);
-    snapshot(&other, 1).await;
-    let (blocked, repeated) = tokio::join!(other.mutate(2, create(dir)), poll(&holder, vec![dir]));
-    let blocked = blocked.unwrap_err();
-    assert_eq!(blocked.code, Code::Overloaded, "{blocked}");
-    assert!(blocked.text.contains("user 'ann'"), "{blocked}");
-    assert_eq!(repeated, Ok(Vec::new()));
-    assert_eq!(poll(&holder, Vec::new()).await, Ok(vec![dir]));
+        let other = Other::connect(&holder).await;
+        let started = Instant::now();
+        assert!(!has_file(&other.link, View::Live, dir).await);
+        assert!(started.elapsed() >= RECALL_READ_WAIT);
+        snapshot(&other, 1).await;
+        let (blocked, repeated) =
+            tokio::join!(other.mutate(2, create(dir)), poll(&holder, vec![dir]));
+        let blocked = blocked.unwrap_err();
+        assert_eq!(blocked.code, Code::Overloaded, "{blocked}");
+        assert!(blocked.text.contains("user 'ann'"), "{blocked}");
+        assert_eq!(repeated, Ok(Vec::new()));
+        assert_eq!(poll(&holder, Vec::new()).await, Ok(vec![dir]));
 
-    let close = MetaBody::CloseSession(holder.session);
-    holder.client.ask(close).await.unwrap();
-    other.mutate(2, create(dir)).await.unwrap();
-    let lost = poll(&holder, Vec::new()).await.unwrap_err();
-    assert_eq!(lost.code, Code::SessionLost);
-    let late = holder.mutate(batch).await.unwrap_err();
-    assert_eq!(late.code, Code::UnknownOutcome);
-    holder.stop().await;
+        let close = MetaBody::CloseSession(holder.session);
+        holder.client.ask(close).await.unwrap();
+        other.mutate(2, create(dir)).await.unwrap();
+        let lost = poll(&holder, Vec::new()).await.unwrap_err();
+        assert_eq!(lost.code, Code::SessionLost);
+        let late = holder.mutate(batch).await.unwrap_err();
+        assert_eq!(late.code, Code::UnknownOutcome);
+        holder.stop().await;
+    });
 }

@@ -36,6 +36,15 @@ pub const DISK_LEN: u64 = 1 << 40;
 
 const WAIT: Duration = Duration::from_secs(60);
 
+/// Runs the body of a test that waits for leases or timeouts in simulated time.
+pub fn simulate(body: impl AsyncFnOnce() + Send + 'static) {
+    quarry_simulator::test(|| {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+        runtime.block_on(body());
+    });
+}
+
 /// A metaserver, and a client of it.
 pub struct Cluster {
     pub dir: tempfile::TempDir,
@@ -56,9 +65,9 @@ pub struct Link {
 }
 
 impl Link {
-    async fn peer(&self) -> Peer {
+    async fn peer(&self) -> Result<Peer> {
         let name = PeerName::metaserver(CLUSTER, ServerId(1));
-        self.peers.get(&name, self.address).await.unwrap()
+        self.peers.get(&name, self.address).await
     }
 
     pub async fn ask(&self, body: MetaBody) -> Result<MetaReply> {
@@ -73,7 +82,7 @@ impl Link {
             opened: Vec::new(),
             body,
         };
-        let requests = self.peer().await.requests;
+        let requests = self.peer().await?.requests;
         let answer = requests.call(codec::encode(&request).into(), WAIT).await?;
         codec::decode::<MetaAnswer>("an answer", &answer)?.result
     }
