@@ -340,5 +340,9 @@ pub fn seeds(few: u64) -> Result<Vec<u64>> {
         };
         seeds.extend(number(from)?..=number(to)?);
     }
+    anyhow::ensure!(
+        !seeds.is_empty(),
+        "QUARRY_MODEL_SEEDS '{text}' names no seed"
+    );
     Ok(seeds)
 }

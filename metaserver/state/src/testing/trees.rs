@@ -35,7 +35,9 @@ pub(crate) fn read(world: &impl Source, read: Read) -> ReadReply {
 
 /// The number of random histories.
 pub(crate) fn seeds(default: u64) -> u64 {
-    std::env::var("QUARRY_SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
+    let seeds = std::env::var("QUARRY_SEEDS").map_or(default, |seeds| seeds.parse().unwrap());
+    assert!(seeds > 0, "QUARRY_SEEDS must be at least 1");
+    seeds
 }
 
 fn look(world: &impl Source, view: View, inode: InodeId) -> Seen {

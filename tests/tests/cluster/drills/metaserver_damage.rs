@@ -220,6 +220,11 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
         Ok(rounds) => rounds.parse().context("invalid QUARRY_DRILL_DAMAGES")?,
         Err(_) => DAMAGES,
     };
+    let least = 3 * KILL_LEADER_EVERY;
+    ensure!(
+        rounds >= least,
+        "QUARRY_DRILL_DAMAGES must be at least {least}, or the final checks require nothing"
+    );
     run(setup, |drill| {
         let dir = directory(&drill.cluster, VICTIM);
         let [older, current] = ["older", "current"].map(|name| drill.local().join(name));

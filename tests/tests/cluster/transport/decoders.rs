@@ -102,6 +102,7 @@ fn no_bytes_make_a_decoder_panic() -> Result<()> {
         Ok(text) => text.parse().context("QUARRY_FUZZ_INPUTS is a number")?,
         Err(_) => INPUTS,
     };
+    ensure!(inputs > 0, "QUARRY_FUZZ_INPUTS must be at least 1");
     let waiting = Mutex::new(decoders::all()?);
     let next = || waiting.lock().expect("no thread panics").pop();
     std::thread::scope(|threads| {

@@ -418,7 +418,7 @@ fn run(seed: u64, level: u32, has_quota: bool) -> (usize, usize) {
 
 #[test]
 fn three_shards_enforce_a_quota_like_one() {
-    let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
+    let seeds = crate::testing::trees::seeds(20);
     let exceeding: usize = (0..seeds)
         .map(|seed| run(seed, [3, 4][seed as usize % 2], true).1)
         .sum();
@@ -427,7 +427,7 @@ fn three_shards_enforce_a_quota_like_one() {
 
 #[test]
 fn three_shards_answer_like_one() {
-    let seeds = std::env::var("QUARRY_SEEDS").map_or(20, |count| count.parse().unwrap());
+    let seeds = crate::testing::trees::seeds(20);
     let crossing: usize = (0..seeds)
         .map(|seed| run(seed, [2, 4][seed as usize % 2], false).0)
         .sum();
