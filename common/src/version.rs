@@ -3,8 +3,8 @@
 //! The *feature level* is stored in the cluster's state. It selects the commands, formats and rules in use, so that
 //! servers of two releases can run side by side until the operator raises it.
 //!
-//! Levels 1 to 3 are released, and therefore frozen: replicas of different releases must reach the same state from the
-//! same log. Any new command, format or state machine rule needs level 4.
+//! Levels 1 to 4 are released, and therefore frozen: replicas of different releases must reach the same state from the
+//! same log. Any new command, format or state machine rule needs level 5.
 
 use crate::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
@@ -24,8 +24,10 @@ impl FeatureLevel {
     pub const V3: FeatureLevel = FeatureLevel(3);
     /// The level of release 0.4.0.
     pub const V4: FeatureLevel = FeatureLevel(4);
+    /// The level of release 0.5.0.
+    pub const V5: FeatureLevel = FeatureLevel(5);
     /// The highest level that this build supports.
-    pub const LATEST: FeatureLevel = FeatureLevel::V4;
+    pub const LATEST: FeatureLevel = FeatureLevel::V5;
 
     /// Checks that a cluster at this level offers `feature`, which `needed` introduced.
     ///
@@ -116,6 +118,7 @@ features! {
     ProtectedHardlinks: V4, "protected hard links, and recording who moves a file into a bucket";
     CompressedCheckpoints: V4, "compressed checkpoints";
     Failback: V4, "copying revocations to a standby, and keeping settings and accounts through a failback";
+    RejectedCommands: V5, "rejecting a command that breaks an invariant of the metadata";
 }
 
 /// What a program tells its peers about itself when it connects.

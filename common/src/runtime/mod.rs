@@ -2,6 +2,8 @@
 
 pub mod fair_queue;
 #[doc(hidden)]
+pub mod invariant;
+#[doc(hidden)]
 pub mod machine;
 #[doc(hidden)]
 pub mod memory;

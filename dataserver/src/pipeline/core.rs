@@ -12,7 +12,7 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Key, MemberMac};
 use quarry_common::wire::data::WriteReply;
 use quarry_common::wire::data::frame::{Head, parts};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, invariant};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -218,10 +218,12 @@ impl Core {
             self.crc = self.crc.then(*crc, part_len as u64);
         }
         self.received += len;
-        debug_assert!(
+        if let Err(error) = invariant::check(
             self.received <= self.place.capacity,
-            "a chunk stays within its capacity"
-        );
+            "a chunk stays within its capacity",
+        ) {
+            return self.refuse(error);
+        }
         vec![Action::Append]
     }
 
@@ -269,10 +271,12 @@ impl Core {
             return self.refuse(Error::bug("a sync completed that was not requested"));
         };
         first.durable = true;
-        debug_assert!(
+        if let Err(error) = invariant::check(
             (self.durable..=self.received).contains(&first.point.len),
-            "syncs complete in order, and cover only received bytes"
-        );
+            "syncs complete in order, and cover only received bytes",
+        ) {
+            return self.refuse(error);
+        }
         self.durable = first.point.len;
         self.acknowledge(standing)
     }
@@ -374,26 +378,33 @@ impl Core {
             };
             let mut macs = vec![durable.sign(key, self.place.disk)];
             macs.extend(words.into_iter().flatten());
-            debug_assert!(
-                (self.acknowledged..=self.durable).contains(&point.len),
-                "acknowledgements are in order, and cover only durable bytes"
-            );
-            debug_assert!(
-                macs.len() == 1 + self.place.after.len(),
-                "every downstream member has signed"
-            );
+            if let Err(error) = self.check_acknowledgement(point, &macs) {
+                actions.extend(self.refuse(error));
+                return actions;
+            }
             self.acknowledged = point.len;
             actions.push(Action::Acknowledge { point, macs });
             if point.seal {
-                debug_assert!(
-                    self.pending.is_empty() && self.acknowledged == self.received,
-                    "a seal covers the whole chunk"
-                );
                 self.over = true;
                 actions.push(Action::Finish);
             }
         }
         actions
+    }
+
+    fn check_acknowledgement(&self, point: SyncPoint, macs: &[MemberMac]) -> Result<()> {
+        invariant::check(
+            (self.acknowledged..=self.durable).contains(&point.len),
+            "acknowledgements are in order, and cover only durable bytes",
+        )?;
+        invariant::check(
+            macs.len() == 1 + self.place.after.len(),
+            "every downstream member has signed",
+        )?;
+        invariant::check(
+            !point.seal || (self.pending.is_empty() && point.len == self.received),
+            "a seal covers the whole chunk",
+        )
     }
 
     fn refuse(&mut self, error: Error) -> Vec<Action> {

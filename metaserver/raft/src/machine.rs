@@ -12,7 +12,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::{BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Code, Error, Result, codec, invariant};
 use quarry_metaserver_store::{Apply, Batch, Family, Kv, KvRead, WriteBuffer, blocking};
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -95,6 +95,18 @@ impl Machine {
     /// The last entry whose effects are in the state.
     pub(crate) fn applied(&self) -> Result<Option<LogId>> {
         read_applied(self.shared.kv.as_ref())
+    }
+
+    /// The last applied index, and how many commands up to it were [rejected](Apply::rejected_commands).
+    pub(crate) fn rejected_commands(&self) -> Result<(Option<u64>, u64)> {
+        let state = self.shared.kv.view();
+        let applied = read_applied(&*state)?.map(|entry| entry.index);
+        Ok((applied, self.shared.apply.rejected_commands(&*state)?))
+    }
+
+    /// Stops this member.
+    pub(crate) fn fail(&self, error: &Error) {
+        (self.shared.fatal)(error);
     }
 
     /// Whether `entry` follows the last applied one, or the state is unreadable.
@@ -321,11 +333,12 @@ impl RaftStateMachine<Types> for Machine {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         // openraft's storage tests leave gaps.
-        debug_assert!(
+        let in_order = invariant::check(
             cfg!(test) || entries.first().is_none_or(|first| self.is_next(first)),
-            "entries are applied in order, and once"
+            "entries are applied in order, and once",
         );
-        self.shared.apply(&entries).map_err(|error| {
+        let applied = in_order.and_then(|()| self.shared.apply(&entries));
+        applied.map_err(|error| {
             (self.shared.fatal)(&error);
             state_failed(error)
         })

@@ -28,6 +28,12 @@ pub trait Apply: Send + Sync + 'static {
     /// Called when a snapshot has replaced the state, which invalidates anything cached of it.
     fn reset(&self);
 
+    /// How many commands were rejected on the way to `state`, because they broke an invariant. Members that have applied
+    /// the same entries agree on it, unless their states have diverged.
+    fn rejected_commands(&self, _state: &dyn KvRead) -> Result<u64> {
+        Ok(0)
+    }
+
     /// The feature level of the state once `batch` is written to `base`.
     fn level(&self, _base: &dyn KvRead, _batch: &Batch) -> Result<FeatureLevel> {
         Ok(FeatureLevel::V1)

@@ -160,9 +160,10 @@ impl DataFile {
     /// Writes `bytes`, whole sectors from a [`Buffer`], at `at`.
     pub fn write(&self, at: u64, bytes: &[u8], health: &Health) -> Result<()> {
         let _io = health.watchdog.begin();
-        debug_assert!(
-            at.is_multiple_of(SECTOR_LEN as u64) && bytes.len().is_multiple_of(SECTOR_LEN)
-        );
+        health.require(
+            at.is_multiple_of(SECTOR_LEN as u64) && bytes.len().is_multiple_of(SECTOR_LEN),
+            "a write covers whole sectors",
+        )?;
         self.file
             .write_all_at(bytes, at)
             .map_err(|error| health.write_error("write", &self.path, error))
@@ -171,7 +172,10 @@ impl DataFile {
     /// Writes `pieces`, each of which [is aligned](is_aligned), one after another at `at`.
     pub fn write_pieces(&self, mut at: u64, pieces: &[Bytes], health: &Health) -> Result<()> {
         let _io = health.watchdog.begin();
-        debug_assert!(at.is_multiple_of(SECTOR_LEN as u64));
+        health.require(
+            at.is_multiple_of(SECTOR_LEN as u64),
+            "a write begins at a sector",
+        )?;
         let failed = |error| health.write_error("write", &self.path, error);
         let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
         let mut rest = &mut slices[..];
@@ -265,5 +269,21 @@ pub fn takes_direct_io(dir: &Path) -> Result<bool> {
             .map_err(|error| super::health::io_error("remove", &path, error)),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => Ok(false),
         Err(error) => Err::<bool, Error>(super::health::io_error("write", &path, error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::Code;
+
+    #[test]
+    fn a_broken_invariant_fails_the_disk_before_anything_is_written() {
+        let (dir, health) = (tempfile::tempdir().unwrap(), Health::default());
+        let file = DataFile::create(&dir.path().join("file"), false, &health).unwrap();
+        let error = file.write(1, &[7; SECTOR_LEN], &health).unwrap_err();
+        assert_eq!(error.code, Code::DiskFailed);
+        assert_eq!(health.check().unwrap_err().code, Code::DiskFailed);
+        assert_eq!(file.len(), Ok(0));
     }
 }

@@ -5,7 +5,7 @@
 //! continue, because every byte is verified by a checksum.
 
 use super::watchdog::Watchdog;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, invariant};
 use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -45,6 +45,11 @@ impl Health {
             tracing::error!("disk failed: {why}");
         }
         Error::new(Code::DiskFailed, why)
+    }
+
+    /// Checks an [`invariant`] of the disk's files, and fails the disk if it is broken.
+    pub(crate) fn require(&self, holds: bool, invariant: &str) -> Result<()> {
+        invariant::check(holds, invariant).map_err(|error| self.fail(error.text))
     }
 
     /// Classifies an error from modifying `path`. A lack of space, memory or file descriptors is transient. Any

@@ -261,10 +261,10 @@ impl ChunkFile {
         };
         self.write_out(health)?;
         let data_at = self.buffer_at;
-        debug_assert!(
+        health.require(
             data_at == layout::data_end(&self.received.cuts, len),
-            "the data ends where recovery expects it"
-        );
+            "the data ends where recovery expects it",
+        )?;
         self.write_sector(
             layout::flush_record_at(self.flushes),
             &record.encode(),
@@ -275,10 +275,10 @@ impl ChunkFile {
         // One sync covers the data and the record. They may reach the disk in any order, because recovery trusts
         // the record only if the data matches its CRC.
         self.file.sync(health)?;
-        debug_assert!(
+        health.require(
             self.buffer.len() == 0,
-            "a flush leaves no byte in the buffer"
-        );
+            "a flush leaves no byte in the buffer",
+        )?;
         self.durable = Some(self.received.clone());
         Ok(())
     }
@@ -326,16 +326,16 @@ impl ChunkFile {
             cuts,
             blocks,
         } = self.received.clone();
-        debug_assert!(
+        health.require(
             blocks.len() == (len as usize).div_ceil(BLOCK_LEN),
-            "every block has a CRC"
-        );
-        debug_assert!(
+            "every block has a CRC",
+        )?;
+        health.require(
             self.durable
                 .as_ref()
                 .is_none_or(|durable| durable.len <= len),
-            "a seal keeps every flushed byte"
-        );
+            "a seal keeps every flushed byte",
+        )?;
         self.push(
             &Footer {
                 owner: self.owner,

@@ -242,7 +242,9 @@ impl SegmentWriter {
         }
         self.buffer.pad_to(SECTOR_LEN);
         let end = active.at + self.buffer.len() as u64;
-        debug_assert!(end <= SEGMENT_LEN_MAX, "a batch fits into its segment");
+        self.shared
+            .health
+            .require(end <= SEGMENT_LEN_MAX, "a batch fits into its segment")?;
         let small_work = &self.shared.bulk.small_work;
         let has_clients = batch.iter().any(|write| !write.replaces);
         let sync = has_clients.then(|| small_work.begin_sync());
@@ -279,10 +281,10 @@ impl Active {
 
     fn put(&mut self, bytes: &[u8], end: u64, shared: &Shared) -> Result<()> {
         if end > self.zeroed_until {
-            debug_assert!(
+            shared.health.require(
                 self.at <= self.zeroed_until,
-                "zeros never overwrite a batch"
-            );
+                "zeros never overwrite a batch",
+            )?;
             let mut zeros = shared.buffers.take();
             zeros.push(&[0; SECTOR_LEN]);
             zeros.pad_to(BUFFER_LEN);

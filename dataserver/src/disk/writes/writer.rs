@@ -263,14 +263,17 @@ impl Task {
                 }
                 Command::Flush { len, crc, reply } => {
                     let result = usable
-                        .and_then(|()| self.sync(file, len, |file| file.flush(len, crc, health)));
+                        .and_then(|()| self.sync(file, len, |file| file.flush(len, crc, health)))
+                        .and_then(|()| {
+                            health.require(
+                                file.durable()
+                                    .is_none_or(|it| (it.len, it.crc) == (len, crc)),
+                                "a flush acknowledges exactly the durable bytes",
+                            )
+                        });
                     match &result {
                         Ok(()) => {
                             if let Some(durable) = file.durable() {
-                                debug_assert!(
-                                    (durable.len, durable.crc) == (len, crc),
-                                    "a flush acknowledges exactly the durable bytes"
-                                );
                                 self.claim.set_durable(durable.entry());
                             }
                         }

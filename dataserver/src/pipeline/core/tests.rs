@@ -90,6 +90,20 @@ fn ack_waits_for_downstream_sync() {
 }
 
 #[test]
+fn a_broken_invariant_fails_the_write_instead_of_acknowledging_it() {
+    let (mut core, point) = received(place(1, &[2]), 100, false);
+    core.handle_head(head(point));
+    // The bug: the point counts as durable although no sync has completed.
+    core.pending[0].durable = true;
+    let actions = core.handle_reply(ack(point, vec![word(2, point)]), &Ok(key(1)));
+    assert!(
+        matches!(&actions[..], [Action::Fail { disk: Some(DiskId(1)), error }] if error.code == Code::Bug),
+        "{actions:?}"
+    );
+    assert_eq!(core.acknowledged(), 0);
+}
+
+#[test]
 fn ack_waits_for_own_sync() {
     let (mut core, point) = received(place(1, &[2]), 100, false);
     let own = Ok(key(1));

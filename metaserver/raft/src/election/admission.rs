@@ -192,6 +192,10 @@ impl Raft {
                 Box::new(self.report_to(peer)),
                 self.network.syncs().report(),
             )),
+            RaftCall::Rejections => {
+                let (applied, count) = self.machine()?.rejected_commands()?;
+                Ok(RaftReply::Rejections(applied, count))
+            }
             RaftCall::TakeOver(vote) => {
                 self.check_member(peer)?;
                 self.take_over(peer, vote).await?;

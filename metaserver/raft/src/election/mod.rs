@@ -33,6 +33,7 @@
 
 mod admission;
 mod distance;
+mod divergence;
 mod eligibility;
 mod handover;
 mod leadership;

@@ -4,6 +4,7 @@
 //! committed entry never leaves a log, except into the state. So a member that learns that it once held more than it
 //! holds now was rolled back, and stops voting until it has caught up. After a start it asks before it votes.
 
+use super::divergence::Rejections;
 use super::eligibility::{Floor, Loss, Rebuild};
 use crate::group::failed;
 use crate::recovery::{RESTORE, Roster};
@@ -93,6 +94,7 @@ pub(crate) async fn ask_reports(
 pub(crate) struct Peers {
     dir: PathBuf,
     findings: Mutex<Findings>,
+    rejections: Rejections,
 }
 
 #[derive(Default)]
@@ -111,8 +113,11 @@ struct Findings {
 
 impl Peers {
     pub(crate) fn new(dir: PathBuf) -> Peers {
-        let findings = Mutex::default();
-        Peers { dir, findings }
+        Peers {
+            dir,
+            findings: Mutex::default(),
+            rejections: Rejections::default(),
+        }
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
@@ -169,7 +174,8 @@ impl Raft {
         });
         self.peers.findings().warnings = warnings.collect();
         outcome = outcome.and(self.prepare_snapshot(&reports).await);
-        outcome.and(self.store_roster())
+        let compared = self.check_divergence(&self.peers.rejections, REPORT_TIMEOUT);
+        outcome.and(compared.await).and(self.store_roster())
     }
 
     fn note_syncs(&self, reports: &Reports) {
@@ -288,7 +294,8 @@ impl Raft {
         }
     }
 
-    /// One warning for each member that is damaged, being rebuilt, out of space or slow to sync, including this one.
+    /// One warning for each member that is damaged, being rebuilt, out of space or slow to sync, including this one,
+    /// and one for recently rejected commands.
     pub(crate) fn member_warnings(&self) -> Vec<String> {
         let own = self.eligibility.rebuild();
         let own = own.map(|rebuild| warning(self.server, rebuild.loss));
@@ -301,7 +308,12 @@ impl Raft {
         });
         let findings = self.peers.findings();
         let found = findings.damage.iter().chain(&findings.warnings).cloned();
-        own.into_iter().chain(found).chain(slow).collect()
+        let rejected = self.peers.rejections.warning();
+        own.into_iter()
+            .chain(found)
+            .chain(slow)
+            .chain(rejected)
+            .collect()
     }
 
     /// The members' warnings, if they may be the reason why no leader is heard.

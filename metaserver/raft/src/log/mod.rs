@@ -28,7 +28,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOErr
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::limits::RAFT_ENTRY_LEN_MAX;
 use quarry_common::sync::lock;
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Code, Error, Result, codec, invariant};
 use quarry_metaserver_store::{blocking, rocks_error};
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Options,
@@ -70,6 +70,7 @@ struct Shared {
     early_sender: OnceLock<NodeId>,
     flushed: Arc<Flushed>,
     growth: Arc<Growth>,
+    fatal: Fatal,
     /// Dropped last, when the log is closed.
     _open: Open,
 }
@@ -122,7 +123,7 @@ impl LogStore {
             owed: None,
             committed: None,
         };
-        let writer = Writer::start(Arc::clone(&db), name.clone(), fatal)?;
+        let writer = Writer::start(Arc::clone(&db), name.clone(), Arc::clone(&fatal))?;
         let shared = Shared {
             db,
             name,
@@ -135,6 +136,7 @@ impl LogStore {
             early_sender: OnceLock::new(),
             flushed,
             growth,
+            fatal,
             _open: open,
         };
         Ok(LogStore {
@@ -294,6 +296,11 @@ impl Shared {
         Some(Change::Then(Box::new(move || update(&synced))))
     }
 
+    /// Checks an [`invariant`] of the log, and stops this member if it is broken.
+    fn require(&self, holds: bool, invariant: &str) -> Result<()> {
+        invariant::check(holds, invariant).inspect_err(|error| (self.fatal)(error))
+    }
+
     fn sends_early(&self, leader: NodeId) -> bool {
         self.early_sender.get() == Some(&leader)
     }
@@ -343,7 +350,11 @@ impl Shared {
             return Ok(());
         };
         self.flushed.wait_for(log_id.index).await;
-        let refuse = |error| StorageError::from(StorageIOError::write_logs(any(error)));
+        self.require(
+            self.flushed.holds(log_id.index),
+            "only flushed entries are purged",
+        )
+        .map_err(write_failed)?;
         let changes = vec![
             Change::DeleteEntries {
                 from: 0,
@@ -354,18 +365,14 @@ impl Shared {
         self.writer
             .write(changes, Durability::Now)
             .await
-            .map_err(refuse)?;
+            .map_err(write_failed)?;
         // Files that hold only purged entries are removed at once rather than compacted.
         let dropped = column(&self.db, ENTRIES).and_then(|entries| {
             self.db
                 .delete_file_in_range_cf(entries, record::key(0), record::key(log_id.index))
                 .map_err(|error| rocks_error(&self.name, "cannot be purged", error))
         });
-        dropped.map_err(refuse)?;
-        debug_assert!(
-            self.flushed.holds(log_id.index),
-            "only flushed entries are purged"
-        );
+        dropped.map_err(write_failed)?;
         self.ends().owed = None;
         Ok(())
     }
@@ -379,6 +386,10 @@ impl Shared {
         }
         blocking(|| self.read(from, to, len_max))
     }
+}
+
+fn write_failed(error: Error) -> StorageError {
+    StorageIOError::write_logs(any(error)).into()
 }
 
 fn read_failed(error: Error) -> StorageError {
@@ -439,10 +450,12 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             ..*vote
         };
         let given = *self.shared.given();
-        debug_assert!(
-            given.is_none_or(|given| given.leader_id <= vote.leader_id),
-            "votes and terms never go back"
-        );
+        self.shared
+            .require(
+                given.is_none_or(|given| given.leader_id <= vote.leader_id),
+                "votes and terms never go back",
+            )
+            .map_err(write_failed)?;
         // A new vote is synced before the reply. Saving it again for the same leader only records that a majority
         // granted it, which no other member relies on. That write becomes durable with the leader's first entry, which
         // saves two syncs per election.
@@ -469,7 +482,9 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let before = std::mem::replace(&mut self.shared.ends().committed, committed);
-        debug_assert!(before <= committed, "a commit is final");
+        self.shared
+            .require(before <= committed, "a commit is final")
+            .map_err(write_failed)?;
         self.shared
             .pipeline
             .handle_committed(committed, Instant::now());
@@ -490,10 +505,10 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         self.shared.settle().await?;
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         // openraft's storage tests leave gaps.
-        debug_assert!(
-            cfg!(test) || entries.is_empty() || self.shared.ends().is_next(entries[0].log_id.index),
-            "the log has no gaps"
-        );
+        let is_next = entries.is_empty() || self.shared.ends().is_next(entries[0].log_id.index);
+        self.shared
+            .require(cfg!(test) || is_next, "the log has no gaps")
+            .map_err(write_failed)?;
         self.shared.announce(&entries);
         let mut len = 0;
         let mut changes: Vec<Change> = entries
@@ -512,7 +527,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         }
         if let Err(error) = self.shared.writer.write(changes, Durability::Now).await {
             callback.log_io_completed(Err(error.clone().into()));
-            return Err(StorageIOError::write_logs(any(error)).into());
+            return Err(write_failed(error));
         }
         if let Some(last) = entries.last() {
             self.shared.ends().last = Some(last.log_id);
@@ -529,10 +544,12 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let ends = *self.shared.ends();
-        debug_assert!(
-            ends.committed.max(ends.purged).map(|id| id.index) < Some(log_id.index),
-            "no committed entry is truncated"
-        );
+        self.shared
+            .require(
+                ends.committed.max(ends.purged).map(|id| id.index) < Some(log_id.index),
+                "no committed entry is truncated",
+            )
+            .map_err(write_failed)?;
         self.shared.settle().await?;
         let before = match log_id.index.checked_sub(1) {
             Some(before) => {
@@ -542,7 +559,6 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             None => None,
         };
         let last = before.map(|entry| entry.log_id).or(self.purged());
-        let failed = |error| StorageError::from(StorageIOError::write_logs(any(error)));
         // Lower `DIR/synced` first. Otherwise a crash would leave it ahead of the log, which would look like lost
         // entries.
         if let Some(lower) = self.shared.then_record(move |file| file.truncating(last)) {
@@ -550,14 +566,14 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
                 .shared
                 .writer
                 .write(vec![lower], Durability::WithTheNext);
-            lowered.await.map_err(failed)?;
+            lowered.await.map_err(write_failed)?;
         }
         let changes = vec![Change::DeleteEntries {
             from: log_id.index,
             to: u64::MAX,
         }];
         let written = self.shared.writer.write(changes, Durability::Now).await;
-        written.map_err(failed)?;
+        written.map_err(write_failed)?;
         self.shared.tail().truncate(log_id.index);
         self.shared.ends().last = last;
         Ok(())
@@ -567,7 +583,9 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         self.shared.tail().purge(log_id.index);
         {
             let mut ends = self.shared.ends();
-            debug_assert!(ends.purged <= Some(log_id), "a purge is final");
+            self.shared
+                .require(ends.purged <= Some(log_id), "a purge is final")
+                .map_err(write_failed)?;
             ends.purged = Some(log_id);
             ends.last = ends.last.max(Some(log_id));
             ends.owed = Some(log_id);

@@ -103,6 +103,28 @@ async fn what_stands_beside_the_entries_stays_as_it_was_shipped() {
 }
 
 #[tokio::test]
+async fn a_broken_invariant_stops_the_member_before_its_log_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let (stop, stops) = std::sync::mpsc::channel();
+    let fatal: Fatal = Arc::new(move |error| stop.send(error.code).unwrap());
+    let (open, _) = tokio::sync::mpsc::channel(1);
+    let growth = Arc::new(Growth::new(u64::MAX));
+    let mut log = LogStore::open(dir.path(), OWNER, Arc::default(), growth, fatal, open).unwrap();
+    log.save_vote(&Vote::new(3, 1)).await.unwrap();
+    append(&mut log, 0..10).await;
+    log.save_committed(Some(id(7))).await.unwrap();
+
+    log.truncate(id(7)).await.unwrap_err();
+    log.save_vote(&Vote::new(2, 1)).await.unwrap_err();
+    assert_eq!(
+        Vec::from_iter(stops.try_iter()),
+        [quarry_common::Code::Bug; 2]
+    );
+    assert_eq!(log.shared.read(0, 10, usize::MAX).unwrap().len(), 10);
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
+}
+
+#[tokio::test]
 async fn what_was_appended_and_voted_is_there_after_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
@@ -265,6 +287,7 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
     let fatal: Fatal = Arc::new(|error| panic!("{error:?}"));
     let mut log = LogStore {
         shared: Arc::new(Shared {
+            fatal: Arc::new(|error| panic!("{error:?}")),
             writer: Writer::start(Arc::clone(&db), "the Raft log".to_owned(), fatal).unwrap(),
             db,
             name: "the Raft log".to_owned(),

@@ -54,6 +54,10 @@ impl Apply for Counting {
         Ok((overlay.into_batch(), encode_answers(&answers)))
     }
 
+    fn rejected_commands(&self, state: &dyn KvRead) -> Result<u64> {
+        Ok(count(state, "rejected").into())
+    }
+
     fn reset(&self) {
         self.resets.fetch_add(1, Ordering::SeqCst);
     }

@@ -52,6 +52,8 @@ pub(crate) enum RaftCall {
     TakeOver(Vote<NodeId>),
     /// Like `Report`, with the speed of its disk. Reply: `ReportWithSyncs`.
     ReportWithSyncs,
+    /// From feature level 5 on: asks how many commands the receiver has rejected. Reply: `Rejections`.
+    Rejections,
 }
 
 impl RaftCall {
@@ -89,6 +91,8 @@ pub(crate) enum RaftReply {
     Report(Box<Report>),
     /// To `ReportWithSyncs`.
     ReportWithSyncs(Box<Report>, SyncReport),
+    /// To `Rejections`: the last applied index, and the count up to it.
+    Rejections(Option<u64>, u64),
 }
 
 /// The header that precedes the files of a snapshot.

@@ -12,7 +12,7 @@ use quarry_common::durable::sync_directory;
 use quarry_common::ids::ShardId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::protection::PublicKey;
-use quarry_common::{Error, Result, codec};
+use quarry_common::{Error, Result, codec, invariant};
 use std::fs::OpenOptions;
 use std::io::{self, Seek};
 use std::os::unix::fs::OpenOptionsExt;
@@ -175,7 +175,11 @@ impl Writer {
     /// Appends a cut, and makes it durable.
     pub(crate) fn commit(&mut self, cut: Cut) -> Result<()> {
         let (segment, end) = self.write(|open| {
-            debug_assert!(open.written.reaches(&cut.position));
+            invariant::check(
+                open.written.reaches(&cut.position),
+                "a cut follows the entries that it covers",
+            )
+            .map_err(io::Error::other)?;
             open.frames
                 .append(&codec::encode(&Record::Cut(cut.clone())))?;
             open.frames.file.sync_data()?;

@@ -88,10 +88,10 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     }
     let members: Vec<DiskId> = row.chain().collect();
     check_signatures(txn.state(), &topology, receipt, &members).map_err(OpError::Broken)??;
-    debug_assert!(
+    txn.require(
         (receipt.epoch, receipt.len, receipt.crc) == (row.epoch, len, crc),
-        "the current members have signed for the committed bytes"
-    );
+        "the current members have signed for the committed bytes",
+    )?;
     chunks::commit(txn, pool, chunk, len, crc)
 }
 

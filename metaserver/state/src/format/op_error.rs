@@ -4,7 +4,8 @@ use super::refusal::Refusal;
 use quarry_common::Error;
 
 /// Why an operation failed. The two cases must stay apart: a refusal is the same on every metaserver and becomes the
-/// reply, while a broken state is local and stops the state machine.
+/// reply, while a broken state may be local. An unreadable one stops the state machine, and an inconsistent one
+/// (`Code::Bug`) rejects the command from feature level 5 on.
 #[derive(Debug)]
 pub enum OpError {
     /// The operation is refused, and the error is its reply.

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod catching_up;
 mod distance;
+mod divergence;
 mod forged_requests;
 mod head_start;
 mod leaders;

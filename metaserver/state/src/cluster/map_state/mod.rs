@@ -116,13 +116,16 @@ fn change_topology(txn: &mut Txn<'_>, after: Topology) -> OpResult<()> {
     Ok(())
 }
 
+/// The invariant of [`place::keeps_data`].
+const KEEPS_DATA: &str = "a disk with data stays in its group until all members are complete";
+
 /// Ends the epoch in which `rows` were written. Without any, the map keeps its epoch.
-fn end_epoch(txn: &mut Txn<'_>, epoch: Epoch, rows: BTreeSet<(PoolId, PgId)>) {
+fn end_epoch(txn: &mut Txn<'_>, epoch: Epoch, rows: BTreeSet<(PoolId, PgId)>) -> OpResult<()> {
     if !rows.is_empty() {
-        debug_assert!(
-            !current_epoch(txn).is_ok_and(|current| current > epoch),
-            "the map's epoch never goes back"
-        );
+        txn.require(
+            current_epoch(txn)? <= epoch,
+            "the map's epoch never goes back",
+        )?;
         txn.set_number(SystemKey::Epoch, epoch.0);
         let changes = Changes {
             rows,
@@ -130,6 +133,7 @@ fn end_epoch(txn: &mut Txn<'_>, epoch: Epoch, rows: BTreeSet<(PoolId, PgId)>) {
         };
         journal::record(txn, epoch, changes);
     }
+    Ok(())
 }
 
 /// Writes a topology that changed at `epoch`, without a record in the journal.
@@ -313,15 +317,19 @@ pub fn place(
         let mut after = place::place_in(pool, &before, members, epoch);
         place::forget_holders(&topology, pool_id, pool, *pg, &mut after, epoch);
         if after != before {
-            debug_assert!(
+            txn.require(
                 after.epoch == epoch || after.chain().eq(before.chain()),
-                "a change of members begins a new epoch"
-            );
+                "a change of members begins a new epoch",
+            )?;
+            txn.require(
+                !pool.in_use || place::keeps_data(&before, &after),
+                KEEPS_DATA,
+            )?;
             put_row(txn, pool_id, *pg, after);
             changed.insert((pool_id, *pg));
         }
     }
-    end_epoch(txn, epoch, changed);
+    end_epoch(txn, epoch, changed)?;
     Ok(Reply::Nothing)
 }
 
@@ -340,15 +348,19 @@ pub fn complete(txn: &mut Txn<'_>, reports: &[Complete]) -> OpResult<Reply> {
         let before = row(txn, pool, pg)?;
         if let Some(mut after) = place::complete(&before, disk, report.epoch, epoch) {
             place::forget_holders(&topology, pool, in_pool, pg, &mut after, epoch);
-            debug_assert!(
+            txn.require(
                 after.epoch == before.epoch && after.chain().eq(before.chain()),
-                "a backfill report changes neither the members nor their epoch"
-            );
+                "a backfill report changes neither the members nor their epoch",
+            )?;
+            txn.require(
+                !in_pool.in_use || place::keeps_data(&before, &after),
+                KEEPS_DATA,
+            )?;
             put_row(txn, pool, pg, after);
             changed.insert((pool, pg));
         }
     }
-    end_epoch(txn, epoch, changed);
+    end_epoch(txn, epoch, changed)?;
     Ok(Reply::Nothing)
 }
 

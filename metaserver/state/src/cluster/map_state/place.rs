@@ -149,11 +149,6 @@ pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) 
             );
         }
     }
-    let is_kept = |disk| members.contains(&Some(disk)) || holders.iter().any(|it| it.disk == disk);
-    debug_assert!(
-        !in_use || row.chain().all(is_kept),
-        "a member that leaves remains a holder"
-    );
     let members = members.iter().map(|disk| disk.map(new)).collect();
     Some(Row {
         epoch,
@@ -216,7 +211,15 @@ fn are_complete(row: &Row) -> bool {
     row.present() > 0 && row.members.iter().flatten().all(complete)
 }
 
-/// Forgets the holders of a group that is clean: its members have everything, and who left may delete.
+/// Whether every member or holder of `before` is still one in `after`, or complete members have replaced them.
+pub(super) fn keeps_data(before: &Row, after: &Row) -> bool {
+    let is_kept =
+        |disk| after.chain().any(|it| it == disk) || after.holders.iter().any(|it| it.disk == disk);
+    let holders = before.holders.iter().map(|holder| holder.disk);
+    are_complete(after) || before.chain().chain(holders).all(is_kept)
+}
+
+/// Forgets the holders of a clean group. Its members have all chunks, so the former ones may delete theirs.
 pub fn forget_holders(
     topology: &Topology,
     id: PoolId,
@@ -226,10 +229,6 @@ pub fn forget_holders(
     epoch: Epoch,
 ) {
     if !row.holders.is_empty() && is_clean(topology, id, pool, pg, row) {
-        debug_assert!(
-            are_complete(row),
-            "only complete members replace the holders"
-        );
         row.holders.clear();
         row.changed_at = epoch;
     }

@@ -69,7 +69,10 @@ impl<'t, 'a> Edit<'t, 'a> {
     /// # Errors
     /// `TooBig` if too many extents would be overwritten.
     pub fn write(&mut self, span: Span, source: ExtentSource) -> OpResult<()> {
-        debug_assert!(!span.is_empty() && !span.crosses_window());
+        self.txn.require(
+            !span.is_empty() && !span.crosses_window(),
+            "an extent has bytes, all in one window",
+        )?;
         self.remove(span)?;
         let extent = ExtentRecord {
             len: span.len(),

@@ -101,10 +101,10 @@ pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpR
         }
     }
     for (pool, chunk) in &nobodys {
-        debug_assert!(
-            !matches!(chunks::find(txn, *pool, *chunk), Ok(Some(it)) if it.is_stored()),
-            "a chunk whose bytes are referenced is never deleted"
-        );
+        txn.require(
+            !chunks::find(txn, *pool, *chunk)?.is_some_and(|it| it.is_stored()),
+            "a chunk whose bytes are referenced is never deleted",
+        )?;
         let record = DoomedRecord {
             at: txn.version(),
             gone_from: Vec::new(),

@@ -32,7 +32,7 @@ use quarry_common::time::Nanos;
 use quarry_common::token::Receipt;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Attr, Caller, SEARCH_RIGHT, View};
-use quarry_common::{Error, Result};
+use quarry_common::{Error, Result, invariant};
 use quarry_metaserver_store::{Batch, Family, KvRead, Mark, Overlay, try_scan};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -320,6 +320,15 @@ impl<'a> Txn<'a> {
             touched: self.touched.len(),
             usage: self.usage.mark(),
             journal: self.journal.as_deref().map(Journal::mark),
+        }
+    }
+
+    /// Checks an [`invariant`]. A command that breaks it is rejected from feature level 5 on. Below that it is only
+    /// logged, because a member of an earlier release applies the command.
+    pub(crate) fn require(&self, holds: bool, invariant: &str) -> OpResult<()> {
+        match invariant::check(holds, invariant) {
+            Err(error) if self.level >= FeatureLevel::V5 => Err(OpError::Broken(error)),
+            _ => Ok(()),
         }
     }
 

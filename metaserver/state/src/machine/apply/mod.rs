@@ -1,6 +1,7 @@
 //! Applies log entries to the state, one command at a time and each atomically.
 
 mod mutation;
+mod rejection;
 #[cfg(test)]
 mod tests;
 
@@ -30,6 +31,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result, codec};
 use quarry_metaserver_store::entry::{Entry, encode_answers};
 use quarry_metaserver_store::{Apply, Batch, KvRead};
+use rejection::Rejections;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// How far a command's version may run ahead of the clock because the client has seen a higher version: one hour. The
@@ -105,13 +107,23 @@ impl Machine {
         Ok(())
     }
 
-    /// Passes the records of an entry on. The entry is committed, so they are true even if this server never writes it.
-    fn end_audit(&self, txn: &mut Txn<'_>, last: Version) -> Result<()> {
-        if let (Some(sink), Some(mut journal)) = (&self.audit, txn.journal.take()) {
-            sink.push(journal.finish(position(txn, last)?)?);
-            *self.journal() = Some(journal);
-        }
-        Ok(())
+    /// Turns the transaction of an entry into its batch, and passes its audit records on. The entry is committed, so
+    /// they are true even if this server never writes it.
+    fn finish(
+        &self,
+        mut txn: Txn<'_>,
+        last: Version,
+        rejections: &mut Rejections,
+    ) -> Result<Batch> {
+        let (Some(sink), Some(mut journal)) = (&self.audit, txn.journal.take()) else {
+            return Ok(txn.into_batch()?);
+        };
+        let through = position(&txn, last)?;
+        let batch = txn.into_batch()?;
+        rejections.close();
+        sink.push(journal.finish(through)?);
+        *self.journal() = Some(journal);
+        Ok(batch)
     }
 
     fn ran(&self) -> MutexGuard<'_, Vec<AppliedCommand>> {
@@ -129,11 +141,14 @@ impl Machine {
     fn snapshots(&self) -> MutexGuard<'_, Arc<Table>> {
         lock(&self.snapshots)
     }
-}
 
-impl Apply for Machine {
-    fn apply(&self, base: &dyn KvRead, entry: &[u8]) -> Result<(Batch, Bytes)> {
-        let entry = Entry::decode(entry)?;
+    /// Applies an entry without its rejected commands. A failure leaves nothing of the entry in the caches.
+    fn attempt(
+        &self,
+        base: &dyn KvRead,
+        entry: &Entry,
+        rejections: &mut Rejections,
+    ) -> Result<(Batch, Bytes)> {
         let known = std::mem::take(&mut *self.snapshots());
         let mut txn = Txn::new(base).with_snapshots(known);
         txn.load_level()?;
@@ -154,17 +169,21 @@ impl Apply for Machine {
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
         let mut has_small = false;
-        for bytes in &entry.commands {
+        for (index, bytes) in entry.commands.iter().enumerate() {
             // The leader encoded these commands itself, so an undecodable one is corrupt or from a newer release. That
             // must stop the state machine instead of becoming a reply.
             let command: Command = codec::decode("a command", bytes)?;
             last = next_version(last, entry.time_us, command.seen);
             txn.begin(last);
+            if let Some(error) = rejections.begin_command(index) {
+                answers.push(encode_answer(&Err(error)));
+                continue;
+            }
             has_small |= lock(&self.uploaders).is_small(&command.action, entry.time_us);
             let (answer, ran) = run(&mut txn, command.action)?;
             answers.push(answer);
             all_ran.extend(ran);
-            debug_assert!(txn.version() >= last, "versions never go back");
+            txn.require(txn.version() >= last, "versions never go back")?;
             // A command can use several versions, for example a list that truncates a file or removes a name that it
             // created.
             last = txn.version();
@@ -172,15 +191,18 @@ impl Apply for Machine {
         if has_small {
             self.small_work.note_served();
         }
-        self.end_audit(&mut txn, last)?;
+        rejections.end_entry(&mut txn)?;
         txn.set_number(SystemKey::LastVersion, last.0);
-        *self.snapshots() = txn.known_snapshots();
-        *lock(&self.topology) = txn.topology.clone().map(|topology| (last, topology));
-        *self.shard() = Some((last, txn.shard_state));
-        if txn.level() > FeatureLevel::V1 {
-            self.delegations().set(Arc::clone(&txn.delegations), last);
+        let (snapshots, topology, shard) =
+            (txn.known_snapshots(), txn.topology.clone(), txn.shard_state);
+        let delegations = (txn.level() > FeatureLevel::V1).then(|| Arc::clone(&txn.delegations));
+        let batch = self.finish(txn, last, rejections)?;
+        *self.snapshots() = snapshots;
+        *lock(&self.topology) = topology.map(|topology| (last, topology));
+        *self.shard() = Some((last, shard));
+        if let Some(table) = delegations {
+            self.delegations().set(table, last);
         }
-        let batch = txn.into_batch()?;
         if let Some(listener) = &self.listener {
             self.ran().extend(all_ran);
             if let Some(table) = self.delegations().changed() {
@@ -188,6 +210,22 @@ impl Apply for Machine {
             }
         }
         Ok((batch, encode_answers(&answers)))
+    }
+}
+
+impl Apply for Machine {
+    fn apply(&self, base: &dyn KvRead, entry: &[u8]) -> Result<(Batch, Bytes)> {
+        let (entry, mut rejections) = (Entry::decode(entry)?, Rejections::default());
+        loop {
+            match self.attempt(base, &entry, &mut rejections) {
+                Ok(applied) => return Ok(applied),
+                Err(error) => rejections.add(base, error)?,
+            }
+        }
+    }
+
+    fn rejected_commands(&self, state: &dyn KvRead) -> Result<u64> {
+        rejection::count(state)
     }
 
     fn is_light(&self, entry: &[u8]) -> bool {

@@ -215,7 +215,7 @@ pub fn mark(
         if let Some((first, mut range)) = range_of(txn, session, *pool, *chunk)? {
             // The cast cannot truncate: the offset is at most the range's count.
             range.marked = range.marked.max((chunk.0 - first.0) as u32);
-            debug_assert!(range.marked <= range.count, "a mark stays within its range");
+            txn.require(range.marked <= range.count, "a mark stays within its range")?;
             txn.put(
                 Family::Sessions,
                 keys::session(session, SessionKey::Range(*pool, first)),

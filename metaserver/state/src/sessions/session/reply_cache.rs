@@ -168,14 +168,10 @@ pub fn record(
         body_hash,
         answer: answer.to_vec(),
     };
-    debug_assert!(
-        !kept.record.answers.contains_key(&number),
-        "a request runs only once"
-    );
     kept.len += weight(&answer.answer, kept.level);
-    kept.record.answers.insert(number, answer);
+    let is_first = kept.record.answers.insert(number, answer).is_none();
     kept.changed = true;
-    Ok(())
+    txn.require(is_first, "a request runs only once")
 }
 
 /// Replaces or removes the cached reply to a request, unless the session has acknowledged it meanwhile.
