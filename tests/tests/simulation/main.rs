@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod cluster;
+mod coverage;
 mod data;
 mod faults;
 mod machine;

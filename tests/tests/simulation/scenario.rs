@@ -15,9 +15,6 @@ const CALLS_END_WITHIN: Duration = Duration::from_secs(180);
 /// And redundancy returns within this. A disk that has failed repeatedly must first stay healthy for minutes.
 const HEALED_WITHIN: Duration = Duration::from_secs(900);
 
-/// The events that each workload must produce in ten seeds. A seed runs the workload at its remainder.
-pub const COVERAGE: [&[(&str, u64)]; 3] = [namespace::COVERAGE, data::COVERAGE, sharing::COVERAGE];
-
 /// Each of `groups` is a number of metaservers, a number of shards, and a weight. Large clusters cost more, and so are rarer.
 fn shape(groups: &[(u32, u32, u32)], dataservers: &[u32]) -> Shape {
     let random = &mut rand::rng();

@@ -1,12 +1,19 @@
 //! Runs the [scenario](crate::scenario) with many seeds, each in a process of its own.
 
+use crate::coverage::{Counts, Gap, gaps, workload_of};
 use crate::{scenario, world};
 use quarry_simulator::{Run, run_in_child};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-/// The gate runs the seeds up to this.
-const SEEDS: u64 = 6;
+/// The gate runs this many seeds of each workload, and then more until it has the events that these should have had.
+const GATE_SEEDS: u64 = 2;
+
+/// The gate fails if the seeds up to this one lack an event.
+const GATE_SEED_MAX: u64 = 60;
+
+/// With fewer seeds of a workload than this, a rare event can be missing by chance.
+const COVERAGE_SEEDS_MIN: u64 = 30;
 
 /// The test whose process simulates one seed.
 const SIMULATION: &str = "seeds::every_seed_keeps_all_promises";
@@ -16,14 +23,17 @@ const COUNTS: &str = "counts: ";
 
 #[derive(Default)]
 struct Totals {
-    counts: BTreeMap<String, u64>,
+    counts: Counts,
+    /// The seeds that have passed, for each workload.
+    passed: [u64; 3],
     failed: Vec<u64>,
 }
 
 impl Totals {
     fn add(&mut self, seed: u64, run: &Run) {
-        *self.counts.entry("seeds".to_owned()).or_default() += 1;
-        if !run.passed {
+        if run.passed {
+            self.passed[workload_of(seed)] += 1;
+        } else {
             let lines = run
                 .output
                 .lines()
@@ -45,9 +55,48 @@ impl Totals {
             *self.counts.entry(what.to_owned()).or_default() += count.parse::<u64>().unwrap();
         }
     }
+
+    /// Prints the counts and a verdict, and returns whether all is well. It requires the events of `covered` seeds.
+    fn report(&self, covered: [u64; 3]) -> bool {
+        for (what, count) in self.counts.iter().filter(|(what, _)| *what != "seconds") {
+            println!("{count:>9} {what}");
+        }
+        println!();
+        let gaps = gaps(&self.counts, covered);
+        for gap in &gaps {
+            println!("too rare: {}", gap.text);
+        }
+        for seed in &self.failed {
+            println!("replay: scripts/simulate.sh --seed {seed}");
+        }
+        let (passed, failed) = (self.passed.iter().sum::<u64>(), self.failed.len() as u64);
+        if failed > 0 {
+            println!(
+                "FAILED: {failed} of {} seeds broke a promise.",
+                passed + failed
+            );
+        } else if !gaps.is_empty() {
+            println!(
+                "FAILED: {passed} seeds kept every promise, but did not cover the events above."
+            );
+        } else {
+            let hours = self.counts["seconds"] as f64 / 3_600.0;
+            let coverage = match covered.contains(&0) {
+                true => format!(
+                    "Checking coverage takes {COVERAGE_SEEDS_MIN} seeds of each of the three workloads."
+                ),
+                false => "Every kind of fault and call was covered.".to_owned(),
+            };
+            println!(
+                "PASSED: {passed} seeds kept every promise in {hours:.1} simulated hours. {coverage}"
+            );
+        }
+        failed == 0 && gaps.is_empty()
+    }
 }
 
-fn run_seeds(seeds: impl Iterator<Item = u64> + Send, jobs: u64, failures_max: u64) -> Totals {
+/// Returns whether all seeds have passed, with enough of each event.
+fn run_seeds(seeds: impl Iterator<Item = u64> + Send, jobs: u64, failures_max: u64) -> bool {
     let (seeds, totals) = (Mutex::new(seeds), Mutex::new(Totals::default()));
     let next = || {
         world::lock(&seeds)
@@ -65,11 +114,11 @@ fn run_seeds(seeds: impl Iterator<Item = u64> + Send, jobs: u64, failures_max: u
         }
     });
     let totals = totals.into_inner().unwrap();
-    println!("{}", counts_line(&totals.counts));
-    for seed in &totals.failed {
-        println!("replay: scripts/simulate.sh --seed {seed}");
-    }
-    totals
+    totals.report(
+        totals
+            .passed
+            .map(|seeds| if seeds < COVERAGE_SEEDS_MIN { 0 } else { seeds }),
+    )
 }
 
 fn counts_line(counts: &BTreeMap<impl std::fmt::Display, u64>) -> String {
@@ -85,21 +134,18 @@ fn every_seed_keeps_all_promises() {
     quarry_simulator::run(|seed| {
         world::block_on(async { println!("{}", counts_line(&scenario::simulate(seed).await)) })
     });
-    let totals = run_seeds(1..=SEEDS, 1, 5);
-    assert!(totals.failed.is_empty());
-    // A simulation in which nothing happens would pass too.
-    let faults = [
-        "crashes-in-syncs",
-        "pauses",
-        "isolations",
-        "partitions",
-        "clock-steps",
-    ]
-    .map(|what| (what, 10));
-    for (what, least) in scenario::COVERAGE.concat().into_iter().chain(faults) {
-        let count = totals.counts.get(what).copied().unwrap_or(0);
-        assert!(count >= least * SEEDS / 30, "only {count} {what}");
+    // Any change of timing changes what a seed does, so no short list of seeds keeps having the rare events.
+    let mut totals = Totals::default();
+    for seed in 1..=GATE_SEED_MAX {
+        let workload = workload_of(seed);
+        let can_fill = |gap: &Gap| gap.workload.is_none_or(|needed| needed == workload);
+        let is_needed = totals.passed[workload] < GATE_SEEDS
+            || gaps(&totals.counts, [GATE_SEEDS; 3]).iter().any(can_fill);
+        if is_needed && totals.failed.is_empty() {
+            totals.add(seed, &run_in_child(SIMULATION, seed, "off"));
+        }
     }
+    assert!(totals.report([GATE_SEEDS; 3]));
 }
 
 #[test]
@@ -121,11 +167,11 @@ mod long {
     fn more_seeds_pass_and_so_do_those_that_have_found_faults() {
         let lines = include_str!("found.txt").lines();
         let found = lines.filter_map(|line| line.split(' ').next()?.parse().ok());
-        assert!(
-            super::run_seeds(found.chain(super::SEEDS + 1..=30), 1, 5)
-                .failed
-                .is_empty()
-        );
+        assert!(super::run_seeds(
+            found.chain(3 * super::GATE_SEEDS + 1..=30),
+            1,
+            5
+        ));
     }
 }
 
@@ -144,7 +190,7 @@ fn on_request() {
         let seeds = (first..=u64::MAX)
             .step_by(step as usize)
             .take(count as usize);
-        run_seeds(seeds, jobs, failures).failed.is_empty()
+        run_seeds(seeds, jobs, failures)
     };
     // The test harness must not print after the hash of the trace.
     std::process::exit(i32::from(!passed));

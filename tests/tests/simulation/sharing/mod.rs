@@ -33,6 +33,7 @@ pub const COVERAGE: &[(&str, u64)] = &[
     ("shared-appends", 20),
     ("locks", 50),
     ("writes-under-a-file-lock", 20),
+    ("crashed-clients", 3),
     ("expired-sessions", 10),
     ("reads-of-unlinked-files", 5),
 ];
