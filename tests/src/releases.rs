@@ -28,6 +28,11 @@ impl Release {
         version: "0.3.0",
         level: 3,
     };
+    /// Release 0.4.0.
+    pub const V0_4: Release = Release {
+        version: "0.4.0",
+        level: 4,
+    };
 
     /// Its binary, which `scripts/setup/release.sh` builds.
     pub fn binary(self) -> Result<PathBuf> {
@@ -52,6 +57,7 @@ macro_rules! for_each_release {
         $crate::for_each_release!(@ from_0_1 V0_1 $($name)*);
         $crate::for_each_release!(@ from_0_2 V0_2 $($name)*);
         $crate::for_each_release!(@ from_0_3 V0_3 $($name)*);
+        $crate::for_each_release!(@ from_0_4 V0_4 $($name)*);
     };
     (@ $module:ident $release:ident $($name:ident)*) => {
         mod $module {$(

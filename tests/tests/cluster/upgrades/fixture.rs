@@ -153,10 +153,34 @@ fn a_stored_checkpoint_restores_every_shard() -> Result<()> {
 
 #[test]
 fn a_stored_encrypted_checkpoint_and_its_archive_restore_every_change() -> Result<()> {
-    let mut fixture = Fixture::start(Release::V0_3)?;
+    restore_from_the_archive(Release::V0_3)
+}
+
+#[test]
+fn a_stored_compressed_checkpoint_and_its_archive_restore_every_change() -> Result<()> {
+    restore_from_the_archive(Release::V0_4)
+}
+
+#[test]
+fn stored_uploads_continue_and_packed_writes_share_their_chunk() -> Result<()> {
+    let fixture = Fixture::start(Release::V0_4)?;
+    finalize(&fixture.cluster, Release::V0_4)?;
+    let located = json(
+        &fixture.cluster,
+        &["locate", "/packed/.snapshot/scattered/file"],
+    )?;
+    let chunk = |extent: usize| &located["extents"][extent]["chunk"];
+    ensure!(chunk(0) == chunk(2) && chunk(0) != chunk(1), "{located}");
+    fixture.contents.run(&["finish_uploads"])
+}
+
+fn restore_from_the_archive(release: Release) -> Result<()> {
+    let mut fixture = Fixture::start(release)?;
     // The running cluster adds to its own copy.
     let mut extract = Command::new("tar");
-    extract.arg("-xf").arg(fixtures().join("0.3.0.tar.gz"));
+    extract
+        .arg("-xf")
+        .arg(fixtures().join(format!("{}.tar.gz", release.version)));
     ok(extract
         .args(["--one-top-level=released"])
         .current_dir(&fixture.contents.dir))?;

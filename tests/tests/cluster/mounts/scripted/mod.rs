@@ -6,13 +6,14 @@ use quarry_tests::run::{ok, quarry};
 use std::path::Path;
 use std::process::Command;
 
-fn run(script: &str, scenario: &str) -> Result<()> {
+/// `before` is the binary whose mount a scenario takes over.
+fn run(script: &str, scenario: &str, before: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut dev = Dev::start(&scratch.path().join("cluster"), 1)?;
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/mounts/scripted");
     let mut python = Command::new("python3");
     python.arg("-B").arg(scripts.join(script)).arg(scenario);
-    python.env("QUARRY", quarry());
+    python.env("QUARRY", quarry()).env("QUARRY_BEFORE", before);
     python.env("QUARRY_CLUSTER", dev.client_file());
     ok(python.current_dir(scratch.path()))?;
     dev.stop()
@@ -22,7 +23,7 @@ macro_rules! scripted {
     ($script:literal: $($name:ident)*) => {$(
         #[test]
         fn $name() -> Result<()> {
-            run($script, stringify!($name))
+            run($script, stringify!($name), &quarry())
         }
     )*};
 }
@@ -43,4 +44,27 @@ scripted! { "restarts.py":
     no_call_hangs_or_is_applied_twice
     a_failed_takeover_changes_nothing
     a_users_mount_moves_to_another_supervisor
+}
+
+mod long {
+    use super::*;
+    use quarry_tests::releases::Release;
+
+    #[test]
+    fn a_takeover_from_0_4_keeps_open_files_and_locks() -> Result<()> {
+        run(
+            "restarts.py",
+            "a_takeover_keeps_everything",
+            &Release::V0_4.binary()?,
+        )
+    }
+
+    #[test]
+    fn a_takeover_from_0_4_keeps_buffered_writes() -> Result<()> {
+        run(
+            "restarts.py",
+            "a_takeover_keeps_buffered_writes",
+            &Release::V0_4.binary()?,
+        )
+    }
 }

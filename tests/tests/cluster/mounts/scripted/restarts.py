@@ -84,8 +84,34 @@ def check_what_survives(here, there, restart):
     waiter.result(60)
 
 
+def check_buffered_writes(here, there, other, other_name):
+    """Another binary takes over while a new tree and the descriptor `other` have unsynced writes."""
+    program = shutil.copy(QUARRY, here.parent / "new binary")
+    (here / "tree").mkdir()
+    queued = opened(here / "tree/queued")
+    # A child would flush the descriptors that it inherits.
+    later = subprocess.Popen(["sh", "-c", 'read _; exec "$0" mount --takeover "$1"', program, here], stdin=subprocess.PIPE)
+    for file in (queued, other):
+        os.write(file, b"x" * 100_000)
+    later.communicate()
+    assert later.returncode == 0
+    for pid in (worker(here), status(worker(here))[1]):
+        until(lambda pid=pid: os.path.samefile(f"/proc/{pid}/exe", program))
+    for file, name in ((queued, "tree/queued"), (other, other_name)):
+        os.write(file, b"y" * 100_000)
+        os.fsync(file)
+        assert (there / name).read_bytes() == b"x" * 100_000 + b"y" * 100_000
+
+
+def a_takeover_keeps_buffered_writes():
+    here = mount("here", "writeback=60", os.environ["QUARRY_BEFORE"])
+    check_buffered_writes(here, mount("there"), opened(here / "file"), "file")
+
+
 def a_takeover_keeps_everything():
-    here, there = mount("here", "writeback=60"), mount("there")
+    first = os.environ["QUARRY_BEFORE"]
+    here, there = mount("here", "writeback=60", first), mount("there")
+    assert os.path.samefile(f"/proc/{worker(here)}/exe", first)
     whole, ranges, described = (opened(here / name) for name in ("whole", "ranges", "described"))
     fcntl.flock(whole, fcntl.LOCK_EX)
     fcntl.lockf(ranges, fcntl.LOCK_EX)
@@ -97,21 +123,7 @@ def a_takeover_keeps_everything():
     check_what_survives(here, there, take_over)
     assert [entry.name for entry in listing] == names[1:]
 
-    program = shutil.copy(QUARRY, here.parent / "new binary")
-    (here / "tree").mkdir()
-    queued = opened(here / "tree/queued")
-    # A child would flush the descriptors that it inherits.
-    later = subprocess.Popen(["sh", "-c", 'read _; exec "$0" mount --takeover "$1"', program, here], stdin=subprocess.PIPE)
-    for file in (queued, whole):
-        os.write(file, b"x" * 100_000)
-    later.communicate()
-    assert later.returncode == 0
-    for pid in (worker(here), status(worker(here))[1]):
-        until(lambda pid=pid: os.path.samefile(f"/proc/{pid}/exe", program))
-    for file, name in ((queued, "tree/queued"), (whole, "whole")):
-        os.write(file, b"y" * 100_000)
-        os.fsync(file)
-        assert (there / name).read_bytes() == b"x" * 100_000 + b"y" * 100_000
+    check_buffered_writes(here, there, whole, "whole")
     os.link(f"/proc/self/fd/{unnamed}", here / "named", src_dir_fd=0, follow_symlinks=True)
     assert (there / "named").read_bytes() == b"unnamed"
     for file, name, lock in ((whole, "whole", fcntl.flock), (ranges, "ranges", fcntl.lockf), (described, "described", fcntl.lockf)):

@@ -33,9 +33,10 @@ def mountpoint(name):
     return place
 
 
-def mount(name, options=""):
+def mount(name, options="", program=QUARRY):
     place = mountpoint(name)
-    quarry("mount", "-o", f"{options},log={os.environ.get('QUARRY_TEST_LOGS', '.')}/mount-{name}.log", place)
+    log = f"{os.environ.get('QUARRY_TEST_LOGS', '.')}/mount-{name}.log"
+    subprocess.check_output([program, "mount", "-o", f"{options},log={log}", place])
     return place
 
 
