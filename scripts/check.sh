@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The gate: format, lints, documentation, licences, tests. It only reads; scripts/fix.sh rewrites.
+# The gate: format, lints, licences, tests. It only reads; scripts/fix.sh rewrites.
 # It runs the quick tier and the cluster tier, unless there are arguments, which go to scripts/test.sh.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -7,7 +7,6 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 quarry_build_setup
 step() { echo "== $* (at $SECONDS s)" >&2; }
-build() { scripts/at-fixed-path.sh cargo "$@"; }
 
 step format
 cargo fmt --all --check
@@ -20,11 +19,7 @@ step "script lints"
 scripts/gate/lint-scripts.sh
 step lints
 # The print macros panic if their output cannot be written. Use quarry_common::note! or writeln!.
-build clippy --locked --workspace --all-targets -- -D warnings -D clippy::print_stderr -D clippy::print_stdout
-step "the client alone"
-build clippy --locked -p quarry-cli --no-default-features --features client -- -D warnings
-step documentation
-RUSTDOCFLAGS="-D warnings" build doc --locked --workspace --no-deps
+scripts/at-fixed-path.sh cargo clippy --locked --workspace --all-targets -- -D warnings -D clippy::print_stderr -D clippy::print_stdout
 step "licences, sources, duplicate versions"
 quarry_tool cargo-deny 0.19.0
 cargo deny --locked check bans licenses sources

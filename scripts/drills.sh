@@ -5,7 +5,7 @@
 #   scripts/drills.sh figures        how long reads, writes and metadata stand still when a server dies
 #
 # QUARRY_DRILL_SEEDS="1 2 3" runs each drill once a seed (default: 1), QUARRY_DRILL_SEED=7 only that one. QUARRY_DRILLS=short
-# takes what scripts/test.sh --full takes: a few minutes for all. What was injected, what shows that it took effect, and the
+# takes what scripts/test.sh --long takes: a few minutes for all. What was injected, what shows that it took effect, and the
 # ends of the servers' logs when a drill fails are in the folder that is named at the end, beside the table of results.
 #
 # QUARRY_READ_TRANSPORT=quic or tcp makes large reads use only that transport. QUARRY_DRILL_READ_ENCRYPTION=off switches

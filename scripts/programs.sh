@@ -4,7 +4,7 @@
 #   scripts/programs.sh [NAME...]     these programs (all if left out), first in peace, then while servers are killed and
 #                                     come back: dataservers in turns, and whichever metaserver leads
 #
-# QUARRY_PROGRAMS=short takes less of everything, and no faults: what scripts/test.sh --full does with some of them.
+# QUARRY_PROGRAMS=short takes less of everything, and no faults: what scripts/test.sh --long does with some of them.
 # QUARRY_BINARY: the quarry to use instead of a release build.
 # QUARRY_PROGRAMS=peace and =faults take one half. QUARRY_PROGRAMS_DIR: where everything goes (default: /var/tmp).
 set -euo pipefail

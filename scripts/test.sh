@@ -5,9 +5,12 @@
 #                                       kill, a snapshot, a backup and a mount
 #   scripts/test.sh --cluster           the cluster tier: every interface with real clients, the
 #                                       whole-system test and the documentation's examples; needs root
-#   scripts/test.sh --long              the long tier: the fault drills, upgrades from each release, pjdfstest, fsx, git,
-#                                       SQLite and tar on a mount, the Rust API, and the package; needs root
-#   scripts/test.sh --full              all three tiers, with more fuzzing
+#   scripts/test.sh --long              everything that a release must pass, with a verdict: the gate, the Rust API, 200 new
+#                                       simulation seeds, the long tier, real programs and the package; needs root
+#   scripts/test.sh --long AREA...      a part of that: api backup cli data gate hdfs kubernetes metadata mount operations
+#                                       other package s3 simulation thrasher upgrade volumes
+#                                       Both skip what has passed on the same sources, unless --again is given.
+#   scripts/test.sh --full              --long --again, with more fuzzing
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests of any tier whose names contain FILTER
 #
@@ -15,25 +18,34 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [[ ${1:-} =~ ^(-h|--help)$ ]]; then exec sed -n '2,/^set /s/^# \?//p' scripts/test.sh; fi
+for ((at = 1; at <= $#; at++)); do
+  others=("${@:1:at-1}" "${@:at+1}")
+  case ${!at} in
+    --long) exec scripts/gate/long.sh "${others[@]}" ;;
+    --full) QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000} exec scripts/gate/long.sh --again "${others[@]}" ;;
+  esac
+done
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 [ "$PWD" -ef "$quarry_cache/source" ] || exec scripts/at-fixed-path.sh scripts/test.sh "$@"
 
-tier='' selection=(--workspace) arguments=()
+tier='' selection=(--workspace) targets=(--tests) arguments=()
 for argument in "$@"; do
   case $argument in
-    --cluster | --long | --full) tier=${argument#--}; continue ;;
+    --cluster) tier=cluster; continue ;;
     # quarry-features makes one crate's tests use the dependencies that were built for the workspace.
     -p | --package | --package=*) selection=(-p quarry-features) ;;
+    --lib | --bin | --bins | --test | --test=* | --tests) targets=() ;;
   esac
   arguments+=("$argument")
 done
 if [ $# = 0 ]; then
   tier=quick
-  selection+=(--exclude quarry-python --exclude quarry-api-tests --exclude quarry-rig --lib --bins --test integration --test simulation --test smoke)
+  # These crates have no tests, but --lib and --bins would link a binary for each.
+  selection+=(--exclude=quarry-{allocator,api-tests,csi,python,rig,simulator})
+  targets=(--lib --bins --test integration --test simulation --test smoke)
 fi
 [ -z "$tier" ] || selection+=(--filterset "$(scripts/gate/tier.sh "$tier")")
-if [ "$tier" = full ]; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
 # These variables make tests run for as long as the caller wants.
 export NEXTEST_PROFILE=default
 if [ -n "${QUARRY_SEEDS:-}${QUARRY_MODEL_SEEDS:-}${QUARRY_THRASH_SECONDS:-}" ]; then NEXTEST_PROFILE=soak; fi
@@ -43,8 +55,8 @@ export QUARRY_NAMESPACES=false QUARRY_KEPT_LOGS=$quarry_cache/test-logs
 if unshare --mount --net true 2>/dev/null; then
   QUARRY_NAMESPACES=true
   quarry_install iproute2
-elif [[ $tier =~ cluster|long|full ]]; then
-  echo "test: --$tier needs root, for namespaces and loop devices" >&2
+elif [ "$tier" = cluster ]; then
+  echo "test: --cluster needs root, for namespaces and loop devices" >&2
   exit 2
 fi
 mkdir -p "$QUARRY_KEPT_LOGS"
@@ -61,17 +73,15 @@ fi
 runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/gate/isolate.sh'"
 report=target/nextest/$NEXTEST_PROFILE/junit.xml status=0
 rm -f "$report"
-cargo nextest run --locked --config "$runner" "${selection[@]}" "${arguments[@]}" "${skip_options[@]}" || status=$?
+# scripts/gate/long.sh names a file of its own, from which it continues.
+[ -n "${QUARRY_RESULTS:-}" ] || { export QUARRY_RESULTS=$quarry_cache/test-results && : >"$QUARRY_RESULTS"; }
+cargo nextest run --locked --config "$runner" "${selection[@]}" "${targets[@]}" "${arguments[@]}" "${skip_options[@]}" || status=$?
 if [ -f "$report" ]; then
   echo "the slowest tests:"
   sed -n 's/^ *<testcase name="\([^"]*\)" classname="\([^"@]*\)".* time="\([^"]*\)".*/\3 \2 \1/p' "$report" |
     sort -rn | awk 'NR <= 10 { printf "%7.1f s  %s %s\n", $1, $2, $3 }'
+  echo "the tests with the most CPU time:"
+  sort -k2rn "$QUARRY_RESULTS" |
+    awk '{ all += $2 } NR <= 10 { printf "%7.1f s  %s %s\n", $2 / 100, $3, $4 } END { printf "%7.1f s  in all\n", all / 100 }'
 fi >&2
-{ [ $status = 0 ] && [ ${#arguments[@]} = 0 ]; } || exit $status
-
-if [[ $tier =~ cluster|full ]]; then cargo test --locked --workspace --doc; fi
-if [[ $tier =~ long|full ]]; then
-  QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar takeovers
-  scripts/gate/api.sh
-  scripts/test-package.sh
-fi
+exit $status

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks with cargo-semver-checks that the Rust libraries are a minor release after each earlier one.
-# scripts/test.sh --long runs this. It needs the git history.
+# `scripts/test.sh --long api` runs this. It needs the git history.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # shellcheck source=scripts/env.sh

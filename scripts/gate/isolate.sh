@@ -10,6 +10,11 @@
 [ -n "${NEXTEST_TEST_NAME:-}" ] || exec "$@"
 export QUARRY_TEST_LOGS="${QUARRY_KEPT_LOGS:?}/$NEXTEST_TEST_NAME.$$"
 mkdir -p "$QUARRY_TEST_LOGS"
+# A broken invariant ends its process, except in the tests of what it does in production.
+case $NEXTEST_TEST_NAME in
+  *broken_invariant*) ;;
+  *) export QUARRY_TEST_STRICT=1 ;;
+esac
 if [ "$QUARRY_NAMESPACES" = true ]; then
   # Clients remember the metaservers of each cluster here.
   export XDG_STATE_HOME=/dev/shm/state
@@ -18,8 +23,14 @@ if [ "$QUARRY_NAMESPACES" = true ]; then
 fi
 # Nextest ends a hung test by signalling its whole process group.
 trap : TERM
-"$@" && exec rm -rf "$QUARRY_TEST_LOGS"
+# Records the outcome, and the CPU time of the test's processes in hundredths of a second.
+record() {
+  read -r _ _ _ _ _ _ _ _ _ _ _ _ _ _ _ user system _ </proc/$$/stat
+  echo "$1 $((user + system)) $NEXTEST_BINARY_ID $NEXTEST_TEST_NAME" >>"${QUARRY_RESULTS:?}"
+}
+"$@" && record passed && exec rm -rf "$QUARRY_TEST_LOGS"
 status=$?
+record failed
 if ! rmdir "$QUARRY_TEST_LOGS" 2>/dev/null; then
   (cd "$QUARRY_TEST_LOGS" && tail --verbose --lines 10 -- * | tail --lines 200) >&2
   echo "the servers' logs are in $QUARRY_TEST_LOGS" >&2

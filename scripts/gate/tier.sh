@@ -7,6 +7,10 @@ set -euo pipefail
 long='test(/::long::/) or binary(cluster) and (
   test(/^drills::/) or test(/^mounts::(suites::|large_directories_are_listed)/) or test(/^recovery::failover::every_change/)
   or test(/^cli::(trees::trees_come_back|dev_processes::files_stay_usable)/)
+) or binary(thrasher) and not test(a_few_faults)'
+# Hadoop, Kerberos and Kubernetes each keep one test in the gate.
+long+=' or binary(cluster) and (
+  test(/^hdfs::/) - test(/^hdfs::(scenarios::|secured::privacy_hides)/) or test(=platform::mounts_outlive_the_mounter)
 )'
 # Tests that need root or other programs.
 cluster='binary(cluster) or binary(thrasher) or binary_id(quarry-tests)
@@ -16,5 +20,4 @@ case $1 in
   quick) echo "not ($cluster) and not ($long)" ;;
   cluster) echo "($cluster) and not ($long)" ;;
   long) echo "$long" ;;
-  full) echo 'all()' ;;
 esac

@@ -11,9 +11,11 @@ case ${1:-} in
     quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin fuse3 \
       exfatprogs exfat-fuse tzdata curl openssl python3
     ;;
-  binary) cargo build --locked --workspace --bins ;;
-  python) scripts/setup/python.sh && cargo build --locked --workspace ;;
+  # --workspace selects the features of the dependencies that the tests need.
+  binary) cargo build --locked --workspace --bin quarry ;;
+  # Also the scale rig and the Python module.
+  workspace) cargo build --locked --workspace ;;
   nbd) quarry_install qemu-utils libnbd-bin fio ;;
   kerberos) quarry_install krb5-kdc krb5-admin-server krb5-user tcpdump ;;
-  *) echo "usage: $0 system | binary | python | nbd | kerberos" >&2 && exit 2 ;;
+  *) echo "usage: $0 system | binary | workspace | nbd | kerberos" >&2 && exit 2 ;;
 esac

@@ -27,8 +27,8 @@ use std::path::Path;
 use std::time::Duration;
 use workers::Workers;
 
-/// The duration of the faults by default, as in the gate.
-const GATE_DURATION: Duration = Duration::from_secs(120);
+/// The default duration of the faults.
+const DURATION: Duration = Duration::from_secs(120);
 
 /// A running test. The fields are dropped in this order, so that no worker waits for a mount when it is killed.
 struct Thrasher<'a> {
@@ -43,11 +43,20 @@ struct Thrasher<'a> {
 
 #[test]
 fn every_interface_shows_the_model_through_all_faults() -> Result<()> {
-    let seconds = std::env::var("QUARRY_THRASH_SECONDS")
-        .map_or(Ok(GATE_DURATION.as_secs()), |text| text.parse());
+    let seconds =
+        std::env::var("QUARRY_THRASH_SECONDS").map_or(Ok(DURATION.as_secs()), |text| text.parse());
     let duration = Duration::from_secs(seconds.context("QUARRY_THRASH_SECONDS is not a number")?);
     let shape = Shape::choose(drill::seed()?);
-    run(shape, |drill| thrash(drill, shape, duration))
+    let rounds = Round::deck(duration != DURATION)?;
+    run(shape, |drill| thrash(drill, shape, duration, &rounds))
+}
+
+/// The gate's form. Its rounds are fixed, so a slow machine does not play fewer.
+#[test]
+fn all_interfaces_show_the_model_through_a_few_faults() -> Result<()> {
+    let shape = Shape::choose(drill::seed()?);
+    let rounds = [Round::Servers, Round::MountCrash, Round::PowerCut];
+    run(shape, |drill| thrash(drill, shape, Duration::ZERO, &rounds))
 }
 
 /// Runs a test on a new cluster, and saves the logs.
@@ -65,7 +74,8 @@ fn run(shape: Shape, test: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> 
     })
 }
 
-fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
+/// Plays shuffled rounds for `duration`, or each once and in order if that is zero.
+fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round]) -> Result<()> {
     let baseline = verdict::Stored::measure(drill)?;
     let frontends = Frontends::start(drill)?;
     let standby = mirror::Standby::start(drill)?;
@@ -79,13 +89,10 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration) -> Result<()> {
         shape,
     };
     thrasher.workers.ask("progress")?;
-    let rounds = Round::deck(duration != GATE_DURATION)?;
     if duration.is_zero() {
-        rounds
-            .into_iter()
-            .try_for_each(|round| thrasher.play(round))?;
+        rounds.iter().try_for_each(|round| thrasher.play(*round))?;
     } else {
-        thrasher.play_for(duration, &rounds)?;
+        thrasher.play_for(duration, rounds)?;
     }
     // No fault follows, so the workers would only slow down the comparison.
     thrasher.workers.ask("pause")?;

@@ -51,7 +51,7 @@ impl Round {
         Round::Restore,
     ];
 
-    /// The gate has no time for these.
+    /// A run of the default length has no time for these.
     const SLOW: [Round; 2] = [Round::Border, Round::Failover];
 
     /// The rounds that `QUARRY_THRASH_ROUNDS` names, or else the default ones.
