@@ -12,7 +12,7 @@ tree=$(realpath "${1:-/usr/share}")
 step() { printf '== step %s of 5, at %d:%02d: %s\n' "$1" $((SECONDS / 60)) $((SECONDS % 60)) "$2" >&2; }
 step 1 "installing compilers and RocksDB (the first time under a minute, or about 7 on two cores without micromamba)"
 quarry_build_setup
-step 2 "building quarry (the first time about 11 minutes on two cores)"
+step 2 "building quarry (the first time 11 to 30 minutes on two cores)"
 quarry=$CARGO_TARGET_DIR/release/quarry
 # --workspace selects the features that the tests need of the dependencies. The build directory is theirs too.
 scripts/at-fixed-path.sh env CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$CARGO_TARGET_DIR" \
