@@ -106,12 +106,12 @@ fn a_receipt_of_former_members_counts_once_the_present_ones_have_confirmed_it() 
         }
         assert_eq!(members[0].asked(), [], "a former member is not asked");
 
-        // What dataservers never said is not looked for.
+        // The members are not asked about a forged receipt.
         let refused = cluster.mutate(commit(file, forged)).await.unwrap_err();
         assert_eq!(refused.code, Code::BadReceipt);
         assert!(present.iter().all(|one| one.asked().is_empty()));
 
-        // A member that can not yet: that is an answer, so that the session goes on. Another request later.
+        // A busy member causes a refusal, so that the session goes on. A new request succeeds.
         spare[0].confirms(Confirms::Refuses(Code::Overloaded));
         let request = cluster.mutation(commit(file, slow.clone()));
         for _ in 0..2 {
@@ -124,7 +124,7 @@ fn a_receipt_of_former_members_counts_once_the_present_ones_have_confirmed_it() 
         assert!(matches!(done, MetaReply::Done(_)));
         assert_eq!(cluster.client.ask(request).await.unwrap(), done);
 
-        // A member that gets it from nobody: that is the answer for ever.
+        // If a member cannot fetch the chunk, the refusal is final.
         spare[0].confirms(Confirms::Refuses(Code::ChunkMissing));
         let request = cluster.mutation(commit(file, gone));
         let refused = cluster.client.ask(request.clone()).await.unwrap_err();
@@ -204,7 +204,7 @@ fn a_dead_dataserver_is_replaced_soon_after_it_was_reported_and_a_live_one_stays
         let dead = members[2].disk;
         let took = cluster.until("replaced", |map| !has(map, dead)).await;
         assert!(took < Duration::from_secs(3), "{took:?}");
-        // One that nobody reports takes the five seconds of silence.
+        // Without a report, the replacement takes five seconds of missed heartbeats.
         members[0].die().await;
         let dead = members[0].disk;
         let took = cluster.until("replaced", |map| !has(map, dead)).await;
@@ -315,7 +315,7 @@ fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it() {
         let (cluster, mut all) = cluster(3, LONG).await;
         let at = all[0].address();
         assert_eq!(all[0].introduce(&at).await, Ok(MetaReply::Noted));
-        // Where nobody is, and where another dataserver is.
+        // An unused address, and another dataserver's.
         for address in ["127.0.0.1:1", &all[1].address()] {
             let refused = all[0].introduce(address).await.unwrap_err();
             assert_eq!(refused.code, Code::NotReached, "{refused}");
