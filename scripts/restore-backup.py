@@ -3,15 +3,19 @@
 
     pip install zstandard blake3 cryptography argon2-cffi
     scripts/restore-backup.py REPOSITORY DEST        # a local directory (copy it there first); its newest backup; a new directory
+    scripts/restore-backup.py REPOSITORY:ID DEST     # another backup
 
 QUARRY_BACKUP_PASSWORD has the password, if there is one. Files, directories, links, modes, times and attributes of users come back, and owners
-if root does it.
+if root does it. The exit code is 3 if the backup is incomplete.
 """
 import os
+import re
 import struct
 import sys
 import tomllib
+import unicodedata
 from pathlib import Path
+from typing import NamedTuple
 
 import blake3
 import zstandard
@@ -80,6 +84,14 @@ def opened(key, purpose, sealed):
     return AESGCM(key).decrypt(bytes(12), sealed[16:], purpose.encode())
 
 
+def spellings(password: bytes) -> list[bytes]:
+    """A password as it is, without what editors add, and with its accents composed and decomposed."""
+    clean = password.removeprefix(b"\xef\xbb\xbf").rstrip(b"\r")
+    texts = [one.decode(errors="surrogateescape") for one in (password, clean, clean.strip())]
+    texts += [unicodedata.normalize(form, text) for text in texts for form in ("NFC", "NFD")]
+    return [text.encode(errors="surrogateescape") for text in dict.fromkeys(texts)]
+
+
 class Repository:
     def __init__(self, path):
         self.path, self.keys, self.places = Path(path), None, {}
@@ -89,11 +101,19 @@ class Repository:
         encryption = tomllib.loads(rest).get("encryption")
         if encryption:
             from argon2.low_level import Type, hash_secret_raw
+            from cryptography.exceptions import InvalidTag
 
             password, salt = os.environb[b"QUARRY_BACKUP_PASSWORD"], bytes.fromhex(encryption["salt"])
             passes, memory = encryption["passes"], encryption["memory_kib"]
-            key = hash_secret_raw(password, salt, passes, memory, 1, 32, Type.ID, 0x13)
-            secret = opened(key, "repository", bytes.fromhex(encryption["secret"]))
+            for form in spellings(password):
+                key = hash_secret_raw(form, salt, passes, memory, 1, 32, Type.ID, 0x13)
+                try:
+                    secret = opened(key, "repository", bytes.fromhex(encryption["secret"]))
+                    break
+                except InvalidTag:
+                    continue
+            else:
+                sys.exit("the password is wrong")
             contexts = "quarry 2026 backup sealing", "quarry 2026 backup names of blobs"
             self.keys = [blake3.blake3(secret, derive_key_context=context).digest() for context in contexts]
         for pack in sorted((self.path / "packs").iterdir()):
@@ -180,14 +200,80 @@ def finish(entry, path):
     os.utime(path, ns=(entry["mtime"], entry["mtime"]))
 
 
+class Backup(NamedTuple):
+    """A manifest. Backups sort from the oldest to the newest."""
+
+    snapshot: int
+    id: str
+    cluster: bytes
+    path: bytes
+    root: dict
+    unread: list[tuple[bytes, bytes]]
+
+
+def read_backups(repository: Repository, prefix: str) -> list[Backup]:
+    """The backups whose ids start with a prefix and that were not forgotten, oldest first."""
+    forgotten, backups = set(), []
+    for file in repository.path.glob("garbage/*"):
+        try:
+            reader = repository.record(f"garbage/{file.name}", file.read_bytes())
+            forgotten.update(reader.list(reader.bytes))
+        except Exception as error:
+            print(f"ignoring {file}: {error!r}", file=sys.stderr)
+    for file in repository.path.glob(f"backups/{prefix}*"):
+        if re.fullmatch(r"\d{8}-\d{6}-[0-9a-f]{8}", file.name) and file.stat().st_size and file.name.encode() not in forgotten:
+            reader = repository.record(f"backups/{file.name}", file.read_bytes(), 2)
+            cluster, path, snapshot = reader.take(16), reader.bytes(), reader.number()
+            reader.bytes(), reader.signed(), reader.signed()
+            root, _ = reader.entry(), reader.number()
+            unread = [(reader.bytes(), reader.bytes()) for _ in range(reader.number())]
+            backups.append(Backup(snapshot, file.name, cluster, path, root, unread))
+    return sorted(backups)
+
+
+def is_one_series(backups: list[Backup]) -> bool:
+    """Whether all backups are of one directory, which may have been replaced or renamed."""
+    paths: dict[bytes, list[Backup]] = {}
+    for backup in reversed(backups):
+        paths.setdefault(backup.path, []).append(backup)
+    series, *others = paths.values()
+    for earlier in others:
+        inodes = {backup.root["inode"] for backup in series}
+        is_same = len(inodes | {backup.root["inode"] for backup in earlier}) == 1
+        if not (is_same or earlier[0].root["inode"] in inodes and earlier[0] < min(series)):
+            return False
+        series += earlier
+    return len({backup.cluster for backup in backups}) == 1
+
+
+def report(backup: Backup) -> bool:
+    """Prints what a backup lacks, and returns whether it is whole."""
+    lines = [b"%s: %s" % item for item in backup.unread]
+    is_whole = all(why == b"filter rule" for _, why in backup.unread)
+    for value in [value for name, value in backup.root["xattrs"] if name == b"trusted.quarry.settings"][1:2]:
+        notes = Reader(value)
+        notes.version()
+        if notes.number():
+            notes.number(), notes.list(notes.bytes), notes.number()
+        is_whole &= not notes.number()
+        lines += notes.list(notes.bytes)
+    for line in lines:
+        print(f"warning: the backup lacks something: {os.fsdecode(line)!r}", file=sys.stderr)
+    return is_whole
+
+
 def main():
     source, destination = sys.argv[1:]
+    source, prefix = re.fullmatch(r"(.*?)(?::(\d{4,8}|\d{8}-[-0-9a-f]*))?", source, re.DOTALL).groups("")
     repository = Repository(source)
-    # Backups that were forgotten just now are still there.
-    newest = max(path for path in (repository.path / "backups").iterdir() if path.stat().st_size)
-    manifest = repository.record(f"backups/{newest.name}", newest.read_bytes(), 2)
-    manifest.take(16), manifest.bytes(), manifest.number(), manifest.bytes(), manifest.signed(), manifest.signed()
-    repository.restore(manifest.entry(), os.fsencode(destination), {})
+    backups = read_backups(repository, prefix)
+    if not backups:
+        sys.exit("no such backup")
+    if len(backups) > 1 and (prefix or not is_one_series(backups)):
+        listed = "".join(f"\n{backup.id}  {os.fsdecode(backup.path)!r}" for backup in backups)
+        sys.exit(f"select one of these backups with REPOSITORY:ID{listed}")
+    repository.restore(backups[-1].root, os.fsencode(destination), {})
+    sys.exit(0 if report(backups[-1]) else 3)
 
 
 main()

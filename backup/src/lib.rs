@@ -18,6 +18,8 @@ mod process;
 pub mod repository;
 pub mod restore;
 #[doc(hidden)]
+pub mod scheduled;
+#[doc(hidden)]
 pub mod search;
 pub mod store;
 pub mod verify;

@@ -30,7 +30,7 @@ Exit codes:
   0  success
   1  failure
   2  usage error
-  3  a backup was created, but some files could not be read
+  3  a backup was created or restored, but it is incomplete
   4  a precondition of a transaction is false
   5  a transaction or an addition to a counter may or may not have been applied";
 

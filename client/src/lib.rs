@@ -112,6 +112,8 @@ pub use client::namespace::dir::Dir;
 pub use client::namespace::escape::escaped;
 pub use client::namespace::placement::Placement;
 pub use client::namespace::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
+#[doc(hidden)]
+pub use client::snapshots::LocatedSnapshot;
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::writeback::{WritebackCache, WritebackProgress};

@@ -35,6 +35,6 @@ pub use error::{Code, Error, Kind, Result};
 #[doc(hidden)]
 pub use runtime::{invariant, machine, memory, sync, test_hooks};
 #[doc(hidden)]
-pub use values::{filter, pattern};
+pub use values::{filter, pattern, repository};
 #[doc(hidden)]
 pub use {local::encryption, local::mounts, local::small_work, posix::byte_path};

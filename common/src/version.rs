@@ -119,6 +119,7 @@ features! {
     CompressedCheckpoints: V4, "compressed checkpoints";
     Failback: V4, "copying revocations to a standby, and keeping settings and accounts through a failback";
     RejectedCommands: V5, "rejecting a command that breaks an invariant of the metadata";
+    GuardedBackups: V5, "changing schedules, reserving scheduled backups for admins, and noticing replaced directories";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -160,6 +160,10 @@ metrics! {
     CLUSTER_REBUILD_HELD_BACK: Gauge = "quarry_cluster_rebuild_held_back";
     /// Snapshot and backup schedules, by the outcome of their last run.
     CLUSTER_SCHEDULES: Gauge = "quarry_cluster_schedules";
+    /// Directories that should have a recent whole backup, and have none.
+    CLUSTER_BACKUPS_OVERDUE: Gauge = "quarry_cluster_backups_overdue";
+    /// The greatest age among the schedules' newest whole backups.
+    CLUSTER_BACKUP_AGE: Gauge = "quarry_cluster_backup_age_seconds";
     /// The time of the newest metadata checkpoint.
     CLUSTER_CHECKPOINT_TIME: Gauge = "quarry_cluster_checkpoint_timestamp_seconds";
     /// 1 if the last scheduled checkpoint failed.

@@ -24,6 +24,7 @@ use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
+use quarry_common::wire::meta::backups::Job;
 use quarry_common::wire::meta::fsck::Reconciliation;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply, not_leader};
@@ -47,6 +48,7 @@ use quarry_metaserver_state::cluster::protection::ProtectionRecord;
 use quarry_metaserver_state::cluster::recovery::MountsRecord;
 use quarry_metaserver_state::contents::rewrites::RewritesRecord;
 use quarry_metaserver_state::engine::sharding::cancellation::Cancellations;
+use quarry_metaserver_state::ops::history::backups::{BackupRecord, Lookup};
 use quarry_metaserver_state::read::census::reclaimable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -185,6 +187,9 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<prepared::SummaryRecord>("SummaryRecord"),
         record::<Cancellations>("Cancellations"),
         record::<ProtectionRecord>("ProtectionRecord"),
+        record::<BackupRecord>("BackupRecord"),
+        message::<Lookup>("backups::Lookup"),
+        message::<Job>("backups::Job"),
         record::<RewritesRecord>("RewritesRecord"),
         record::<Reconciliation>("Reconciliation"),
         record::<PoolsRecord>("PoolsRecord"),

@@ -310,7 +310,7 @@ class Operations(Driver):
                 # Snapshots do not record the redundancy policy.
                 restored[path] = replace(node, settings=replace(self.saved_settings[snapshot][path], redundancy=ANY))
         after = self.tree.minus(self.root).plus(restored)
-        self.command(after, ADMIN, "snapshot", "restore", self.root, "--at", basename(snapshot))
+        self.command(after, ADMIN, "snapshot", "restore", self.root, "--at", basename(snapshot), "--reopen")
         self.compare()
 
     # Reads

@@ -17,9 +17,23 @@ pub struct Plan {
     dirty: HashSet<InodeId>,
     /// Entries of the previous backup whose name was removed or reused. They may have been moved.
     moved: HashMap<InodeId, Entry>,
+    is_hint: bool,
 }
 
 impl Plan {
+    /// Makes this a plan that lists every directory, and only serves to find moved entries.
+    pub fn into_hint(self) -> Plan {
+        Plan {
+            is_hint: true,
+            ..self
+        }
+    }
+
+    /// Whether clean directories can be reused.
+    pub fn is_exact(&self) -> bool {
+        !self.is_hint
+    }
+
     /// Whether a directory is to be listed again.
     pub fn is_dirty(&self, directory: InodeId) -> bool {
         self.dirty.contains(&directory)

@@ -12,7 +12,7 @@ use crate::repository::writer::{Kind, Writer};
 use quarry_client::local::Xattrs;
 use quarry_client::{Client, Piece, Progress, Reader, SequentialReader, escaped};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Version};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
@@ -37,6 +37,34 @@ pub struct Found {
     pub old: Option<Entry>,
     /// Whether that entry had the same name in the same directory.
     pub is_in_place: bool,
+    /// The other entries that had this name in earlier backups, newest first.
+    pub namesakes: Vec<Entry>,
+}
+
+impl Found {
+    /// The versions in earlier backups that can stand in for this entry if it is unreadable, the best first.
+    pub fn versions(&self) -> impl Iterator<Item = &Entry> {
+        let is_directory = self.attr.kind == FileKind::Directory;
+        let all = self.old.iter().chain(&self.namesakes);
+        all.filter(move |entry| matches!(entry.node, Node::Directory { .. }) == is_directory)
+    }
+
+    /// Gives one of those versions this entry's name and inode, so that it follows later renames. Another inode's version
+    /// is marked as outdated, so that the next backup reads the entry again.
+    pub fn stand_in(&self, version: &Entry) -> Entry {
+        let mut entry = Entry {
+            name: self.name.clone(),
+            ..version.clone()
+        };
+        if entry.inode != self.attr.inode {
+            (entry.inode, entry.modified_at, entry.several_names) =
+                (self.attr.inode, Version(0), false);
+            if let Node::File { data_version, .. } = &mut entry.node {
+                *data_version = Version(u64::MAX);
+            }
+        }
+        entry
+    }
 }
 
 /// The listing of a directory.
@@ -122,10 +150,11 @@ impl Jobs {
     /// Whether it is known that nothing changed in a directory and below it since the last backup.
     pub fn is_unchanged(&self, found: &Found) -> bool {
         let plan = self.plan.as_ref();
-        found.old.is_some() && plan.is_some_and(|plan| !plan.is_dirty(found.attr.inode))
+        found.old.is_some()
+            && plan.is_some_and(|plan| plan.is_exact() && !plan.is_dirty(found.attr.inode))
     }
 
-    /// Lists a directory, of which the last backup has `old`; `None` if it could not be read.
+    /// Lists a directory whose [`Found::versions`] have the contents `versions`. Returns `None` if it could not be read.
     ///
     /// # Errors
     /// Store and cluster errors.
@@ -133,7 +162,8 @@ impl Jobs {
         &self,
         path: &[u8],
         attr: &Attr,
-        old: Option<Contents>,
+        versions: Vec<Contents>,
+        has_old: bool,
     ) -> Result<Option<Listed>> {
         let read = async {
             let xattrs = self.client.xattrs_inode(attr, |_| true).await?;
@@ -151,27 +181,39 @@ impl Jobs {
         let Some((xattrs, entries)) = self.or_leave_out(path, read.await)? else {
             return Ok(None);
         };
-        let old = match old {
-            Some(old) => match self.blobs.entries(&old).await {
-                Ok(old) => old,
+        let mut earlier = Vec::new();
+        for contents in &versions {
+            earlier.push(match self.blobs.entries(contents).await {
                 // Then all is read again.
                 Err(error) if is_unreadable(&error) => Vec::new(),
-                Err(error) => return Err(error),
-            },
-            None => Vec::new(),
+                entries => entries?,
+            });
+        }
+        // A plan describes only the changes since the previous backup of this very directory.
+        let bases = if self.plan.as_ref().is_some_and(Plan::is_exact) {
+            usize::from(has_old)
+        } else {
+            earlier.len()
         };
-        let old: HashMap<InodeId, Entry> =
-            old.into_iter().map(|entry| (entry.inode, entry)).collect();
+        let old = earlier.iter().take(bases).rev().flatten();
+        let old: HashMap<InodeId, &Entry> = old.map(|entry| (entry.inode, entry)).collect();
         let entries = entries.into_iter().map(|(name, attr)| {
-            let moved = || self.plan.as_ref()?.moved(attr.inode).cloned();
-            // It stays for another name of the same file.
-            let old = old.get(&attr.inode);
+            let old = old.get(&attr.inode).copied();
             let is_in_place = old.is_some_and(|old| old.name == name);
-            let old = old.cloned().or_else(moved);
+            let old = old.or_else(|| self.plan.as_ref()?.moved(attr.inode));
+            let namesakes = earlier.iter().filter_map(|entries| {
+                let at = entries
+                    .binary_search_by(|entry| entry.name.cmp(&name))
+                    .ok()?;
+                Some(&entries[at])
+                    .filter(|entry| Some(*entry) != old)
+                    .cloned()
+            });
             Found {
+                namesakes: namesakes.collect(),
                 name,
                 attr,
-                old,
+                old: old.cloned(),
                 is_in_place,
             }
         });
@@ -179,15 +221,12 @@ impl Jobs {
         Ok(Some(Listed { xattrs, entries }))
     }
 
-    /// Stores what has a name, but for directories in which something changed. Of what cannot be read it is as it was in the last backup;
-    /// `None` if that does not have it.
+    /// Stores an entry other than a changed directory. An unreadable one keeps its last readable version, or gives `None`.
     ///
     /// # Errors
     /// Store and cluster errors.
     pub async fn store(&self, path: &[u8], found: Found) -> Result<Option<Entry>> {
-        let Found {
-            name, attr, old, ..
-        } = found;
+        let (name, attr, old) = (found.name.clone(), &found.attr, found.old.clone());
         if attr.kind != FileKind::Directory {
             self.progress.files.fetch_add(1, Ordering::Relaxed);
         }
@@ -200,9 +239,8 @@ impl Jobs {
             let same = same.clone();
             return Ok(Some(Entry { name, ..same }));
         }
-        let before = old.clone();
         let node = match attr.kind {
-            FileKind::File => self.file(path, &attr, old).await?,
+            FileKind::File => self.file(path, attr, old).await?,
             FileKind::Directory => old.map(|old| {
                 self.handle_taken_over(&old.node);
                 old.node
@@ -217,19 +255,20 @@ impl Jobs {
             FileKind::BlockDevice => Some(Node::BlockDevice(attr.device)),
         };
         if let Some(node) = node {
-            let xattrs = self.client.xattrs_inode(&attr, |_| true).await;
+            let xattrs = self.client.xattrs_inode(attr, |_| true).await;
             if let Some(xattrs) = self.or_leave_out(path, xattrs)? {
-                return Ok(Some(Entry::new(name, &attr, xattrs, node)));
+                return Ok(Some(Entry::new(name, attr, xattrs, node)));
             }
         }
-        // What it was is better than nothing. Its version is not that of now: the next backup tries again.
-        match before {
-            Some(before) if self.has_all(&before.node).await? => Ok(Some(Entry { name, ..before })),
-            _ => Ok(None),
+        for version in found.versions() {
+            if self.has_all(&version.node).await? {
+                return Ok(Some(found.stand_in(version)));
+            }
         }
+        Ok(None)
     }
 
-    /// Nothing of it has to be read.
+    /// Counts an entry that is reused without reading it.
     fn handle_taken_over(&self, node: &Node) {
         let (files, bytes) = match node {
             Node::File { len, .. } => (0, *len),

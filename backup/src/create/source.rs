@@ -8,9 +8,10 @@ use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest};
 use crate::repository::Repository;
 use crate::repository::run::Run;
-use quarry_client::{Client, SnapshotSelector, escaped};
+use quarry_client::{Client, LocatedSnapshot, SnapshotSelector, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Snapshot, SnapshotChange, Touched};
 use std::collections::HashSet;
 
@@ -26,13 +27,20 @@ pub struct Source {
     pub client: Client,
     /// The directory.
     pub path: Vec<u8>,
-    /// The snapshot of it.
+    /// The snapshot of it, or of a directory above it.
     pub snapshot: Snapshot,
+    /// Whether the snapshot is of the directory itself.
+    pub is_own: bool,
 }
 
 /// The prefix of this repository's snapshot holds. A space and the backup id follow.
 fn hold_prefix(repository: &Repository) -> String {
     format!("backup {}", repository.id)
+}
+
+/// The backup that has placed a hold with this prefix.
+fn holder(hold: &str, hold_prefix: &str) -> Option<BackupId> {
+    BackupId::parse(hold.strip_prefix(hold_prefix)?.trim_start())
 }
 
 /// Whether a backup has taken a snapshot, and not a person.
@@ -43,7 +51,7 @@ fn is_taken_for_backup(snapshot: &Snapshot) -> bool {
 }
 
 /// Releases the holds of backups that no longer need the snapshot. If that leaves none and a backup created the
-/// snapshot, also deletes it.
+/// snapshot, also deletes it, unless a person has locked it.
 fn changes(
     snapshot: &Snapshot,
     hold_prefix: &str,
@@ -53,11 +61,11 @@ fn changes(
         .holds
         .iter()
         .filter(|hold| hold.starts_with(hold_prefix));
-    let (kept, done): (Vec<&String>, Vec<&String>) = ours.partition(|hold| {
-        let backup = BackupId::parse(hold[hold_prefix.len()..].trim_start());
-        backup.is_some_and(|backup| needs_it(&backup))
-    });
-    let goes = !done.is_empty() && kept.is_empty() && is_taken_for_backup(snapshot);
+    let done: Vec<&String> = ours
+        .filter(|hold| !holder(hold, hold_prefix).is_some_and(|backup| needs_it(&backup)))
+        .collect();
+    let is_free = done.len() == snapshot.holds.len() && snapshot.locked_until == Nanos(0);
+    let goes = !done.is_empty() && is_free && is_taken_for_backup(snapshot);
     let done = done.into_iter().cloned().map(SnapshotChange::LetGo);
     done.chain(goes.then_some(SnapshotChange::Delete)).collect()
 }
@@ -73,12 +81,12 @@ impl Source {
         path: &[u8],
         at: Option<&SnapshotSelector>,
     ) -> Result<Source> {
-        let snapshot = match at {
-            Some(at) => client.snapshot(path, at).await?,
+        let LocatedSnapshot { dir, snapshot } = match at {
+            Some(at) => client.locate_snapshot(path, at).await?,
             None => {
                 let name = format!("{NAME}{}", run.id);
                 let taken = client.take_snapshot(path, name.as_bytes()).await;
-                taken.map_err(|error| match error.code {
+                let snapshot = taken.map_err(|error| match error.code {
                     Code::NotPermitted => {
                         let text = format!(
                             "{}: ask for a snapshot to be taken ('quarry snapshot create'), then back it up with --at NAME",
@@ -87,7 +95,11 @@ impl Source {
                         Error::new(error.code, text)
                     }
                     _ => error,
-                })?
+                })?;
+                LocatedSnapshot {
+                    dir: path.to_vec(),
+                    snapshot,
+                }
             }
         };
         let hold = SnapshotChange::Hold(format!("{} {}", hold_prefix(&run.repository), run.id));
@@ -110,7 +122,8 @@ impl Source {
             }
         }
         Ok(Source {
-            client: client.in_snapshot(&snapshot, path),
+            client: client.in_snapshot(&snapshot, &dir),
+            is_own: dir == path,
             path: path.to_vec(),
             snapshot,
         })
@@ -155,28 +168,71 @@ impl Source {
 
     /// Releases the directory's snapshots, except those of the newest backup and of running backups, and deletes the
     /// ones that backups created. The next backup retries anything that fails.
-    pub async fn let_go(&self, run: &Run, client: &Client) {
-        if let Err(error) = let_go(run, client, self.snapshot.dir).await {
-            let path = escaped(&self.path);
-            tracing::warn!("{path}: cannot release the snapshots of earlier backups yet: {error}");
-        }
+    ///
+    /// # Errors
+    /// Store and cluster errors.
+    pub async fn let_go(&self, run: &Run, client: &Client) -> Result<()> {
+        let hold_prefix = hold_prefix(&run.repository);
+        // In this order, each holder is either running, or has its backup listed, or has failed.
+        let all = client.snapshots_of(self.snapshot.dir).await?;
+        let at_work = run.others().await?;
+        let done = run.repository.ids().await?;
+        let newest = all.iter().rev().find_map(|snapshot| {
+            let holders = snapshot
+                .holds
+                .iter()
+                .filter_map(|hold| holder(hold, &hold_prefix));
+            // No backup builds on the snapshot of a directory above its own.
+            holders
+                .filter(|id| done.contains(id) && (self.is_own || *id != run.id))
+                .max()
+        });
+        let needs_it = |backup: &BackupId| {
+            let is_at_work = || at_work.iter().any(|other| other.name == backup.as_str());
+            newest.as_ref() == Some(backup) || !done.contains(backup) && is_at_work()
+        };
+        release(client, all, &hold_prefix, needs_it).await
     }
 }
 
-async fn let_go(run: &Run, client: &Client, dir: InodeId) -> Result<()> {
-    let hold_prefix = hold_prefix(&run.repository);
-    // In this order: who holds one of these is at work by now, or its backup is there, or it has failed.
-    let all = client.snapshots_of(dir).await?;
-    let at_work = run.others().await?;
-    let done = run.repository.ids().await?;
-    let newest = run.repository.newest(client.file().cluster, dir).await?;
-    let newest = newest.map(|(id, _)| id);
-    let needs_it = |backup: &BackupId| {
-        let is_at_work = || at_work.iter().any(|other| other.name == backup.as_str());
-        newest.as_ref() == Some(backup) || !done.contains(backup) && is_at_work()
+/// Releases the snapshot of a backup whose directory has been replaced, so that the directory can be removed.
+///
+/// # Errors
+/// Cluster errors.
+pub async fn release_replaced(
+    run: &Run,
+    client: &Client,
+    (id, dir): &(BackupId, InodeId),
+) -> Result<()> {
+    let released = async {
+        let all = client.snapshots_of(*dir).await?;
+        release(client, all, &hold_prefix(&run.repository), |backup| {
+            backup != id
+        })
+        .await
     };
+    match released.await {
+        // It is gone, or belongs to another user.
+        Err(error)
+            if matches!(
+                error.code,
+                Code::Stale | Code::NotFound | Code::AccessDenied | Code::NotPermitted
+            ) =>
+        {
+            Ok(())
+        }
+        released => released,
+    }
+}
+
+async fn release(
+    client: &Client,
+    all: Vec<Snapshot>,
+    hold_prefix: &str,
+    needs_it: impl Fn(&BackupId) -> bool,
+) -> Result<()> {
     for snapshot in all {
-        for change in changes(&snapshot, &hold_prefix, needs_it) {
+        for change in changes(&snapshot, hold_prefix, &needs_it) {
             match client.change_snapshot(&snapshot, change).await {
                 // Another backup has done it.
                 Err(error) if error.code == Code::NotFound => break,
@@ -209,7 +265,6 @@ pub async fn snapshot_of(client: &Client, manifest: &Manifest) -> Result<Option<
 mod tests {
     use super::*;
     use quarry_common::ids::Version;
-    use quarry_common::time::Nanos;
 
     #[test]
     fn a_snapshot_is_let_go_by_those_backups_alone_that_are_done_with_it() {
@@ -237,6 +292,7 @@ mod tests {
         let taken = format!("{NAME}{one}");
         assert_eq!(changes(&taken, both(), &[&other]), [let_go(&one)]);
         let all = [let_go(&one), let_go(&other), SnapshotChange::Delete];
-        assert_eq!(changes(&taken, both(), &[]), all);
+        assert_eq!(changes(&taken, both(), &[]), all[..2]);
+        assert_eq!(changes(&taken, vec![hold(&one), hold(&other)], &[]), all);
     }
 }

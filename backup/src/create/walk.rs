@@ -8,7 +8,7 @@ use crate::repository::failed_task;
 use quarry_client::local::Xattrs;
 use quarry_common::error::{Error, Result};
 use quarry_common::filter::Filter;
-use quarry_common::wire::meta::{Attr, FileKind};
+use quarry_common::wire::meta::FileKind;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -75,17 +75,11 @@ impl Walk {
         }
     }
 
-    /// Stores the directory, of which the last backup has `old`; returns its entry.
+    /// Stores the top directory, and returns its entry.
     ///
     /// # Errors
     /// Store and cluster errors.
-    pub async fn run(mut self, path: &[u8], top: Attr, old: Option<Entry>) -> Result<Entry> {
-        let found = Found {
-            name: Vec::new(),
-            attr: top,
-            old,
-            is_in_place: true,
-        };
+    pub async fn run(mut self, path: &[u8], found: Found) -> Result<Entry> {
         if self.jobs.is_unchanged(&found) {
             let stored = self.jobs.store(path, found).await?;
             return stored.ok_or_else(|| {
@@ -137,9 +131,10 @@ impl Walk {
                     return;
                 };
                 let (path, attr) = (folder.path.clone(), folder.found.attr.clone());
-                let old = folder.found.old.as_ref().and_then(contents);
+                let versions = folder.found.versions().filter_map(contents).collect();
+                let has_old = folder.found.old.is_some();
                 self.running.spawn(async move {
-                    let listed = jobs.list(&path, &attr, old).await?;
+                    let listed = jobs.list(&path, &attr, versions, has_old).await?;
                     Ok(Done::Listed(number, listed))
                 });
             }
@@ -158,16 +153,16 @@ impl Walk {
 
     /// A directory that cannot be read is in the backup as it was in the last one, or empty.
     fn handle_unread(&mut self, number: usize) {
-        let folder = self.folders.get_mut(&number);
-        let old = folder.and_then(|folder| folder.found.old.take());
+        let folder = self.folders.get(&number);
+        let old =
+            folder.and_then(|folder| Some(folder.found.stand_in(folder.found.versions().next()?)));
         match old {
             None => self.handle_listed(number, Listed::default()),
             Some(old) => {
                 let Some(folder) = self.folders.remove(&number) else {
                     return;
                 };
-                let name = folder.found.name;
-                let closed = Done::Closed(folder.parent, Entry { name, ..old });
+                let closed = Done::Closed(folder.parent, old);
                 self.running.spawn(async { Ok(closed) });
             }
         }

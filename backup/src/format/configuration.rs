@@ -18,6 +18,7 @@
 use super::ids::{from_hex, to_hex};
 use super::keys::{self, Keys, Secret};
 use argon2::{Algorithm, Argon2, Params};
+use icu_normalizer::{ComposingNormalizer, DecomposingNormalizer};
 use quarry_common::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +100,13 @@ impl Configuration {
             salt: to_hex(&rand::random::<[u8; 16]>()),
             secret: String::new(),
         };
-        let key = encryption.key(password)?;
+        // Releases before 0.5.0 need the exact bytes, so only a mixture of both forms is changed.
+        let [composed, decomposed] = normal_forms(password);
+        let key = encryption.key(if password == decomposed {
+            password
+        } else {
+            &composed
+        })?;
         encryption.secret = to_hex(&keys::seal(&key, PURPOSE, secret)?);
         Ok(Configuration {
             encryption: Some(encryption),
@@ -152,14 +159,28 @@ impl Configuration {
         let Some(encryption) = &self.encryption else {
             return Ok(Keys::none());
         };
-        let key = encryption.key(password)?;
         let sealed = from_hex(&encryption.secret).unwrap_or_default();
-        let secret = keys::open(&key, PURPOSE, &sealed).ok();
-        let secret: Option<Secret> = secret.and_then(|secret| secret.try_into().ok());
-        secret
-            .map(|secret| Keys::of(&secret))
-            .ok_or_else(|| Error::new(Code::AccessDenied, "the password is wrong"))
+        let others = normal_forms(password)
+            .into_iter()
+            .filter(|form| form != password);
+        for form in std::iter::once(password.to_vec()).chain(others) {
+            let secret = keys::open(&encryption.key(&form)?, PURPOSE, &sealed).ok();
+            if let Some(secret) = secret.and_then(|secret| Secret::try_from(secret).ok()) {
+                return Ok(Keys::of(&secret));
+            }
+        }
+        Err(Error::new(Code::AccessDenied, "the password is wrong"))
     }
+}
+
+/// A password with its accents composed (NFC) and decomposed (NFD). Keyboards and editors differ in this.
+fn normal_forms(password: &[u8]) -> [Vec<u8>; 2] {
+    let Ok(text) = std::str::from_utf8(password) else {
+        return [password.to_vec(), password.to_vec()];
+    };
+    let composed = ComposingNormalizer::new_nfc().normalize(text);
+    let decomposed = DecomposingNormalizer::new_nfd().normalize(text);
+    [composed, decomposed].map(|form| form.as_bytes().to_vec())
 }
 
 #[cfg(test)]
@@ -192,5 +213,16 @@ mod tests {
         };
         let error = Configuration::parse(newer.to_text().as_bytes()).unwrap_err();
         assert_eq!(error.code, Code::TooNew);
+    }
+
+    #[test]
+    fn a_password_works_with_its_accents_composed_or_decomposed() {
+        let [composed, decomposed, mixed] =
+            ["\u{e9}t\u{e9}", "e\u{301}te\u{301}", "\u{e9}te\u{301}"];
+        for (set, typed) in [(decomposed, composed), (mixed, decomposed)] {
+            let (configuration, _) = Configuration::new(Some(set.as_bytes())).unwrap();
+            assert!(configuration.unlock(typed.as_bytes()).is_ok());
+            assert!(configuration.unlock(b"ete").is_err());
+        }
     }
 }

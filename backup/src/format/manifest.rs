@@ -2,11 +2,12 @@
 
 use super::entry::{Below, Entry, Node};
 use super::keys::Keys;
-use super::record;
+use super::{record, settings};
 use quarry_common::error::Result;
 use quarry_common::filter::Filter;
 use quarry_common::ids::{ClusterId, Version};
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::backups::Origin;
 use serde::{Deserialize, Serialize};
 
 /// The version of a manifest.
@@ -29,7 +30,7 @@ pub struct Manifest {
     pub snapshot: Snapshot,
     /// When the backup was begun.
     pub begun: Nanos,
-    /// When it was whole.
+    /// When it ended.
     pub ended: Nanos,
     /// The directory, without a name.
     pub root: Entry,
@@ -59,6 +60,18 @@ pub struct Unread {
     pub why: String,
 }
 
+/// What the run that made a backup knew about it.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notes {
+    /// The schedule that made it, if any.
+    pub origin: Option<Origin>,
+    /// Whether the directory had files, and the patterns excluded all of them.
+    pub excludes_all: bool,
+    /// The run's warnings about the contents, apart from the unreadable entries.
+    pub warnings: Vec<String>,
+}
+
 impl Unread {
     /// The stored form of a filter.
     pub(crate) fn rules(filter: &Filter) -> impl Iterator<Item = Unread> {
@@ -70,6 +83,36 @@ impl Unread {
 }
 
 impl Manifest {
+    /// The backup's notes. Releases before 0.5.0 wrote none.
+    #[doc(hidden)]
+    pub fn notes(&self) -> Option<Notes> {
+        settings::notes(&self.root)
+    }
+
+    /// The warnings of the run that made the backup, apart from the [unreadable entries](Manifest::unreadable).
+    pub fn warnings(&self) -> Vec<String> {
+        self.notes().unwrap_or_default().warnings
+    }
+
+    /// Whether every entry could be read, and the patterns did not exclude all files.
+    pub fn is_whole(&self) -> bool {
+        self.unreadable().next().is_none() && !self.notes().unwrap_or_default().excludes_all
+    }
+
+    /// The unreadable entries at, below or above `path`, where `/` is the directory that was backed up.
+    pub fn unreadable_at<'a>(&'a self, path: &'a [u8]) -> impl Iterator<Item = &'a Unread> {
+        let names = |path: &'a [u8]| {
+            path.split(|byte| *byte == b'/')
+                .filter(|name| !name.is_empty())
+        };
+        self.unreadable().filter(move |unread| {
+            let wanted = names(&self.path).chain(names(path));
+            names(&unread.path)
+                .zip(wanted)
+                .all(|(one, other)| one == other)
+        })
+    }
+
     /// The entries that could not be read.
     pub fn unreadable(&self) -> impl Iterator<Item = &Unread> {
         self.unread.iter().filter(|item| item.why != RULE)

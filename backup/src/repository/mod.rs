@@ -22,6 +22,8 @@ pub(crate) mod lookup;
 pub mod password;
 pub mod reachability;
 pub mod run;
+#[doc(hidden)]
+pub mod series;
 pub mod stream;
 pub(crate) mod temporary;
 #[cfg(test)]
@@ -235,7 +237,7 @@ impl Repository {
         Manifest::read(&self.keys, &name, &bytes).map_err(|error| error.context(&name))
     }
 
-    /// The newest backup of a directory that has not been forgotten.
+    /// The backup of a directory's latest snapshot, among those that are readable and not forgotten.
     ///
     /// # Errors
     /// Store errors.
@@ -244,18 +246,25 @@ impl Repository {
         cluster: ClusterId,
         directory: InodeId,
     ) -> Result<Option<(BackupId, Manifest)>> {
-        for id in self.ids().await?.into_iter().rev() {
-            match self.manifest(&id).await {
-                Ok(manifest) if manifest.cluster == cluster && manifest.root.inode == directory => {
-                    return Ok(Some((id, manifest)));
-                }
-                Err(error) if !is_damage(&error) && error.code != Code::NotFound => {
-                    return Err(error);
-                }
-                Ok(_) | Err(_) => {}
-            }
-        }
-        Ok(None)
+        let mut all = self.readable(cluster).await?.into_iter();
+        Ok(all.rfind(|(_, manifest)| manifest.root.inode == directory))
+    }
+
+    /// The backups of a cluster whose manifests are intact, oldest first.
+    pub(crate) async fn readable(
+        self: &Arc<Self>,
+        cluster: ClusterId,
+    ) -> Result<Vec<series::Backup>> {
+        let all = self
+            .backups()
+            .await?
+            .into_iter()
+            .filter_map(|one| Some((one.id, one.manifest.ok()?)));
+        let mut all: Vec<_> = all
+            .filter(|(_, manifest)| manifest.cluster == cluster)
+            .collect();
+        all.sort_by(series::by_age);
+        Ok(all)
     }
 
     /// Forgets backups. They are no longer listed, and [`gc`] deletes them and their unshared data once no run builds

@@ -2,9 +2,12 @@
 //!
 //! The second copy of the configuration is replaced first. Readers use the first, so replacing that commits the change.
 //! After a crash exactly one password works, and once it is the new one, neither copy opens with the old one.
+//!
+//! A change first claims the configuration that it replaces, by creating an object. So only one change writes at a time.
 
-use super::{CONFIGURATIONS, Repository, read_configuration};
+use super::{CONFIGURATIONS, RUNNING, Repository, read_configuration};
 use crate::format::configuration::Configuration;
+use crate::process;
 use crate::store::Store;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
@@ -47,37 +50,86 @@ impl PasswordChange {
 }
 
 fn conflict() -> Error {
-    let text = "another command changed the password at the same time: keep all passwords until 'quarry backup verify' shows which one works";
+    let text = "another command changed the password at the same time, so this one changed nothing";
     Error::new(Code::Busy, text)
 }
 
-/// Replaces both copies. Stores have no locks, so each write is checked: at most one of two concurrent changes succeeds.
+/// Claims the right to replace `old`. Returns the claims of processes that have died, and then its own.
+async fn claim(store: &dyn Store, old: &Configuration) -> Result<Vec<String>> {
+    let own = Bytes::from(format!(
+        "{}\n{:x}\n",
+        process::this(),
+        rand::random::<u128>()
+    ));
+    let (hash, mut names) = (blake3::hash(old.to_text().as_bytes()).to_hex(), Vec::new());
+    loop {
+        let name = format!("{RUNNING}/password-{}-{}", &hash[..16], names.len());
+        names.push(name.clone());
+        match store.create(&name, own.clone()).await {
+            Err(error) if error.code == Code::Exists => {}
+            created => return created.map(|()| names),
+        }
+        let read = async || match store.get(&name, None).await {
+            Err(error) if error.code == Code::NotFound => Err(conflict()),
+            read => read,
+        };
+        let holder = read().await?;
+        if holder == own {
+            return Ok(names);
+        }
+        let is_dead = String::from_utf8_lossy(&holder)
+            .lines()
+            .next()
+            .is_some_and(process::is_gone);
+        // The process may have withdrawn its claim before it ended.
+        if !is_dead || read().await? != holder {
+            let text = format!(
+                "another command is changing the password, so this one changed nothing: if that command has ended, \
+                 delete {name} from the repository"
+            );
+            return Err(Error::new(Code::Busy, text));
+        }
+    }
+}
+
+/// Replaces both copies, unless another change has done so or is doing so.
 async fn replace(store: &dyn Store, old: &Configuration, new: &Configuration) -> Result<()> {
-    let [first, copy] = CONFIGURATIONS;
+    let claims = claim(store, old).await?;
+    let written = write(store, old, new).await;
+    // While `old` is in effect, dead claims stay, so that all changes compete for the same next one.
+    let first = if written.is_ok() { 0 } else { claims.len() - 1 };
+    for name in &claims[first..] {
+        if let Err(error) = store.remove(name).await {
+            tracing::info!("cannot remove {name}: {error}");
+        }
+    }
+    written
+}
+
+async fn write(store: &dyn Store, old: &Configuration, new: &Configuration) -> Result<()> {
+    if read_configuration(store).await?.0 != *old {
+        return Err(conflict());
+    }
     let text = Bytes::from(new.to_text());
-    let is_ours = async |name| -> Result<bool> { Ok(store.get(name, None).await? == text) };
     let steps = async {
-        if read_configuration(store).await?.0 != *old {
-            return Ok(false);
+        for name in CONFIGURATIONS.into_iter().rev() {
+            store.put(name, vec![text.clone()]).await?;
         }
-        store.put(copy, vec![text.clone()]).await?;
-        // If the first copy is damaged, the new configuration is already in effect.
-        let (current, _) = read_configuration(store).await?;
-        if current != *old && current != *new {
-            store.put(copy, vec![current.to_text().into()]).await?;
-            return Ok(false);
+        // Release 0.4.0 makes no claims.
+        for name in CONFIGURATIONS {
+            if store.get(name, None).await? != text {
+                return Err(Error::new(
+                    Code::Busy,
+                    "another command changed the password at the same time",
+                ));
+            }
         }
-        if !is_ours(copy).await? {
-            return Ok(false);
-        }
-        store.put(first, vec![text.clone()]).await?;
-        Ok(is_ours(first).await? && is_ours(copy).await?)
+        Ok(())
     };
-    let is_done = steps.await.map_err(|mut error: Error| {
+    steps.await.map_err(|mut error: Error| {
         error.text += "; keep both passwords: if the old one still works, run this command again";
         error
-    })?;
-    is_done.then_some(()).ok_or_else(conflict)
+    })
 }
 
 #[cfg(test)]
@@ -106,11 +158,20 @@ mod tests {
             memory.fail_after(Some(calls));
             let done = replace(&memory, &old, &new).await;
             memory.fail_after(None);
+            // The interrupted process ends, and another one gets its number.
+            for name in memory
+                .objects()
+                .keys()
+                .filter(|name| name.starts_with(RUNNING))
+            {
+                memory.damage(name, |claim| {
+                    *claim = format!("{}0", process::this()).into()
+                });
+            }
             let holds_only = |one: &Configuration| {
-                memory
-                    .objects()
-                    .values()
-                    .all(|bytes| *bytes == one.to_text())
+                CONFIGURATIONS
+                    .iter()
+                    .all(|name| memory.objects()[*name] == one.to_text())
             };
             if read_configuration(&memory).await.unwrap().0 == old {
                 assert!(done.is_err());
@@ -141,12 +202,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn two_concurrent_changes_do_not_both_succeed() {
+    async fn one_of_two_concurrent_changes_succeeds_and_stays_in_effect() {
         for seed in 0..500 {
             let ((memory, _, old), one, other) = (start().await, another(), another());
             memory.shuffle(seed);
             let done = tokio::join!(replace(&memory, &old, &one), replace(&memory, &old, &other));
-            assert!(done.0.is_err() || done.1.is_err(), "seed {seed}");
+            assert_ne!(done.0.is_ok(), done.1.is_ok(), "seed {seed}");
+            let winner = if done.0.is_ok() { one } else { other };
+            assert_eq!(
+                Vec::from_iter(memory.objects().into_values()),
+                [winner.to_text(), winner.to_text()]
+            );
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
+use super::private::UNFINISHED;
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -15,7 +16,7 @@ use quarry_client::preserve::{Change, Metadata, Options, Settler};
 use quarry_client::{
     Client, PublishOptions, Reader, SequentialReader, escaped, is_upload_retryable,
 };
-use quarry_common::acl::ACCESS;
+use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::settings::Purpose;
@@ -36,6 +37,7 @@ pub struct Cluster {
     client: Client,
     settler: Settler,
     settings: Settings,
+    reopens: bool,
     warnings: Warnings,
 }
 
@@ -58,6 +60,7 @@ impl Cluster {
             settler: Settler::for_restore(),
             client,
             settings: Settings::new(),
+            reopens: false,
             warnings: Warnings::default(),
         }
     }
@@ -75,6 +78,12 @@ impl Cluster {
             }
         }
         self
+    }
+
+    /// With `reopens`, directories that have become more private get their saved permissions too.
+    #[must_use]
+    pub fn reopening(self, reopens: bool) -> Cluster {
+        Cluster { reopens, ..self }
     }
 
     /// Refuses a destination that is the repository of `blobs` or lies inside it. The parent of `path` must exist.
@@ -121,7 +130,7 @@ impl Cluster {
     pub async fn top(&self, path: &[u8]) -> Result<Folder> {
         match self.client.stat(path).await {
             Err(error) if error.code == Code::NotFound => {
-                Ok(new_folder(&self.client.mkdir(path, OWNER_ALL).await?))
+                Ok(new_folder(&self.client.mkdir(path, UNFINISHED).await?))
             }
             there => self.enter(&there?).await,
         }
@@ -297,7 +306,7 @@ impl Destination for Cluster {
             Some(there) => there,
             None => match self
                 .client
-                .mkdir_in(parent.inode, &entry.name, OWNER_ALL)
+                .mkdir_in(parent.inode, &entry.name, UNFINISHED)
                 .await
             {
                 Ok(made) => return Ok(new_folder(&made)),
@@ -322,6 +331,17 @@ impl Destination for Cluster {
         self.settler
             .open(&self.client, &mut change, folder.is_new)
             .await
+    }
+
+    async fn guarded(&self, folder: &Folder) -> Result<Option<(u64, Metadata)>> {
+        if folder.is_new || self.reopens {
+            return Ok(None);
+        }
+        let acls = self
+            .client
+            .xattrs_inode(&folder.attr, |name| name == ACCESS || name == DEFAULT)
+            .await?;
+        Ok(Some((folder.inode.0, Metadata::new(&folder.attr, acls))))
     }
 
     async fn peek(&self, folder: &Folder, name: &str, len: usize) -> Option<Vec<u8>> {

@@ -2,22 +2,23 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
+use super::private::UNFINISHED;
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
 use crate::repository::blobs::Blobs;
-use quarry_client::Source;
 use quarry_client::local::{self, Aspect, Copied, LocalFile, Mismatch, Names, NewFile, Saved};
+use quarry_client::{Source, preserve};
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
-use std::fs::{Metadata, Permissions};
+use std::fs::{DirBuilder, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -28,6 +29,9 @@ pub struct Disk {
     uid: u32,
     /// The directories in which two names might be one name to the file system.
     ambiguous: Mutex<HashMap<PathBuf, Arc<Names>>>,
+    /// The directories that were just created. Not every file system stores their mode.
+    created: Mutex<HashSet<PathBuf>>,
+    reopens: bool,
     warnings: Warnings,
 }
 
@@ -37,6 +41,8 @@ impl Disk {
         Disk {
             uid: rustix::process::geteuid().as_raw(),
             ambiguous: Mutex::default(),
+            created: Mutex::default(),
+            reopens: false,
             warnings: Warnings::default(),
         }
     }
@@ -49,6 +55,12 @@ impl Disk {
     /// Whether the file system has taken all extended attributes so far.
     pub fn takes_xattrs(&self) -> bool {
         !self.warnings.has(Aspect::XattrSupport)
+    }
+
+    /// With `reopens`, directories that have become more private get their saved permissions too.
+    #[must_use]
+    pub fn reopening(self, reopens: bool) -> Disk {
+        Disk { reopens, ..self }
     }
 
     /// Refuses a destination that is the repository of `blobs` or lies inside it. `path` need not exist.
@@ -72,13 +84,26 @@ impl Disk {
     /// # Errors
     /// As mkdir(2), naming it.
     pub fn top(&self, path: &Path) -> Result<PathBuf> {
-        local::make_top(path)?;
+        self.create(path, local::make_top)?;
         // An earlier restore may have left it unreadable.
         if tidy(path).is_err() {
             let _ = reopen(path);
             tidy(path)?;
         }
         Ok(path.to_owned())
+    }
+
+    /// Creates an unfinished directory. If that fails, `otherwise` accepts an existing one or explains the failure.
+    fn create(&self, path: &Path, otherwise: fn(&Path) -> Result<()>) -> Result<()> {
+        if DirBuilder::new()
+            .mode(UNFINISHED.into())
+            .create(path)
+            .is_err()
+        {
+            return otherwise(path);
+        }
+        lock(&self.created).insert(path.to_owned());
+        Ok(())
     }
 
     fn ambiguous(&self) -> MutexGuard<'_, HashMap<PathBuf, Arc<Names>>> {
@@ -245,7 +270,7 @@ impl Destination for Disk {
     async fn folder(&self, parent: &PathBuf, entry: &Entry) -> Result<PathBuf> {
         let path = place(parent, entry)?;
         let existed = self.matching(parent, entry)?.is_some();
-        local::make_directory(&path)?;
+        self.create(&path, local::make_directory)?;
         // `finish` restores the mode. If the directory belongs to another user, each entry reports its own error.
         let _ = reopen(&path);
         if existed {
@@ -282,6 +307,19 @@ impl Destination for Disk {
 
     async fn restrict(&self, folder: &PathBuf, entry: &Entry) -> Result<()> {
         local::restrict(folder, &self.saved(entry))
+    }
+
+    async fn guarded(&self, folder: &PathBuf) -> Result<Option<(u64, preserve::Metadata)>> {
+        if lock(&self.created).remove(folder) || self.reopens {
+            return Ok(None);
+        }
+        let read = || {
+            Ok(Some((
+                folder.metadata()?.ino(),
+                preserve::Metadata::of_local_directory(folder)?,
+            )))
+        };
+        read().map_err(|error| failed(folder, "stat", error))
     }
 
     async fn peek(&self, folder: &PathBuf, name: &str, len: usize) -> Option<Vec<u8>> {

@@ -4,6 +4,7 @@ pub mod cluster;
 pub(crate) mod compare;
 mod guard;
 pub mod local;
+mod private;
 mod warnings;
 
 pub use warnings::Warnings;
@@ -15,6 +16,7 @@ use crate::repository::blobs::Blobs;
 use crate::repository::{each, failed_task};
 use guard::check_is_not_repository;
 use quarry_client::local::{Aspect, is_out_of_space};
+use quarry_client::preserve::Metadata;
 use quarry_client::{Progress, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -110,6 +112,15 @@ pub trait Destination: Send + Sync + 'static {
         _entry: &Entry,
     ) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
+    }
+
+    /// The inode number and the permissions of a directory that the restore did not create, and must not open to more users.
+    #[doc(hidden)]
+    fn guarded(
+        &self,
+        _folder: &Self::Folder,
+    ) -> impl Future<Output = Result<Option<(u64, Metadata)>>> + Send {
+        async { Ok(None) }
     }
 
     /// Reads up to `len` bytes of a regular file that was in a directory before the restore, if that is possible.
@@ -328,7 +339,7 @@ struct Restoring<D: Destination> {
 impl<D: Destination> Restoring<D> {
     async fn walk(&mut self, root: &Entry, top: D::Folder) -> Result<()> {
         let mut stack = vec![(top, Vec::new(), 0, settings::without(root.clone()))];
-        while let Some((folder, path, depth, entry)) = stack.pop() {
+        while let Some((folder, path, depth, mut entry)) = stack.pop() {
             let entries = match &entry.node {
                 Node::Directory { contents, .. } => self.context.blobs.entries(contents).await,
                 _ => Err(Error::new(Code::NotDirectory, "not a directory")),
@@ -348,6 +359,12 @@ impl<D: Destination> Restoring<D> {
             }
             let is_finished = depth > 0 || !is_shared(destination, &folder, &entries).await?;
             if is_finished {
+                if let Err(error) =
+                    private::keep(destination, (&folder, &path), &mut entry, &entries).await
+                {
+                    self.fail(path, error)?;
+                    continue;
+                }
                 destination.restrict(&folder, &entry).await?;
             } else if let Some(warnings) = destination.warnings() {
                 warnings.note_shared(&entry);

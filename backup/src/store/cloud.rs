@@ -21,6 +21,7 @@ mod transport;
 
 use super::outage::OutageDetector;
 use super::{Object, Pending, Store};
+use crate::repository::CONFIGURATIONS;
 use bytes::Bytes;
 use failure::{Class, Failure, Operation};
 use object_store::path::Path;
@@ -28,6 +29,7 @@ use object_store::{
     GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::repository::Address;
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use retry::{RETRY_FOR, Retry};
@@ -36,6 +38,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
+use tokio::sync::OnceCell;
 use transport::Upload;
 
 /// A folder of an object store.
@@ -45,7 +48,10 @@ pub struct Cloud {
     has_answered: AtomicBool,
     lacks_conditional_put: AtomicBool,
     outage_detector: OutageDetector,
-    folder: String,
+    /// The folder as it is spelled, and percent-encoded as releases before 0.5.0 stored it.
+    folders: [Path; 2],
+    /// Whether the repository is in the second of those.
+    is_encoded: OnceCell<bool>,
     url: String,
 }
 
@@ -76,14 +82,21 @@ impl Cloud {
     ) -> Result<Cloud> {
         let settings = Settings::new(url, variables).map_err(|error| error.context(url))?;
         let client = settings.connect().map_err(|error| error.context(url))?;
-        let (_, rest) = url.split_once("://").unwrap_or_default();
-        let (_, folder) = rest.split_once('/').unwrap_or_default();
+        let Address::Cloud { folder, .. } = Address::parse(url) else {
+            return Err(Error::new(
+                Code::Configuration,
+                format!("{url}: not the URL of an object store"),
+            ));
+        };
+        let folder = String::from_utf8_lossy(&folder);
+        let encoded = Path::from(&*folder);
         Ok(Cloud {
             client: Mutex::new((settings, client)),
             has_answered: AtomicBool::new(false),
             lacks_conditional_put: AtomicBool::new(false),
             outage_detector: OutageDetector::default(),
-            folder: folder.trim_matches('/').to_owned(),
+            folders: [Path::parse(&folder).unwrap_or(encoded.clone()), encoded],
+            is_encoded: OnceCell::new(),
             url: url.trim_end_matches('/').to_owned(),
         })
     }
@@ -97,11 +110,39 @@ impl Cloud {
     }
 
     fn path(&self, name: &str) -> Path {
-        Path::from(format!("{}/{name}", self.folder))
+        self.path_in(self.is_encoded.get() == Some(&true), name)
+    }
+
+    fn path_in(&self, is_encoded: bool, name: &str) -> Path {
+        self.folders[usize::from(is_encoded)]
+            .parts()
+            .chain(Path::from(name).parts())
+            .collect()
+    }
+
+    /// Whether an earlier release has created the repository under another name.
+    async fn find_encoded(&self) -> Result<bool> {
+        if self.folders[0] == self.folders[1] {
+            return Ok(false);
+        }
+        for name in CONFIGURATIONS {
+            match self.read_at(self.path_in(true, name), name, None).await {
+                // A policy may grant access to the real folder only.
+                Err(error) if matches!(error.code, Code::NotFound | Code::AccessDenied) => {}
+                read => return read.map(|_| true),
+            }
+        }
+        Ok(false)
     }
 
     /// Waits for `operation` with all its retries, and warns once if the store stops responding.
-    async fn watch<T>(&self, operation: impl Future<Output = T>) -> T {
+    async fn watch<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
+        let operation = async {
+            self.is_encoded
+                .get_or_try_init(|| Box::pin(self.find_encoded()))
+                .await?;
+            operation.await
+        };
         let probe = || async {
             let (remote, path) = (self.remote(), self.path("any"));
             match remote.head(&path).await {
@@ -239,7 +280,10 @@ impl Cloud {
         if range.as_ref().is_some_and(Range::is_empty) {
             return Ok(Bytes::new());
         }
-        let path = self.path(name);
+        self.read_at(self.path(name), name, range).await
+    }
+
+    async fn read_at(&self, path: Path, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let mut download = Download::default();
         let mut retry = Retry::new(Instant::now());
         let mut furthest = 0;

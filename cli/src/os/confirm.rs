@@ -1,4 +1,4 @@
-//! Asks yes-or-no questions for the `-i` flag of the file commands.
+//! Asks yes-or-no questions.
 
 use anyhow::Result;
 use quarry_common::telemetry::write_stderr;

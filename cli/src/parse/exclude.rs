@@ -123,6 +123,11 @@ impl Excludes {
         })))
     }
 
+    /// Whether any of the flags was given.
+    pub fn is_given(&self) -> bool {
+        !self.sources.is_empty()
+    }
+
     /// Reads the files and returns all rules.
     ///
     /// # Errors
@@ -131,12 +136,12 @@ impl Excludes {
         let mut filter = Filter::default();
         for (source, includes) in &self.sources {
             match source {
-                Source::Pattern(text) => filter.add(text.as_bytes(), *includes),
+                Source::Pattern(text) => add(&mut filter, text.as_bytes(), *includes)?,
                 Source::File(path) => {
                     let name = escaped(path.as_os_str().as_bytes());
                     let text =
                         read(path).with_context(|| format!("{name}: cannot read the patterns"))?;
-                    lines(&text).for_each(|line| filter.add(line, *includes));
+                    lines(&text).try_for_each(|line| add(&mut filter, line, *includes))?;
                 }
             }
         }
@@ -150,6 +155,24 @@ impl Excludes {
         }
         Ok(filter)
     }
+}
+
+/// Appends a rule. Refuses the negation of `.gitignore`, which would silently keep nothing.
+fn add(filter: &mut Filter, pattern: &[u8], includes: bool) -> Result<()> {
+    if let Some(rest) = pattern.strip_prefix(b"!").map(escaped) {
+        let (sign, flag) = if includes {
+            ('-', "exclude")
+        } else {
+            ('+', "include")
+        };
+        let text = format!(
+            "invalid pattern '!{rest}': '!' makes no exception: put --{flag} '{rest}' or the line '{sign} {rest}' before \
+             the other patterns, or write '\\!{rest}' for a name that starts with '!'"
+        );
+        return Err(UsageError::new(text).into());
+    }
+    filter.add(pattern, includes);
+    Ok(())
 }
 
 /// The first few rules of a filter, for one line of text.

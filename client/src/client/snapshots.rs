@@ -49,11 +49,21 @@ impl SnapshotSelector {
 
     /// Returns the selected snapshot from a directory's snapshots, which must be ordered oldest first.
     pub fn find<'a>(&self, all: &'a [Snapshot]) -> Option<&'a Snapshot> {
-        let named = all.iter().find(|snapshot| snapshot.name == self.name);
+        self.select(all, |snapshot| (&snapshot.name, snapshot.at))
+    }
+
+    /// Like [`SnapshotSelector::find`], for anything that has the name and the version of a snapshot.
+    #[doc(hidden)]
+    pub fn select<'a, T>(
+        &self,
+        all: &'a [T],
+        snapshot_of: fn(&T) -> (&[u8], Version),
+    ) -> Option<&'a T> {
+        let named = all.iter().rfind(|one| snapshot_of(one).0 == self.name);
         named.or_else(|| {
             let not_after = self.not_after?;
             all.iter()
-                .rfind(|snapshot| snapshot.taken_at() <= not_after)
+                .rfind(|one| snapshot_of(one).1.time() <= not_after)
         })
     }
 
@@ -72,6 +82,22 @@ impl SnapshotSelector {
             .find(|(_, snapshot)| snapshot.name == self.name);
         let newest = || found.iter().max_by_key(|(_, snapshot)| snapshot.at);
         named.or_else(newest).copied()
+    }
+}
+
+/// A snapshot, and the path of its directory.
+#[derive(Clone, Debug)]
+pub struct LocatedSnapshot {
+    /// The path.
+    pub dir: Vec<u8>,
+    /// The snapshot.
+    pub snapshot: Snapshot,
+}
+
+impl LocatedSnapshot {
+    /// Returns a read-only view of the snapshot.
+    pub fn view(&self, client: &Client) -> Client {
+        client.in_snapshot(&self.snapshot, &self.dir)
     }
 }
 
@@ -221,32 +247,56 @@ impl Client {
     /// # Errors
     /// `NotFound` if no snapshot matches; `Invalid` if the path contains `..`.
     pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
-        self.at_boxed(path, wanted).await
+        check_has_no_way_up(path, path)?;
+        Ok(self.locate_snapshot(path, wanted).await?.view(self))
     }
 
+    /// Lists the snapshots of `path` and of each of its ancestors, nearest first.
+    #[doc(hidden)]
+    pub async fn snapshots_above<'a>(
+        &self,
+        path: &'a [u8],
+    ) -> Result<Vec<(&'a [u8], Vec<Snapshot>)>> {
+        self.snapshots_up_to(path, b"").await
+    }
+
+    /// Like [`Client::snapshots_above`], but stops at a directory that has a snapshot called `name`.
+    async fn snapshots_up_to<'a>(
+        &self,
+        path: &'a [u8],
+        name: &[u8],
+    ) -> Result<Vec<(&'a [u8], Vec<Snapshot>)>> {
+        let (mut levels, mut dir) = (Vec::new(), Some(path));
+        while let Some(at) = dir {
+            let all = match self.snapshots(at).await {
+                // It is no directory any more, or never was one.
+                Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
+                    Vec::new()
+                }
+                all => all?,
+            };
+            let is_named = all.iter().any(|snapshot| snapshot.name == name);
+            levels.push((at, all));
+            dir = above(at).filter(|_| !is_named && !at.ends_with(b"/.."));
+        }
+        Ok(levels)
+    }
+
+    /// Returns the snapshot that [`Client::at`] reads. Every command resolves a name or a time with this.
+    #[doc(hidden)]
     #[inline(never)]
-    fn at_boxed<'a>(
+    pub fn locate_snapshot<'a>(
         &'a self,
         path: &'a [u8],
         wanted: &'a SnapshotSelector,
-    ) -> BoxFuture<'a, Result<Client>> {
+    ) -> BoxFuture<'a, Result<LocatedSnapshot>> {
         Box::pin(async move {
-            check_has_no_way_up(path, path)?;
-            let (mut levels, mut dir) = (Vec::new(), Some(path));
-            while let Some(at) = dir {
-                let all = match self.snapshots(at).await {
-                    // It is no directory any more, or never was one.
-                    Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
-                        Vec::new()
-                    }
-                    all => all?,
-                };
-                let is_named = all.iter().any(|snapshot| snapshot.name == wanted.name);
-                levels.push((at, all));
-                dir = above(at).filter(|_| !is_named);
-            }
+            let levels = self.snapshots_up_to(path, &wanted.name).await?;
             if let Some((dir, snapshot)) = wanted.find_above(&levels) {
-                return Ok(self.in_snapshot(snapshot, dir));
+                return Ok(LocatedSnapshot {
+                    dir: dir.to_vec(),
+                    snapshot: snapshot.clone(),
+                });
             }
             let text = format!(
                 "{}: neither this path nor any parent directory has a snapshot {}: see 'quarry snapshot list'",

@@ -45,7 +45,10 @@ pub struct Difference {
 }
 
 /// Whether nobody could tell two inodes from each other by what they are and have.
-async fn is_copy((was, old): (&Client, &Attr), (is, new): (&Client, &Attr)) -> Result<bool> {
+pub(super) async fn is_copy(
+    (was, old): (&Client, &Attr),
+    (is, new): (&Client, &Attr),
+) -> Result<bool> {
     let looks = |attr: &Attr| {
         let owner = (attr.uid, attr.gid, attr.mode);
         (attr.kind, owner, attr.size, attr.mtime, attr.device)

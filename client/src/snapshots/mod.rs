@@ -4,6 +4,7 @@ mod diff;
 mod restore;
 mod schedules;
 pub(crate) mod side;
+mod subtree;
 
 pub use diff::{Change, Difference};
 pub use restore::Replaced;

@@ -7,7 +7,11 @@ use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::retention::Retention;
 use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::{Op, OpReply, Plan, Read, ReadReply, Schedule, ScheduleChange};
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::backups::{BackupStatus, Gap};
+use quarry_common::wire::meta::{
+    AdminOp, Op, OpReply, Plan, Read, ReadReply, Schedule, ScheduleChange,
+};
 
 impl Client {
     /// Adds a schedule on which the cluster takes snapshots of the directory at `path`.
@@ -40,6 +44,39 @@ impl Client {
             }
             .context(shown(path))),
         }
+    }
+
+    /// Replaces the plan of a schedule, except for its backup target. With an unchanged plan, the cluster stops expecting
+    /// backups of the directory's former paths.
+    ///
+    /// # Errors
+    /// As [`Client::add_schedule`]; `NotSupported` below feature level 5.
+    pub async fn set_schedule(&self, schedule: &Schedule, plan: Plan) -> Result<Schedule> {
+        let op = Op::SetSchedule {
+            dir: schedule.dir,
+            number: schedule.number,
+            plan: Box::new(plan),
+        };
+        expect_reply!(self.mutate(op).await?, OpReply::Schedule(changed) => changed, "a schedule")
+    }
+
+    /// Returns the state of the scheduled backups.
+    #[doc(hidden)]
+    pub async fn backup_status(&self) -> Result<BackupStatus> {
+        expect_reply!(self.admin(AdminOp::Backups).await?, AdminReply::Backups(status) => status, "the state of backups")
+    }
+
+    /// Removes the schedule behind a gap, even if its directory is gone.
+    #[doc(hidden)]
+    pub async fn remove_schedule_of(&self, gap: &Gap) -> Result<()> {
+        let ((dir, number), change) = (gap.schedule, ScheduleChange::Remove);
+        self.mutate(Op::ChangeSchedule {
+            dir,
+            number,
+            change,
+        })
+        .await
+        .map(drop)
     }
 
     /// Whether the leader runs the first release, which cannot list the servers.
@@ -83,7 +120,8 @@ impl Client {
     /// Changes or removes a schedule.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` unless the caller owns the directory.
+    /// `NotFound`; `NotPermitted` unless the caller owns the directory. Only an admin may pause, resume or remove a
+    /// schedule that makes backups.
     pub async fn change_schedule(&self, schedule: &Schedule, change: ScheduleChange) -> Result<()> {
         let op = Op::ChangeSchedule {
             dir: schedule.dir,

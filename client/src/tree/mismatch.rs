@@ -42,6 +42,15 @@ pub struct Mismatch {
 }
 
 impl Mismatch {
+    /// The warning for a directory that a restore does not open.
+    #[doc(hidden)]
+    pub fn stays_private() -> Mismatch {
+        Mismatch::new(
+            Aspect::Acl,
+            "has become more private, and stays so: --reopen restores its former permissions",
+        )
+    }
+
     pub(super) fn new(aspect: Aspect, text: impl Into<String>) -> Mismatch {
         Mismatch {
             aspect,

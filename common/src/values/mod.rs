@@ -4,6 +4,7 @@ pub mod counter;
 pub mod duration;
 pub mod filter;
 pub mod pattern;
+pub mod repository;
 pub mod retention;
 pub mod size;
 pub mod time;

@@ -16,13 +16,21 @@ pub enum Revision {
     V3,
     /// Release 0.4.0: further variants of the messages.
     V4,
+    /// Release 0.5.0: further variants of the messages.
+    V5,
 }
 
 impl Revision {
     /// The newest revision that this build speaks.
-    pub const LATEST: Revision = Revision::V4;
+    pub const LATEST: Revision = Revision::V5;
 
-    const NEWEST_FIRST: [Revision; 4] = [Revision::V4, Revision::V3, Revision::V2, Revision::V1];
+    const NEWEST_FIRST: [Revision; 5] = [
+        Revision::V5,
+        Revision::V4,
+        Revision::V3,
+        Revision::V2,
+        Revision::V1,
+    ];
 
     /// The ALPN protocol id of this revision.
     pub const fn alpn(self) -> &'static [u8] {
@@ -31,6 +39,7 @@ impl Revision {
             Revision::V2 => b"quarry/2",
             Revision::V3 => b"quarry/3",
             Revision::V4 => b"quarry/4",
+            Revision::V5 => b"quarry/5",
         }
     }
 
@@ -61,6 +70,7 @@ mod tests {
         assert_eq!(Revision::from_alpn(b"quarry/2"), Some(Revision::V2));
         assert_eq!(Revision::from_alpn(b"quarry/3"), Some(Revision::V3));
         assert_eq!(Revision::from_alpn(b"quarry/4"), Some(Revision::V4));
+        assert_eq!(Revision::from_alpn(b"quarry/5"), Some(Revision::V5));
         assert_eq!(Revision::from_alpn(b"h3"), None);
     }
 }

@@ -134,9 +134,19 @@ async fn collect_as_leader(
     samples: &mut Samples,
 ) -> quarry_common::Result<()> {
     blocking(|| service.collect_conversion(&mut samples.series()))?;
+    let backups = service.own_backup_status().await?;
+    let collect_backups = |out: &mut Series<'_>| {
+        out.set(&catalog::CLUSTER_BACKUPS_OVERDUE, backups.overdue);
+        out.set(
+            &catalog::CLUSTER_BACKUP_AGE,
+            backups.oldest.unwrap_or_default().as_secs(),
+        );
+    };
     if let Some(cluster) = service.cluster() {
+        collect_backups(&mut samples.series());
         return super::cluster::metrics::collect(&cluster, samples).await;
     }
     let out = &mut samples.series();
+    collect_backups(&mut out.with("shard", service.shard()));
     blocking(|| collect_schedules(service, &mut out.with("shard", service.shard())))
 }

@@ -28,6 +28,8 @@ pub use requests::locks::expire_dead_clients;
 pub(crate) use service::ShardService;
 pub use service::{Settings, ShardService as Service};
 pub use workers::admission::follow_admission;
+#[doc(hidden)]
+pub use workers::backups::BACKUP_RUNNER;
 pub use workers::clock::keep_time;
 #[doc(hidden)]
 pub use workers::conversion::queue as conversion_queue;

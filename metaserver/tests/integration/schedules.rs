@@ -2,6 +2,7 @@
 
 use crate::fake::Cluster;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::backups::Job;
 use quarry_common::wire::meta::{
     MetaBody, MetaReply, Op, OpReply, Plan, Read, ReadReply, ScheduleChange, When,
 };
@@ -12,6 +13,8 @@ use std::time::{Duration, Instant};
 /// Notes that it has begun, and ends when it may.
 const PROGRAM: &str = r#"#!/bin/sh
 here=$(dirname "$0")
+echo '{"is_incomplete": false, "warnings": []}'
+[ "$6" = create ] || exit 0
 echo >> "$here/begun"
 while [ ! -e "$here/go" ]; do sleep 0.1; done
 "#;
@@ -75,15 +78,15 @@ async fn back_up(cluster: &Cluster, name: &str, keep_backups: Option<&str>) -> I
     made.inode
 }
 
-/// Notes what it is told, and can not remove backups.
+/// Logs its job, and reports a failed prune.
 const REFUSES_TO_PRUNE: &str = r#"#!/bin/sh
-shift 2
-echo "$@" >> "$(dirname "$0")/told"
-[ "$3" = create ] || { echo "quarry: no way" >&2; exit 1; }
+[ "$6" = create ] || { echo '{"is_incomplete": false, "warnings": []}'; exit; }
+echo "$QUARRY_BACKUP_JOB" >> "$(dirname "$0")/told"
+echo '{"is_incomplete": false, "warnings": ["cannot remove old backups: no way"]}'
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_backups_go_after_a_new_one_and_that_they_do_not_is_told() {
+async fn a_failed_prune_is_reported_and_does_not_repeat_the_backup() {
     let dir = tempfile::tempdir().unwrap();
     let program = program(dir.path(), REFUSES_TO_PRUNE);
     let mut cluster = Cluster::start_with(1, 3, 600, Some(program)).await;
@@ -106,13 +109,9 @@ async fn old_backups_go_after_a_new_one_and_that_they_do_not_is_told() {
     // The backup is there, and is not made again for this.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let told = std::fs::read_to_string(dir.path().join("told")).unwrap();
-    let [create, prune] = told.lines().collect::<Vec<_>>()[..] else {
-        panic!("{told}")
-    };
-    let begins = create.starts_with("backup --while-heard create --at=auto-");
-    assert!(begins && create.ends_with(" /d /backups"), "{create}");
-    let expected = "backup --while-heard prune --keep 30d,3y --directory /d /backups";
-    assert_eq!(prune, expected);
+    let job: Job = serde_json::from_str(&told).expect("exactly one job");
+    assert_eq!((&job.path[..], &job.target[..]), (&b"/d"[..], "/backups"));
+    assert_eq!(job.origin.keep.as_deref(), Some("30d,3y"));
     cluster.stop().await;
 }
 

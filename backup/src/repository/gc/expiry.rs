@@ -1,14 +1,23 @@
 //! Applies a retention rule to the backups of a repository.
+//!
+//! A worse backup never displaces a better one: a backup is kept if the rule selects it among the backups of its
+//! [`Series`] that are at least as good. So the rule counts only whole backups for a whole one, and the others expire too.
 
 use super::sweep::unreadable_backup;
 use crate::format::ids::BackupId;
-use crate::repository::Repository;
+use crate::format::manifest::Manifest;
+use crate::repository::blobs::Blobs;
+use crate::repository::lookup::inventory::Inventory;
+use crate::repository::reachability::Marker;
+use crate::repository::series::{Backup, Series, by_age};
+use crate::repository::{Repository, is_archived};
 use quarry_client::escaped;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ClusterId, Version};
+use quarry_common::ids::ClusterId;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
-use std::collections::{BTreeMap, HashMap};
+use quarry_common::wire::meta::backups::{Origin, scheduled_time};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,17 +46,6 @@ pub struct Directory {
     pub path: Vec<u8>,
 }
 
-/// The timestamps of a backup. Sorts by snapshot version, which does not depend on any clock.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct BackupTime {
-    /// Its snapshot.
-    of: Version,
-    id: BackupId,
-    /// The start time, by the clock of the machine that made the backup.
-    begun: Nanos,
-    path: Vec<u8>,
-}
-
 /// The backups of one directory, and what a prune does with them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryPreview {
@@ -68,93 +66,280 @@ pub struct BackupPreview {
     pub kept: bool,
 }
 
+/// The backups that are kept, each with the reasons.
+type Reasons = BTreeMap<BackupId, Vec<&'static str>>;
+
+/// What a prune does with each backup, and why.
+#[derive(Clone, Debug, Default)]
+pub struct Decision {
+    /// The directories that the policy applies to.
+    pub directories: Vec<DirectoryPreview>,
+    /// The backups that are kept.
+    pub reasons: Reasons,
+    /// The number of backups that stay although newer ones fill the rule, by directory and reason.
+    pub surplus: BTreeMap<(Vec<u8>, &'static str), u64>,
+}
+
+/// How much of its snapshot a backup can restore, from the worst to the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Grade {
+    Empty,
+    Damaged,
+    Incomplete,
+    Whole,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Quality<'a> {
+    grade: Grade,
+    patterns: Vec<&'a [u8]>,
+    is_regular: bool,
+}
+
+impl Quality<'_> {
+    fn of<'a>((id, manifest): &'a Backup, damaged: &HashSet<BackupId>) -> Quality<'a> {
+        let notes = manifest.notes().unwrap_or_default();
+        let grade = match manifest.is_whole() {
+            _ if notes.excludes_all => Grade::Empty,
+            _ if damaged.contains(id) => Grade::Damaged,
+            false => Grade::Incomplete,
+            true => Grade::Whole,
+        };
+        let is_regular = notes.origin.is_none_or(|origin| !origin.is_extra);
+        Quality {
+            grade,
+            patterns: manifest.patterns().collect(),
+            is_regular,
+        }
+    }
+
+    fn may_displace(&self, other: &Quality<'_>) -> bool {
+        let covers = self.patterns.is_empty() || self.patterns == other.patterns;
+        other.grade == Grade::Empty
+            || covers && self.grade >= other.grade && self.is_regular >= other.is_regular
+    }
+}
+
+/// Whether the rule of a schedule applies to a backup. It leaves those of people and of other rules alone.
+fn governs(schedule: &Origin, manifest: &Manifest) -> bool {
+    match manifest.notes() {
+        Some(notes) => notes
+            .origin
+            .is_some_and(|own| own.number == schedule.number || own.keep == schedule.keep),
+        None => scheduled_time(&manifest.snapshot.name).is_some(),
+    }
+}
+
 /// Decides which backups to keep, for each directory that `keep` applies to. Without `keep`, all are kept.
 pub(super) async fn decide(
     repository: &Arc<Repository>,
     keep: Option<&PrunePolicy>,
-) -> Result<Vec<DirectoryPreview>> {
-    let now = Nanos::now();
-    let selected = keep.and_then(|keep| keep.only.as_ref());
-    let mut groups: BTreeMap<_, Vec<BackupTime>> = BTreeMap::new();
-    let mut only = None;
+    schedule: Option<&Origin>,
+) -> Result<Decision> {
+    let mut backups = Vec::new();
     for listed in repository.backups().await? {
         // No data can be deleted while a manifest is unreadable, so forgetting other backups would gain nothing.
         let manifest = listed
             .manifest
             .map_err(|error| unreadable_backup(error, &listed.id))?;
-        // A directory keeps its identity when it is renamed.
-        let of = (manifest.cluster, manifest.root.inode);
-        if selected.is_some_and(|dir| dir.cluster == manifest.cluster && dir.path == manifest.path)
-        {
-            only = only.max(Some((manifest.snapshot.at, of)));
+        backups.push((listed.id, manifest));
+    }
+    let (rule, now) = (keep.map(|keep| &keep.retention), Nanos::now());
+    let released = kept_by_earlier_releases(&backups, keep, now);
+    let mut all = Series::all(backups);
+    if let Some(dir) = keep.and_then(|keep| keep.only.as_ref()) {
+        all.retain(|series| series.newest().1.cluster == dir.cluster && series.has_path(&dir.path));
+        if all.is_empty() {
+            let text = format!("there are no backups of {}", escaped(&dir.path));
+            return Err(Error::new(Code::NotFound, text));
         }
-        groups.entry(of).or_default().push(BackupTime {
-            of: manifest.snapshot.at,
-            id: listed.id,
-            begun: manifest.begun,
-            path: manifest.path,
-        });
     }
-    if let (Some(dir), None) = (selected, only) {
-        let text = format!("there are no backups of {}", escaped(&dir.path));
-        return Err(Error::new(Code::NotFound, text));
-    }
-    groups.retain(|of, _| only.is_none_or(|(_, only)| only == *of));
-    let mut directories = Vec::new();
-    for mut group in groups.into_values() {
-        group.sort_unstable();
-        let Some(newest) = group.last() else {
-            continue;
-        };
-        let times = times(&group, now);
-        let kept = keep.map(|keep| keep.retention.kept(&times));
-        let time_of: HashMap<&BackupId, Nanos> = times.iter().map(|(id, at)| (id, *at)).collect();
-        let backups = group.iter().map(|backup| {
-            let time = time_of.get(&backup.id).copied();
-            let is_selected = kept.as_ref().is_none_or(|kept| kept.contains(&backup.id));
-            BackupPreview {
-                id: backup.id.clone(),
-                time,
-                // The newest stays whatever any clock said.
-                kept: is_selected || time.is_none() || backup.id == newest.id,
+    let damaged = Box::pin(damaged(repository, &all)).await?;
+    let mut decision = Decision::default();
+    for series in all.iter().rev() {
+        let path = &series.newest().1.path;
+        let mut backups: Vec<&Backup> = series.backups().iter().collect();
+        let times = times(&backups, now);
+        backups.retain(|(_, manifest)| schedule.is_none_or(|schedule| governs(schedule, manifest)));
+        let mut kept = select(rule, backups.iter().copied(), &times);
+        let better = select_by_quality(rule, &backups, &times, &damaged);
+        let exceptions = [
+            (&better, "newer backups may lack files"),
+            (&released, "made before release 0.5.0"),
+        ];
+        for (selected, why) in exceptions {
+            for (id, _) in &backups {
+                if let Some(reasons) = selected.get(id).filter(|_| !kept.contains_key(id)) {
+                    kept.insert(id.clone(), [&reasons[..], &[why]].concat());
+                    *decision.surplus.entry((path.clone(), why)).or_default() += 1;
+                }
             }
+        }
+        let previews = backups.iter().map(|(id, _)| BackupPreview {
+            id: id.clone(),
+            time: times.get(id).copied(),
+            kept: kept.contains_key(id),
         });
-        directories.push(DirectoryPreview {
-            path: newest.path.clone(),
-            backups: backups.collect(),
+        decision.directories.push(DirectoryPreview {
+            path: path.clone(),
+            backups: previews.collect(),
         });
+        decision.reasons.extend(kept);
     }
-    Ok(directories)
+    Ok(decision)
 }
 
-/// The backups that a decision does not keep.
-pub(super) fn not_kept(directories: &[DirectoryPreview]) -> Vec<BackupId> {
-    let backups = directories.iter().flat_map(|directory| &directory.backups);
-    let expired = backups.filter(|backup| !backup.kept);
-    expired.map(|backup| backup.id.clone()).collect()
+/// Applies a rule to backups that are ordered oldest first.
+fn select<'a>(
+    rule: Option<&Retention>,
+    backups: impl Iterator<Item = &'a Backup>,
+    times: &HashMap<BackupId, Nanos>,
+) -> Reasons {
+    let ids: Vec<&BackupId> = backups.map(|(id, _)| id).collect();
+    let dated: Vec<_> = ids
+        .iter()
+        .filter_map(|&id| Some((id.clone(), *times.get(id)?)))
+        .collect();
+    // A rule with an unknown time zone keeps all.
+    let Some(mut kept) = rule.and_then(|rule| rule.reasons(&dated).ok()) else {
+        return ids
+            .into_iter()
+            .map(|id| (id.clone(), vec!["no rule"]))
+            .collect();
+    };
+    for &id in ids.iter().filter(|id| !times.contains_key(id)) {
+        kept.insert(id.clone(), vec!["time in the future"]);
+    }
+    // The newest stays whatever any clock said.
+    if let Some(&newest) = ids.last() {
+        kept.entry(newest.clone()).or_insert(vec!["newest"]);
+    }
+    kept
 }
 
-/// The times of a directory's backups, in order. Backups whose time is unreliable are left out, so they are kept.
-fn times(group: &[BackupTime], now: Nanos) -> Vec<(BackupId, Nanos)> {
+/// Applies a rule to each backup among those that may displace it.
+fn select_by_quality(
+    rule: Option<&Retention>,
+    backups: &[&Backup],
+    times: &HashMap<BackupId, Nanos>,
+    damaged: &HashSet<BackupId>,
+) -> Reasons {
+    let qualities: HashMap<_, _> = backups
+        .iter()
+        .map(|backup| (&backup.0, Quality::of(backup, damaged)))
+        .collect();
+    let mut kept = Reasons::new();
+    for quality in BTreeSet::from_iter(qualities.values()) {
+        let rivals = backups
+            .iter()
+            .copied()
+            .filter(|(id, _)| qualities[id].may_displace(quality));
+        kept.extend(
+            select(rule, rivals, times)
+                .into_iter()
+                .filter(|(id, _)| qualities[id] == *quality),
+        );
+    }
+    kept
+}
+
+/// The backups of releases before 0.5.0 that those would keep. They applied a rule to each inode, whatever its path, or
+/// only to the inode that was last backed up from the policy's path.
+fn kept_by_earlier_releases(backups: &[Backup], keep: Option<&PrunePolicy>, now: Nanos) -> Reasons {
+    let only = keep.and_then(|keep| keep.only.as_ref()).and_then(|dir| {
+        let of_path = backups
+            .iter()
+            .filter(|(_, one)| one.cluster == dir.cluster && one.path == dir.path);
+        Some(
+            of_path
+                .max_by(|one, other| by_age(one, other))?
+                .1
+                .root
+                .inode,
+        )
+    });
+    let mut groups: HashMap<_, Vec<&Backup>> = HashMap::new();
+    for backup in backups {
+        groups
+            .entry((backup.1.cluster, backup.1.root.inode))
+            .or_default()
+            .push(backup);
+    }
+    let mut kept = Reasons::new();
+    for ((_, inode), mut group) in groups {
+        let rule = keep
+            .filter(|_| only.is_none_or(|only| only == inode))
+            .map(|keep| &keep.retention);
+        group.sort_by(|one, other| by_age(one, other));
+        let mut selected = select(rule, group.iter().copied(), &times(&group, now));
+        let earlier = group
+            .iter()
+            .filter(|(_, manifest)| manifest.notes().is_none());
+        kept.extend(earlier.filter_map(|(id, _)| selected.remove_entry(id)));
+    }
+    kept
+}
+
+/// The backups that need data which the repository is known to have lost.
+async fn damaged(repository: &Arc<Repository>, all: &[Series]) -> Result<HashSet<BackupId>> {
+    let inventory = Inventory::load(repository).await?;
+    let (index, mut damaged) = (inventory.index(&HashSet::new())?, HashSet::new());
+    if inventory.is_whole(&index)? {
+        return Ok(damaged);
+    }
+    let (blobs, mut marker) = (
+        Blobs::new(repository.clone(), Arc::new(index)),
+        Marker::default(),
+    );
+    for (id, manifest) in all.iter().flat_map(Series::backups) {
+        match marker.add(&blobs, &manifest.root, &mut |_, _| Ok(())).await {
+            Err(error) if is_archived(&error) => {}
+            lost => damaged.extend((!lost?.is_empty()).then(|| id.clone())),
+        }
+    }
+    Ok(damaged)
+}
+
+impl Decision {
+    /// The backups that are not kept.
+    pub(super) fn expired(&self) -> Vec<BackupId> {
+        let backups = self
+            .directories
+            .iter()
+            .flat_map(|directory| &directory.backups);
+        backups
+            .filter(|backup| !backup.kept)
+            .map(|backup| backup.id.clone())
+            .collect()
+    }
+}
+
+/// The times of backups that are ordered oldest first. Those whose time is unreliable are left out, so they are kept.
+fn times(group: &[&Backup], now: Nanos) -> HashMap<BackupId, Nanos> {
     let is_ahead = |one: Nanos, other: Nanos| {
         let ahead = one.0.saturating_sub(other.0);
         ahead > AHEAD.as_nanos() as i64
     };
-    // Versions never go back: since the cluster's clock was far ahead all snapshots are of one moment, until that has come.
-    let stood_still = |(old, new): (&BackupTime, &BackupTime)| {
-        let versions = new.of.time().0.saturating_sub(old.of.time().0);
+    // Versions never go back, so after the cluster's clock was far ahead, they stall until the time has caught up.
+    let stood_still = |((_, old), (_, new)): (&&Backup, &&Backup)| {
+        let versions = new
+            .snapshot
+            .at
+            .time()
+            .0
+            .saturating_sub(old.snapshot.at.time().0);
         let clock = new.begun.0.saturating_sub(old.begun.0);
-        is_ahead(new.of.time(), new.begun) && (1..clock / STILL).contains(&versions)
+        is_ahead(new.snapshot.at.time(), new.begun) && (1..clock / STILL).contains(&versions)
     };
     let stood_still = group.iter().zip(group.iter().skip(1)).any(stood_still);
-    let times = group.iter().map(|made| {
+    let times = group.iter().map(|(id, made)| {
         let at = match stood_still {
-            // Only the backups tell when they were taken.
-            true => made.of.time().min(made.begun),
-            // Older ones may be backed up late, and several at once; and who makes backups may have a wrong clock.
-            false => made.of.time(),
+            // Only the start times of the backups differ.
+            true => made.snapshot.at.time().min(made.begun),
+            // A snapshot may be backed up late, and the machine that does so may have a wrong clock.
+            false => made.snapshot.at.time(),
         };
-        (made.id.clone(), at)
+        (id.clone(), at)
     });
     // One that is ahead was made when both clocks were wrong, or this one is.
     times.filter(|(_, at)| !is_ahead(*at, now)).collect()

@@ -52,16 +52,19 @@ use super::{
 use crate::format::configuration::Configuration;
 use crate::format::ids::{BackupId, PackId};
 use crate::format::running::{GARBAGE_VERSION, Garbage, Task};
-use expiry::{decide, not_kept};
+use expiry::decide;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::backups::Origin;
 use std::collections::HashSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::{Sweep, roots};
 
+#[doc(hidden)]
+pub use expiry::Decision;
 pub use expiry::{BackupPreview, Directory, DirectoryPreview, PrunePolicy};
 
 /// How long garbage packs are kept before deletion.
@@ -97,26 +100,29 @@ pub async fn preview(
     repository: &Arc<Repository>,
     keep: Option<&PrunePolicy>,
 ) -> Result<PrunePreview> {
-    preview_boxed(repository, keep).await
+    let (decision, unneeded) = explain(repository, keep).await?;
+    Ok(PrunePreview {
+        directories: decision.directories,
+        unneeded,
+    })
 }
 
+/// Like [`preview`], with the reasons. Also returns the unneeded bytes.
+#[doc(hidden)]
 #[inline(never)]
-fn preview_boxed<'a>(
+pub fn explain<'a>(
     repository: &'a Arc<Repository>,
     keep: Option<&'a PrunePolicy>,
-) -> BoxFuture<'a, Result<PrunePreview>> {
+) -> BoxFuture<'a, Result<(Decision, u64)>> {
     Box::pin(async move {
-        let directories = decide(repository, keep).await?;
-        let expired: HashSet<BackupId> = not_kept(&directories).into_iter().collect();
+        let decision = decide(repository, keep, None).await?;
+        let expired: HashSet<BackupId> = decision.expired().into_iter().collect();
         let mut ids = repository.ids().await?;
         ids.retain(|id| !expired.contains(id));
         let roots = roots(repository, ids).await?;
         let inventory = Inventory::load(repository).await?;
         let sweep = Sweep::mark(repository, inventory, HashSet::new(), &roots).await?;
-        Ok(PrunePreview {
-            directories,
-            unneeded: sweep.unneeded(),
-        })
+        Ok((decision, sweep.unneeded()))
     })
 }
 
@@ -131,18 +137,21 @@ pub async fn prune(
     keep: Option<&PrunePolicy>,
     now: bool,
 ) -> Result<PruneReport> {
-    prune_boxed(repository, keep, now).await
+    Ok(prune_for(repository, keep, None, now).await?.0)
 }
 
+/// Like [`prune`], with the reasons. The rule of a `schedule` applies only to its own backups.
+#[doc(hidden)]
 #[inline(never)]
-fn prune_boxed<'a>(
+pub fn prune_for<'a>(
     repository: &'a Arc<Repository>,
     keep: Option<&'a PrunePolicy>,
+    schedule: Option<&'a Origin>,
     now: bool,
-) -> BoxFuture<'a, Result<PruneReport>> {
+) -> BoxFuture<'a, Result<(PruneReport, Decision)>> {
     Box::pin(async move {
         let run = with_space(repository, || Run::begin(repository, Task::Prune)).await?;
-        let report = collect(&run, keep, now).await;
+        let report = collect(&run, keep, schedule, now).await;
         run.end().await;
         report
     })
@@ -165,15 +174,21 @@ async fn with_space<T, F: Future<Output = Result<T>>>(
     write().await
 }
 
-async fn collect(run: &Run, keep: Option<&PrunePolicy>, now: bool) -> Result<PruneReport> {
+async fn collect(
+    run: &Run,
+    keep: Option<&PrunePolicy>,
+    schedule: Option<&Origin>,
+    now: bool,
+) -> Result<(PruneReport, Decision)> {
     let repository = &run.repository;
     repair_configuration(repository).await?;
-    let mut forgotten = Vec::new();
-    if keep.is_some() {
-        forgotten = not_kept(&decide(repository, keep).await?);
-        if !forgotten.is_empty() {
-            with_space(repository, || repository.forget(forgotten.clone())).await?;
-        }
+    let decision = match keep {
+        Some(_) => decide(repository, keep, schedule).await?,
+        None => Decision::default(),
+    };
+    let forgotten = decision.expired();
+    if !forgotten.is_empty() {
+        with_space(repository, || repository.forget(forgotten.clone())).await?;
     }
     let mut deleter = Deleter {
         repository: repository.clone(),
@@ -192,11 +207,11 @@ async fn collect(run: &Run, keep: Option<&PrunePolicy>, now: bool) -> Result<Pru
         tracing::warn!("{count} unneeded objects were not deleted; for example, {refusal}");
     }
     report.forgotten = forgotten;
-    Ok(report)
+    Ok((report, decision))
 }
 
 /// Rewrites a damaged or missing copy of the configuration from the intact one.
-async fn repair_configuration(repository: &Repository) -> Result<()> {
+pub(crate) async fn repair_configuration(repository: &Repository) -> Result<()> {
     let mut good = None;
     let mut bad = Vec::new();
     for name in CONFIGURATIONS {

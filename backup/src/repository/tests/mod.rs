@@ -2,6 +2,7 @@
 //! objects, and concurrent runs.
 
 mod limits;
+mod retention;
 pub(crate) mod trees;
 
 use self::trees::{HOLE_LEN, Tree, back_up, old_entries, read_back, read_from, tree};

@@ -241,6 +241,11 @@ impl Mock {
 
     /// A client with static credentials and this endpoint, which ignores the environment of the process.
     pub fn client(&self, more: &[(&str, &str)]) -> Cloud {
+        self.client_of("s3://bucket/repo", more)
+    }
+
+    /// Like [`Mock::client`], for a folder below the repository.
+    pub fn client_of(&self, url: &str, more: &[(&str, &str)]) -> Cloud {
         let variables = [
             ("AWS_ENDPOINT_URL", self.endpoint.as_str()),
             ("AWS_ACCESS_KEY_ID", "test"),
@@ -251,7 +256,7 @@ impl Mock {
         ];
         let variables = variables.iter().chain(more);
         let variables = variables.map(|(name, value)| (name.to_string(), value.to_string()));
-        Cloud::with_variables("s3://bucket/repo", variables).unwrap()
+        Cloud::with_variables(url, variables).unwrap()
     }
 }
 

@@ -451,3 +451,16 @@ async fn requests_go_through_the_configured_proxy() {
     let state = mock.state();
     assert!(state.log.iter().all(|line| line.contains(&mock.endpoint)));
 }
+
+#[tokio::test]
+async fn a_folder_keeps_its_name_and_an_encoded_one_is_still_found() {
+    let mock = Mock::start().await;
+    let store = |folder: &str| Arc::new(mock.client_of(&format!("s3://bucket/repo/{folder}"), &[]));
+    Repository::init(store("é"), None).await.unwrap();
+    // The mock's names are those in the URL, which is encoded once more than the key.
+    assert_eq!(mock.names("%C3%A9/").len(), 2);
+    let released = Repository::init(store("%C3%BC"), None).await.unwrap();
+    assert_eq!(mock.names("%25C3%25BC/").len(), 2);
+    let found = Repository::open(store("ü"), || unreachable!()).await;
+    assert_eq!(found.unwrap().id, released.id);
+}

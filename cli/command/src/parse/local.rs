@@ -5,12 +5,10 @@ use crate::error::UsageError;
 use crate::parse::path::{escaped, local};
 use anyhow::Result;
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use quarry_common::repository::Address;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-/// The prefixes of backup repositories that are not local directories.
-const REPOSITORY_URLS: [&str; 4] = ["s3://", "gs://", "az://", "quarry://"];
 
 /// Schemes that are recognized even if their colon is missing or mistyped.
 const SCHEMES: [&str; 8] = ["s3", "gs", "az", "quarry", "sftp", "ssh", "http", "https"];
@@ -157,8 +155,7 @@ pub fn parser() -> impl TypedValueParser<Value = PathBuf> {
 /// [`UsageError`], which lists the supported locations.
 pub fn repository(typed: &OsStr) -> Result<()> {
     let bytes = typed.as_bytes();
-    let is_url = |url: &&str| bytes.starts_with(url.as_bytes());
-    if REPOSITORY_URLS.iter().any(is_url) {
+    if !matches!(Address::parse(typed), Address::Directory(_)) {
         return Ok(());
     }
     match lookalike(local(typed)?) {

@@ -1,5 +1,7 @@
 //! `quarry schedule`: manages scheduled snapshots and backups.
 
+mod set;
+
 use crate::context::Context;
 use crate::error::UsageError;
 use crate::output::format::{exactly, local, rfc3339};
@@ -12,15 +14,17 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use quarry_client::Client;
 use quarry_common::ids::Version;
+use quarry_common::note;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::typed::clean;
+use quarry_common::wire::meta::backups::Cause;
 use quarry_common::wire::meta::{Plan, Schedule as Made, ScheduleChange, When};
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// How long 'run' waits for the leader to take the snapshot.
+/// How long 'run' waits for the leader to take the snapshot, and 'add' for it to try the target.
 const RUN_WITHIN: Duration = Duration::from_secs(30);
 
 /// Manage scheduled snapshots and backups
@@ -38,7 +42,11 @@ enum Action {
     /// Add a snapshot schedule to a directory
     ///
     /// Patterns apply to the backups, and not to the snapshots. Files of patterns are read once, by this command.
+    ///
+    /// The leader tries a backup target at once. If it cannot use it, the command warns, and so does 'quarry status'.
     Add(Box<Add>),
+    #[command(aliases = ["edit", "change"])]
+    Set(Box<set::Set>),
     /// List the schedules of a directory, or all schedules (admins only)
     List {
         /// Directory in the cluster
@@ -77,8 +85,8 @@ struct Add {
     /// on the leader, with the leader's environment; the leader runs two backups at a time
     #[arg(long, value_name = "TARGET")]
     backup: Option<String>,
-    /// Backups of this directory to keep, in the format of --keep. The others are forgotten after each new backup,
-    /// and their data is deleted a day later. Backups of other directories are not affected [default: keep all
+    /// Backups of this schedule to keep, in the format of --keep. The others are forgotten after each new backup,
+    /// and their data is deleted a day later. Manual backups and those of other rules stay [default: keep all
     /// until 'quarry backup prune']
     #[arg(long, value_name = "RULE", requires = "backup", value_parser = value::retention)]
     keep_backups: Option<Retention>,
@@ -136,13 +144,46 @@ impl Add {
     async fn run(self, context: &Context) -> Result<()> {
         let dir = RemotePath::parse(&self.dir)?;
         let plan = self.plan()?;
-        let add = async |client: &Client| Ok(client.add_schedule(dir.bytes(), plan).await?);
+        let add = async |client: &Client| {
+            let mut made = client.add_schedule(dir.bytes(), plan).await?;
+            if made.plan.backup.is_some() {
+                made.failed = trial(client, &dir, made.number).await;
+            }
+            Ok(made)
+        };
         let made = context.with_client(add).await?;
+        if let Some(why) = &made.failed {
+            note!("quarry: schedule: warning: the schedule was added, but {why}");
+        }
         match context.json {
             true => context.print_json(&value(dir.bytes(), &made)),
             false => context.print(&format!("{}\n", made.number)),
         }
     }
+}
+
+/// Waits until the leader has tried the target of a new schedule, and returns what is wrong with it.
+async fn trial(client: &Client, dir: &RemotePath, number: Version) -> Option<String> {
+    let tried = async {
+        // Earlier releases try nothing.
+        while client.backup_status().await.ok()?.untried.contains(&number) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let all = client.schedules(Some(dir.bytes())).await.ok()?;
+        all.into_iter()
+            .find(|(_, one)| one.number == number)?
+            .1
+            .failed
+    };
+    let late = |_| {
+        Some(
+            "the leading metaserver has not reached the target yet: check 'quarry status'"
+                .to_owned(),
+        )
+    };
+    tokio::time::timeout(RUN_WITHIN, tried)
+        .await
+        .unwrap_or_else(late)
 }
 
 impl Schedule {
@@ -153,8 +194,9 @@ impl Schedule {
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Add(add) => add.run(context).await,
+            Action::Set(set) => set.run(context).await,
             Action::List { dir } => list(context, dir.as_ref()).await,
-            Action::Remove(which) => which.change(context, ScheduleChange::Remove).await,
+            Action::Remove(which) => which.remove(context).await,
             Action::Pause(which) => which.change(context, ScheduleChange::Pause(true)).await,
             Action::Resume(which) => which.change(context, ScheduleChange::Pause(false)).await,
             Action::Run(which) => which.run(context).await,
@@ -188,6 +230,38 @@ impl Which {
         let work = async |client: &Client| {
             let schedule = self.find(client).await?;
             Ok(client.change_schedule(&schedule, change).await?)
+        };
+        context.with_client(work).await
+    }
+
+    /// Removes a schedule. That of a removed directory goes first, because `quarry status` names this command for it.
+    async fn remove(&self, context: &Context) -> Result<()> {
+        let dir = RemotePath::parse(&self.dir)?;
+        let work = async |client: &Client| {
+            let mut has_removed = false;
+            // Each reply has one schedule for a path.
+            while let Some(gap) = client
+                .backup_status()
+                .await
+                .unwrap_or_default()
+                .gaps
+                .iter()
+                .find(|gap| {
+                    let is_named = self
+                        .number
+                        .is_none_or(|number| gap.schedule.1 == Version(number));
+                    gap.cause == Cause::Replaced(None) && gap.path == dir.trimmed() && is_named
+                })
+            {
+                client.remove_schedule_of(gap).await?;
+                has_removed = true;
+            }
+            if !has_removed {
+                client
+                    .change_schedule(&self.find(client).await?, ScheduleChange::Remove)
+                    .await?;
+            }
+            Ok(())
         };
         context.with_client(work).await
     }

@@ -11,6 +11,7 @@ use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::Redundancy;
 use quarry_common::time::rounded;
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::backups::{Cause, Gap};
 use quarry_common::wire::meta::balance::BalanceLimit;
 use quarry_common::wire::meta::retirement::Maintenance;
 use quarry_common::wire::meta::servers::ServerRole;
@@ -195,6 +196,8 @@ pub enum Condition {
     UpgradePending {
         target: FeatureLevel,
     },
+    /// A directory should have a recent whole backup, and has none.
+    BackupOverdue(Gap),
 }
 
 impl Condition {
@@ -235,6 +238,7 @@ impl Condition {
             Condition::CheckpointPredatesConversion { .. } => ("checkpoint_old", Verdict::Problem),
             Condition::ArchiveBehind { .. } => ("archive_behind", Verdict::Problem),
             Condition::MirrorBehind { .. } => ("mirror_behind", Verdict::Problem),
+            Condition::BackupOverdue(_) => ("backup_overdue", Verdict::Problem),
             Condition::Locked(_) => ("directory_locked", Verdict::Problem),
             Condition::Unencrypted(_) => ("unencrypted", Verdict::Problem),
             Condition::RestoreUnconfirmed => ("restore_unconfirmed", Verdict::Problem),
@@ -368,6 +372,7 @@ impl Condition {
             Condition::MirrorBehind { path, lag, cause } => {
                 format!("the mirror of {path} is {} behind: {cause}", rounded(*lag))
             }
+            Condition::BackupOverdue(gap) => gap_text(gap),
             Condition::Locked(directory) => {
                 format!("{directory} is locked: unlock it with fscrypt, or open and mount its LUKS volume")
             }
@@ -625,6 +630,35 @@ impl PgFault {
             (PgFault::TooFewDisks, Some(scheme)) => {
                 format!("cannot be rebuilt, because {scheme} needs {all} hosts: start or add some")
             }
+        }
+    }
+}
+
+fn gap_text(gap: &Gap) -> String {
+    let (path, number) = (escaped(&gap.path), gap.schedule.1);
+    let lacks = match gap.age {
+        Some(age) => format!("the newest whole backup of {path} is {} old", rounded(age)),
+        None => format!("the schedule has made no whole backup of {path}"),
+    };
+    match &gap.cause {
+        Cause::Failed => format!(
+            "{lacks}: fix the error that 'quarry schedule list {path}' shows, then run the schedule"
+        ),
+        Cause::Late => format!(
+            "{lacks}, and the one that is due has not ended: check that the target responds on the leader"
+        ),
+        Cause::Paused => format!(
+            "{lacks}, because its schedule is paused: run 'quarry schedule resume {path} {number}'"
+        ),
+        Cause::Replaced(moved) => {
+            let (fate, accept) = match moved.as_deref().map(escaped) {
+                Some(to) => (format!("has moved to {to}"), format!("set {to} {number}")),
+                None => ("was removed".to_owned(), format!("remove {path}")),
+            };
+            format!(
+                "{path} was replaced and gets no backups, because the directory with the schedule {fate}: add or \
+                 resume a schedule for {path}, or accept this with 'quarry schedule {accept}'"
+            )
         }
     }
 }

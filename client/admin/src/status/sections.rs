@@ -3,8 +3,8 @@
 use crate::future::LocalFuture;
 use crate::health::Condition;
 use crate::subsystems::{
-    Section, balance, busiest_users, conversion, drains, encryption, mirrors, read_encryption,
-    recovery, scrub, shards, slow_disks, space, workers,
+    Section, backups, balance, busiest_users, conversion, drains, encryption, mirrors,
+    read_encryption, recovery, scrub, shards, slow_disks, space, workers,
 };
 use quarry_client::Client;
 use quarry_common::{Code, Result};
@@ -39,10 +39,11 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
         "the busiest users",
         Box::pin(busiest_users::status_section(client)),
     );
-    let (others, busiest) = tokio::join!(others, busiest);
+    let backups = fetch("backups", Box::pin(backups::status_section(client)));
+    let (others, backups, busiest) = tokio::join!(others, backups, busiest);
     <[Section; 12]>::from(others)
         .into_iter()
-        .chain([busiest])
+        .chain([backups, busiest])
         .collect()
 }
 

@@ -1,5 +1,6 @@
 //! The subsystems that add a section to the status, each from a request of its own, and their detailed reports.
 
+pub(crate) mod backups;
 pub mod balance;
 pub(crate) mod busiest_users;
 pub(crate) mod conversion;

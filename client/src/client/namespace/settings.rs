@@ -65,7 +65,7 @@ impl Client {
     }
 
     /// Returns those of `dirs` that are in the tree of `top`, and their ancestors up to `top`.
-    async fn with_ancestors(
+    pub(crate) async fn with_ancestors(
         &self,
         top: InodeId,
         mut dirs: Vec<InodeId>,

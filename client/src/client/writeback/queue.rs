@@ -83,6 +83,7 @@ pub fn payload_len(op: &Op) -> u64 {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

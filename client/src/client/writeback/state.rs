@@ -275,6 +275,7 @@ impl State {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -354,6 +355,7 @@ impl State {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }

@@ -310,6 +310,7 @@ impl Tree {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }

@@ -6,6 +6,7 @@ mod staying;
 
 use crate::client::Client;
 use crate::client::namespace::{child_path, shown};
+use crate::tree::preserve::Metadata;
 use crate::tree::{Transfer, restore_file, restore_tree};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -17,7 +18,7 @@ use quarry_common::wire::meta::{
     Attr, DirEntry, Expectation, FileKind, Op, Read, RenameMode, SetAttr, View,
 };
 use reopened::{Reopened, remove_own_tree};
-use staying::{Narrowed, buckets};
+use staying::{Narrowed, buckets, private};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -37,6 +38,8 @@ struct Staying {
     copy: InodeId,
     /// Itself.
     dir: InodeId,
+    /// The metadata that it gets if it has become more private.
+    private: Option<Metadata>,
 }
 
 /// Something that takes its place, or leaves it.
@@ -178,14 +181,17 @@ impl Client {
         to: &[u8],
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
-        self.restore_boxed(path, to, transfer).await
+        self.restore_with(path, to, true, transfer).await
     }
 
+    /// Like [`Client::restore`]. Without `reopens`, a directory that has become more private stays so.
+    #[doc(hidden)]
     #[inline(never)]
-    fn restore_boxed<'a>(
+    pub fn restore_with<'a>(
         &'a self,
         path: &'a [u8],
         to: &'a [u8],
+        reopens: bool,
         transfer: &'a Arc<Transfer>,
     ) -> BoxFuture<'a, Result<Option<Replaced>>> {
         Box::pin(async move {
@@ -200,12 +206,20 @@ impl Client {
                 && there.kind == FileKind::Directory
             {
                 let mut settled = Box::pin(present.irreplaceable(there.inode)).await?;
-                for dir in Box::pin(buckets(&present, there)).await? {
+                let private = match reopens {
+                    true => HashMap::new(),
+                    false => Box::pin(private(self, &attr, there)).await?,
+                };
+                let mut more = present
+                    .with_ancestors(there.inode, private.keys().copied().collect())
+                    .await?;
+                more.extend(Box::pin(buckets(&present, there)).await?);
+                for dir in more {
                     settled.entry(dir).or_default();
                 }
                 if !settled.is_empty() {
                     return self
-                        .restore_contents((path, attr), (to, there), &settled, transfer)
+                        .restore_contents((path, attr), (to, there), &settled, private, transfer)
                         .await;
                 }
             }
@@ -303,6 +317,7 @@ impl Client {
         (path, attr): (&[u8], Attr),
         (to, there): (&[u8], &Attr),
         settled: &HashMap<InodeId, bool>,
+        mut private: HashMap<InodeId, Metadata>,
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
         let present = self.live();
@@ -322,12 +337,14 @@ impl Client {
                 was: attr,
                 copy: present.lookup(holder, &aside_name).await?.inode,
                 dir: there.inode,
+                private: None,
             };
             let planned = async {
-                let plan = self
+                let mut plan = self
                     .plan(&present, top, &aside_name, settled, &mut reopened)
                     .await?;
-                for staying in &plan.staying {
+                for staying in &mut plan.staying {
+                    staying.private = private.remove(&staying.dir);
                     Box::pin(staying.narrow(self, &mut narrowed, transfer)).await?;
                 }
                 Ok(plan)
@@ -451,6 +468,7 @@ impl Client {
             was,
             copy,
             dir,
+            private,
         }) = waiting.pop()
         {
             let open = SetAttr {
@@ -501,6 +519,7 @@ impl Client {
                             was,
                             copy: copied.inode,
                             dir: there.inode,
+                            private: None,
                         });
                     }
                     (there, _) => swap(name, Some(copied), there),
@@ -514,6 +533,7 @@ impl Client {
                 was,
                 copy,
                 dir,
+                private,
             });
         }
         // If several steps are needed, removals first free the quota for the rest.

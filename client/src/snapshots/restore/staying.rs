@@ -3,8 +3,10 @@
 use super::Staying;
 use crate::client::Client;
 use crate::snapshots::side::each;
+use crate::snapshots::subtree::compare;
+use crate::tree::local::Mismatch;
 use crate::tree::preserve::{Change, Metadata, Options};
-use crate::tree::xattrs::is_s3_setting;
+use crate::tree::xattrs::{is_acl, is_s3_setting};
 use crate::tree::{Transfer, path_of};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
@@ -63,6 +65,42 @@ async fn examine(client: Client, dir: Attr) -> Result<(InodeId, bool, Vec<Attr>)
     }
 }
 
+/// Returns the live directories that their metadata in the snapshot would open to more users, each with the metadata to
+/// give it instead.
+pub(super) async fn private(
+    snapshot: &Client,
+    was: &Attr,
+    top: &Attr,
+) -> Result<HashMap<InodeId, Metadata>> {
+    let (live, mut found) = (snapshot.live(), HashMap::new());
+    let changed = compare(
+        [snapshot.clone(), live.clone()],
+        [Some(was.clone()), Some(top.clone())],
+        |attrs| {
+            attrs.iter().all(|attr| {
+                attr.as_ref()
+                    .is_some_and(|attr| attr.kind == FileKind::Directory)
+            })
+        },
+    );
+    for difference in changed.await? {
+        if let (Some(was), Some(is)) = (difference.old, difference.new) {
+            let present = Metadata::new(&is, live.xattrs_inode(&is, is_acl).await?);
+            let kept = saved(snapshot, &was).await?.without_opening(&present);
+            found.extend(kept.map(|kept| (is.inode, kept)));
+        }
+    }
+    Ok(found)
+}
+
+async fn saved(snapshot: &Client, was: &Attr) -> Result<Metadata> {
+    // The copy has warned about the settings of S3.
+    let xattrs = snapshot
+        .xattrs_inode(was, |name| !is_s3_setting(name))
+        .await?;
+    Ok(Metadata::new(was, xattrs))
+}
+
 async fn change(live: &Client, dir: InodeId, wanted: Metadata) -> Result<Change> {
     let options = Options {
         prune: true,
@@ -90,11 +128,11 @@ impl Narrowed {
 
 impl Staying {
     async fn change(&self, snapshot: &Client) -> Result<Change> {
-        // The copy has warned about the settings of S3.
-        let xattrs = snapshot
-            .xattrs_inode(&self.was, |name| !is_s3_setting(name))
-            .await?;
-        change(&snapshot.live(), self.dir, Metadata::new(&self.was, xattrs)).await
+        let wanted = match &self.private {
+            Some(kept) => kept.clone(),
+            None => saved(snapshot, &self.was).await?,
+        };
+        change(&snapshot.live(), self.dir, wanted).await
     }
 
     /// Takes the access that the directory did not grant, before its old entries return.
@@ -121,7 +159,10 @@ impl Staying {
     /// Gives the directory the owner, mode, extended attributes and time that it had.
     pub(super) async fn finish(&self, snapshot: &Client, transfer: &Transfer) -> Result<()> {
         let change = self.change(snapshot).await?;
-        let settled = transfer.settler.settle(&snapshot.live(), change).await?;
+        let mut settled = transfer.settler.settle(&snapshot.live(), change).await?;
+        settled
+            .mismatches
+            .extend(self.private.is_some().then(Mismatch::stays_private));
         transfer.warn(path_of(&self.path), settled.mismatches);
         settled.denied.map_or(Ok(()), Err)
     }

@@ -1,8 +1,8 @@
 //! The metadata of one entry, and the access that it grants.
 
-use super::Step;
+use super::{Options, Refused, Stage, Step, exposure, plan};
 use crate::tree::local::{Aspect, Mismatch, kind_of};
-use crate::tree::xattrs::{Xattrs, is_acl, is_s3_setting};
+use crate::tree::xattrs::{Xattrs, is_acl, is_s3_setting, read_at};
 use quarry_common::acl::{ACCESS, Acl, Whose};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::permissions::CAPABILITIES;
@@ -14,13 +14,16 @@ use std::os::unix::fs::MetadataExt;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metadata {
     pub(crate) kind: FileKind,
-    pub(crate) mode: u16,
-    pub(crate) uid: Uid,
-    pub(crate) gid: Gid,
+    /// The permission bits.
+    pub mode: u16,
+    /// The owner.
+    pub uid: Uid,
+    /// The group.
+    pub gid: Gid,
     /// `None` if the time of a source is not preserved, or that of a copy is unknown.
     pub(crate) mtime: Option<Nanos>,
     /// An ACL that has not been read has an empty value.
-    pub(crate) xattrs: Xattrs,
+    pub xattrs: Xattrs,
 }
 
 impl Metadata {
@@ -37,6 +40,18 @@ impl Metadata {
             mtime: Some(attr.mtime),
             xattrs,
         }
+    }
+
+    /// Reads the permissions of a local directory.
+    ///
+    /// # Errors
+    /// It cannot be examined.
+    pub fn of_local_directory(path: &std::path::Path) -> std::io::Result<Metadata> {
+        // The empty name adds a slash, which follows a symbolic link.
+        Ok(Metadata::local(
+            &path.metadata()?,
+            read_at(&path.join(""), is_acl)?,
+        ))
     }
 
     /// Describes a local entry.
@@ -99,7 +114,7 @@ impl Metadata {
     }
 
     /// Whether everybody can see the contents.
-    pub(super) fn is_public(&self) -> bool {
+    pub fn is_public(&self) -> bool {
         self.safe_mode() & self.read_bits() == self.read_bits()
     }
 
@@ -112,6 +127,38 @@ impl Metadata {
             .map(|(name, _)| Mismatch::left_out(name))
             .chain(private)
             .collect()
+    }
+
+    /// If restoring this metadata would let more users into an existing directory, returns what to restore instead. That
+    /// has the directory's own group and ACLs, and grants only what both grant.
+    pub fn without_opening(&self, present: &Metadata) -> Option<Metadata> {
+        // A later owner must not get the entries of a private directory, so only root keeps that.
+        let uid = if self.is_public() || present.uid == Uid(0) {
+            present.uid
+        } else {
+            self.uid
+        };
+        let excludes_owner = uid != self.uid && self.uid != Uid(0);
+        if present.is_public() || !excludes_owner && exposure(present, self).is_none() {
+            return None;
+        }
+        let narrowed = plan(
+            self,
+            present,
+            Options::default(),
+            Stage::Updating,
+            &Refused::default(),
+        )
+        .result;
+        let saved = self.xattrs.iter().filter(|(name, _)| !is_acl(name));
+        let acls = present.xattrs.iter().filter(|(name, _)| is_acl(name));
+        Some(Metadata {
+            mode: (narrowed.mode & present.mode & !0o700) | (self.mode & 0o700),
+            uid,
+            gid: present.gid,
+            xattrs: saved.chain(acls).cloned().collect(),
+            ..*self
+        })
     }
 
     /// Records a step that has succeeded.

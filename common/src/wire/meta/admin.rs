@@ -126,6 +126,9 @@ pub enum AdminOp {
     /// The figures of `df`, in a reply of constant size. Open to all users. → `Space`
     #[doc(hidden)]
     Space,
+    /// The state of the scheduled backups. Open to all users. → `Backups`
+    #[doc(hidden)]
+    Backups,
 }
 
 impl AdminOp {
@@ -205,6 +208,7 @@ impl AdminOp {
             AdminOp::Clients(_) => Revision::V4,
             AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
             AdminOp::Space => Revision::V4,
+            AdminOp::Backups => Revision::V5,
             _ => Revision::V1,
         }
     }
@@ -300,6 +304,9 @@ pub enum AdminReply {
     /// To `Space`.
     #[doc(hidden)]
     Space(crate::wire::capacity::ClusterSpace),
+    /// To `Backups`.
+    #[doc(hidden)]
+    Backups(super::backups::BackupStatus),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -15,9 +15,9 @@ mod storage;
 #[doc(hidden)]
 pub use cluster::protection;
 pub use cluster::{recovery, servers, upgrade, workers};
-#[doc(hidden)]
-pub use history::mirror;
 pub use history::snapshot;
+#[doc(hidden)]
+pub use history::{backups, mirror};
 #[doc(hidden)]
 pub use namespace::direct;
 #[doc(hidden)]

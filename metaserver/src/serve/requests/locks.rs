@@ -69,6 +69,7 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

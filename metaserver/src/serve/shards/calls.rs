@@ -11,7 +11,7 @@ use crate::shards::link::{self, BoxFuture};
 use crate::shards::planner;
 use bytes::Bytes;
 use quarry_common::identity::Role;
-use quarry_common::ids::{DiskId, ShardId, Version};
+use quarry_common::ids::{DiskId, InodeId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::shards::ShardTable;
@@ -99,6 +99,10 @@ pub(in crate::serve) enum Call {
     PurgeDeleted(Vec<Vec<u8>>),
     /// From shard 0, at feature level 4. Reply: `DueDisks`.
     DueDisks,
+    /// Reply: `BackupStatus`. A leader before release 0.5.0 refuses it as malformed.
+    Backups,
+    /// From feature level 5 on: paths from directories of the shard. Reply: a `backups::Lookup` for each.
+    BackupPaths(Vec<(InodeId, Vec<u8>)>),
 }
 
 /// The watermark that a pool has passed.
@@ -241,6 +245,8 @@ impl ShardService {
             Call::Reclaimable(disks, from) => encoded(self.reclaimable(&disks, &from)?),
             Call::PurgeDeleted(keys) => encoded(self.purge_deleted(keys).await?),
             Call::DueDisks => encoded(self.own_due_disks().await?),
+            Call::Backups => encoded(self.own_backup_status().await?),
+            Call::BackupPaths(paths) => encoded(blocking(|| self.look_up_backups(&paths))?),
             Call::Expiries => encoded(self.expiries()?),
             Call::Purge { through, room } => encoded(self.purge_early(through, room).await?),
             Call::ConversionSkipped => encoded(self.own_skipped()),

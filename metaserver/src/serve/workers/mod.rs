@@ -1,7 +1,7 @@
 //! The background tasks of every shard. `admission` and `clock` run on all replicas, and the others only on the leader.
 
 pub(super) mod admission;
-mod backups;
+pub(super) mod backups;
 mod claims;
 pub(super) mod clock;
 pub(super) mod conversion;

@@ -13,22 +13,21 @@ use croner::parser::{CronParser, FixedTimeRule};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::repository::Address;
 use quarry_common::retention::Retention;
 use quarry_common::time::{LOCAL_ZONE, Nanos};
+use quarry_common::wire::meta::backups::{scheduled_name, scheduled_time};
 use quarry_common::wire::meta::{Op, Plan, When};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::engine::history;
-use quarry_metaserver_state::engine::txn::load;
-use quarry_metaserver_state::format::keys;
-use quarry_metaserver_state::format::records::InodeRecord;
 use quarry_metaserver_state::format::step::Run;
 use quarry_metaserver_state::format::text::quoted;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::ops::history::backups;
 use quarry_metaserver_state::ops::history::schedules::{ScheduleRecord, schedules};
-use quarry_metaserver_store::Family;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The interval between checks of the schedules.
 const EVERY: Duration = Duration::from_secs(1);
@@ -39,9 +38,6 @@ const EVERY_LEAST: u32 = 60;
 /// The limit on the length of a cron expression and of a retention rule.
 const TEXT_LEN_MAX: usize = 255;
 
-/// The name of a scheduled snapshot, with the time in UTC for which it was taken.
-const NAME_FORMAT: &str = "auto-%Y-%m-%dT%H-%M-%S";
-
 /// The limit on the total bytes of reports about failed schedules.
 const FAILED_LEN_MAX: usize = 64 << 10;
 
@@ -50,36 +46,38 @@ pub async fn run_schedules(service: Arc<ShardService>) {
     let mut backups = Backups::default();
     let worker = service.workers.register("schedules", Pace::Every(EVERY));
     loop {
-        worker.tick().await;
+        tokio::select! {
+            () = worker.tick() => {}
+            () = backups.wait() => {}
+        }
         worker.step(pass(&service, &mut backups)).await;
     }
 }
 
 async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> {
-    for (key, backed_up) in backups.news(Instant::now()) {
+    while let Some((key, backed_up)) = backups.results.front().cloned() {
         let action = Action::NoteBackup {
             dir: key.0,
             number: key.1,
             backed_up,
         };
         service.propose(Default::default(), action).await?;
+        backups.results.pop_front();
     }
     let now = service.clock.now();
     let mut all = schedules(&*service.kv, None)?;
-    let next = all.partition_point(|(dir, number, _)| Some((*dir, *number)) <= backups.last());
+    let next = all.partition_point(|(dir, number, _)| Some((*dir, *number)) <= backups.last);
     all.rotate_left(next);
     let mut failed = None;
     for (dir, number, schedule) in all {
         if let Some(ran_for) = due(&schedule, now) {
             service.recall_below(dir).await;
             let run = service.run(dir, number, &schedule.plan, ran_for)?;
-            match Box::pin(service.as_leader().run_schedule(dir, number, run)).await {
-                Ok(()) => backups.handle_ran((dir, number)),
-                // A shard that is down must not hold up the schedules of other directories.
-                Err(error) => failed = Some(error),
-            }
-        } else if let Some(target) = schedule.plan.backup_target() {
-            backups.begin(service, (dir, number), &schedule, target)?;
+            let ran = Box::pin(service.as_leader().run_schedule(dir, number, run)).await;
+            // A shard that is down must not hold up the schedules of other directories.
+            failed = ran.err().or(failed);
+        } else {
+            backups.begin(service, (dir, number), &schedule)?;
         }
     }
     failed.map_or(Ok(()), Err)
@@ -90,14 +88,19 @@ fn due(schedule: &ScheduleRecord, now: Nanos) -> Option<Nanos> {
     if schedule.wanted {
         return Some(now);
     }
-    let zone = zone_of(&schedule.plan.keep).unwrap_or(TimeZone::UTC);
-    let last = last_before(&schedule.plan.when, &zone, now).ok()??;
+    let last = last_time(&schedule.plan, now)?;
     let is_new = last > schedule.ran_for || is_far_ahead(schedule.ran_for, now);
     (!schedule.paused && is_new).then_some(last)
 }
 
+/// The latest time of a plan that is not after `now`.
+pub(super) fn last_time(plan: &Plan, now: Nanos) -> Option<Nanos> {
+    let zone = zone_of(&plan.keep).unwrap_or(TimeZone::UTC);
+    last_before(&plan.when, &zone, now).ok()?
+}
+
 /// Whether a time of the state is so far ahead that an earlier leader's clock must have been wrong.
-fn is_far_ahead(time: Nanos, now: Nanos) -> bool {
+pub(super) fn is_far_ahead(time: Nanos, now: Nanos) -> bool {
     time.0.saturating_sub(now.0) > 3_600 * 1_000_000_000
 }
 
@@ -185,28 +188,20 @@ fn check_when(when: &When) -> Result<()> {
     }
 }
 
-/// The name of the snapshot for a scheduled time.
-fn name(ran_for: Nanos) -> Vec<u8> {
-    let (seconds, _) = ran_for.parts();
-    let at = Timestamp::from_second(seconds).unwrap_or_default();
-    at.strftime(NAME_FORMAT).to_string().into_bytes()
-}
-
 /// The time of a schedule's snapshot for retention. While versions are far ahead they all fall into one moment, so
 /// then the time in the snapshot's name counts.
-fn taken_at(at: Version, name: &[u8]) -> Nanos {
-    let named = jiff::civil::DateTime::strptime(NAME_FORMAT, name).ok();
-    let named = named.and_then(|named| TimeZone::UTC.to_timestamp(named).ok());
-    let named = named.map(|named| Nanos::from_parts(named.as_second(), 0));
-    let named = named.filter(|named| is_far_ahead(at.time(), *named));
+pub(super) fn taken_at(at: Version, name: &[u8]) -> Nanos {
+    let named = scheduled_time(name).filter(|named| is_far_ahead(at.time(), *named));
     named.unwrap_or(at.time())
 }
 
 impl ShardService {
-    /// Validates the plan of a new schedule before it is proposed.
+    /// Validates the plan of a new or changed schedule before it is proposed.
     pub(in crate::serve) fn check_plan(&self, op: &Op) -> Result<()> {
-        let Op::AddSchedule { dir, plan } = op else {
-            return Ok(());
+        let (plan, others) = match op {
+            Op::AddSchedule { dir, plan } => (plan, schedules(&*self.kv, Some(*dir))?),
+            Op::SetSchedule { plan, .. } => (&**plan, Vec::new()),
+            _ => return Ok(()),
         };
         let refuse = |code, text: &str| Err(Error::new(code, text));
         let when_len = match &plan.when {
@@ -229,21 +224,28 @@ impl ShardService {
             return refuse(Code::Invalid, text);
         }
         check_when(&plan.when)?;
-        if let Some(target) = plan.backup_target()
-            && !target.starts_with('/')
-            && !target.contains("://")
-        {
+        let address = |plan: &Plan| plan.backup_target().map(Address::parse);
+        if matches!(address(plan), Some(Address::Directory(path)) if path.is_relative()) {
             let text = "invalid target for scheduled backups: expected a URL, or an absolute path on the metaservers' hosts";
             return refuse(Code::Invalid, text);
         }
-        // A prune takes a directory's backups for one series, and could keep only those that lack files.
-        let differs = |other: &Plan| {
-            other.backup_target() == plan.backup_target() && other.backup != plan.backup
-        };
-        let others = schedules(&*self.kv, Some(*dir))?;
-        if others.iter().any(|(.., other)| differs(&other.plan)) {
-            let text = "another schedule backs up this directory to the same target with other patterns: remove it first, or choose another target";
-            return refuse(Code::Invalid, text);
+        // This is usually an attempt to change the other schedule. Releases before 0.5.0 also prune both as one.
+        for (.., other) in others
+            .iter()
+            .filter(|(.., other)| address(&other.plan) == address(plan))
+        {
+            let difference = if other.plan.backup_patterns() != plan.backup_patterns() {
+                "other patterns"
+            } else if other.plan.keep_backups != plan.keep_backups {
+                "a different retention rule"
+            } else {
+                continue;
+            };
+            let text = format!(
+                "another schedule backs up this directory to the same target with {difference}: change it with \
+                 'quarry schedule set', or choose another target"
+            );
+            return refuse(Code::Invalid, &text);
         }
         if plan.backup.is_some() && self.settings.program.is_none() {
             return refuse(Code::NotSupported, "this metaserver cannot run backups");
@@ -254,6 +256,8 @@ impl ShardService {
     fn run(&self, dir: InodeId, number: Version, plan: &Plan, ran_for: Nanos) -> Result<Run> {
         let own = history::list(&*self.kv, dir, Version(0), usize::MAX)?.into_iter();
         let own = own.filter(|(_, record)| record.schedule == Some(number));
+        // Below feature level 5, a snapshot that a person has renamed still names its schedule.
+        let own = own.filter(|(_, record)| scheduled_time(&record.name).is_some());
         let own = own.map(|(at, record)| (at, taken_at(at, &record.name)));
         let drop = match self.clock.is_in_doubt() || self.is_held()? {
             true => Vec::new(),
@@ -261,7 +265,7 @@ impl ShardService {
         };
         Ok(Run {
             ran_for,
-            name: name(ran_for),
+            name: scheduled_name(ran_for),
             drop,
         })
     }
@@ -269,14 +273,15 @@ impl ShardService {
     /// Warnings for operators about schedules that have failed or whose time zone is unknown.
     pub(in crate::serve) fn failed_schedules(&self) -> Result<Vec<String>> {
         let mut failed: Vec<String> = Vec::new();
-        for (dir, _, schedule) in schedules(&*self.kv, None)? {
+        for (dir, number, schedule) in schedules(&*self.kv, None)? {
             if failed.iter().map(String::len).sum::<usize>() > FAILED_LEN_MAX {
                 break;
             }
             let unknown_zone = zone_of(&schedule.plan.keep).err();
             let unknown_zone =
                 unknown_zone.map(|error| format!("runs in UTC and deletes no snapshots: {error}"));
-            let Some(why) = schedule.failed.or(unknown_zone) else {
+            let is_dormant = backups::is_dormant(&*self.kv, (dir, number), &schedule)?;
+            let Some(why) = schedule.failed.filter(|_| !is_dormant).or(unknown_zone) else {
                 continue;
             };
             match self.path_of(dir) {
@@ -290,18 +295,8 @@ impl ShardService {
 
     /// The path of a directory. `NotFound` if it was removed.
     pub(in crate::serve) fn path_of(&self, dir: InodeId) -> Result<Vec<u8>> {
-        let (view, mut at, mut names) = (self.kv.view(), dir, Vec::new());
-        while at != InodeId::ROOT {
-            let record: Option<InodeRecord> = load(&*view, Family::Inodes, &keys::inode(at))?;
-            let record = record.filter(|record| record.parent != at);
-            let record = record.ok_or_else(|| {
-                Error::new(Code::NotFound, format!("directory {dir} was removed"))
-            })?;
-            at = record.parent;
-            names.push(record.name);
-        }
-        names.reverse();
-        Ok([b"/", &names.join(&b'/')[..]].concat())
+        let path = backups::path_of(&*self.kv.view(), dir)?;
+        path.ok_or_else(|| Error::new(Code::NotFound, format!("directory {dir} was removed")))
     }
 }
 
@@ -419,7 +414,7 @@ mod tests {
             "2026-11-20T13",
             "2026-11-20T14",
         ];
-        let names = times.map(|hour| name(at(&format!("{hour}:00:00Z"))));
+        let names = times.map(|hour| scheduled_name(at(&format!("{hour}:00:00Z"))));
         let own = (ahead..)
             .map(Version)
             .zip(names.into_iter().chain([b"renamed".to_vec()]));
@@ -461,7 +456,7 @@ mod tests {
         let refused = |when| check_when(&when).unwrap_err().text;
         assert!(refused(When::Cron("0 0 30 2 *".into())).contains("would never run"));
         assert_eq!(
-            name(at("2026-11-20T10:00:00Z")),
+            scheduled_name(at("2026-11-20T10:00:00Z")),
             b"auto-2026-11-20T10-00-00"
         );
     }

@@ -108,6 +108,7 @@ impl Hints<'_> {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }

@@ -255,6 +255,7 @@ impl Job<'_> {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }

@@ -48,6 +48,7 @@ impl Member {
             Op::Transact(_) | Op::Direct(_) => Member::Transaction,
             Op::Delegation(_) => Member::Delegation,
             Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::GrantRange { .. }
             | Op::TakeSnapshot { .. }
             | Op::ChangeSnapshot { .. } => Member::Standalone,

@@ -154,6 +154,7 @@ impl Lowering<'_, '_> {
             | Op::Lock { .. }
             | Op::Unlock { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::Transact(_)

@@ -165,6 +165,7 @@ pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpRep
             crossing::check_directory_unshadowed(txn, *dir).map(|()| OpReply::Nothing)
         }
         Op::AddSchedule { dir, plan } => schedules::add(txn, actor, *dir, plan),
+        Op::SetSchedule { dir, number, plan } => schedules::set(txn, actor, (*dir, *number), plan),
         Op::ChangeSchedule {
             dir,
             number,

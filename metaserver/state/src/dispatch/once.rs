@@ -71,6 +71,7 @@ fn is_allowed(op: &Op) -> bool {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

@@ -55,6 +55,7 @@ pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpR
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }
@@ -124,6 +125,7 @@ fn needs_one_shard(txn: &Txn<'_>, op: &Op) -> Option<&'static str> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::PurgeRemoved { .. }
         | Op::Transact(_)
@@ -170,6 +172,7 @@ fn load_snapshots(txn: &mut Txn<'_>, op: &Op) -> OpResult<()> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

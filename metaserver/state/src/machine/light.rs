@@ -89,6 +89,7 @@ fn is_light_op(op: &Op) -> bool {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

@@ -139,6 +139,7 @@ pub(crate) fn enforce(
         }
         // These write no inode of the tree, or cannot be rolled back.
         Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::CreateUnnamed { .. }
         | Op::Lease(LeaseOp::Acquire { .. })

@@ -90,6 +90,7 @@ pub fn keep_local(state: &dyn KvRead, op: &mut Op) -> Result<()> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

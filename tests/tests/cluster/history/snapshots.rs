@@ -261,7 +261,7 @@ fn what_has_settings_keeps_them(dev: &Dev, scratch: &Path) -> Result<()> {
         dev.ok(["rm", &format!("{dir}/goes")])?;
     }
     dev.ok(["chmod", "700", "/n/a/policy"])?;
-    dev.ok(["snapshot", "restore", "/n", "--at", "one"])?;
+    dev.ok(["snapshot", "restore", "/n", "--at", "one", "--reopen"])?;
     for dir in ["/n/a/scheduled", "/n/a/policy", "/n/b/shown", "/n/c"] {
         ensure!(said(dev, &["ls", dir])? == "file\ngoes\n", "{dir}");
         ensure!(

@@ -10,7 +10,7 @@ use crate::parse::at::wanted;
 use crate::parse::exclude::Excludes;
 use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::Result;
-use quarry_backup::create::create_filtered;
+use quarry_backup::create::{Created, Request, create_with};
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::format::manifest::Manifest;
 use quarry_client::{Client, Progress};
@@ -25,7 +25,7 @@ use std::sync::Arc;
 /// backup, which reads and stores only the changes since then.
 ///
 /// A backup exists only once this command has completed. After an interruption, the next run reuses the data already
-/// stored. Files that cannot be read are reported and keep their version from the previous backup; the exit code is
+/// stored. Files that cannot be read are reported and keep their last readable version; the exit code is
 /// then 3.
 ///
 /// Patterns are those of 'quarry sync', where / is the directory. They apply to this backup only.
@@ -64,7 +64,7 @@ impl Create {
                 target.check_is_outside(context, client, &path).await?;
                 Box::pin(target.open(context, &self.password, async |_| Ok(()))).await?;
                 let client = match &at {
-                    Some(at) => client.in_snapshot(&client.snapshot(&path, at).await?, &path),
+                    Some(at) => client.locate_snapshot(&path, at).await?.view(client),
                     None => client.clone(),
                 };
                 Box::pin(selection::print(context, &client, &path, &filter)).await
@@ -77,21 +77,24 @@ impl Create {
             .with_transfer_client(async |client| {
                 target.check_is_outside(context, client, &path).await?;
                 let make = async |repository| {
-                    let made = create_filtered(
-                        &repository,
-                        client,
-                        &path,
-                        at.as_ref(),
-                        &filter,
-                        &progress,
-                    );
-                    Ok(made.await?)
+                    let request = Request {
+                        path: &path,
+                        at: at.as_ref(),
+                        filter: &filter,
+                        origin: None,
+                    };
+                    Ok(create_with(&repository, client, request, &progress).await?)
                 };
                 Box::pin(target.open(context, &self.password, make)).await
             })
             .await;
         shown.clear();
-        let (id, manifest) = made?;
+        let Created {
+            id,
+            manifest,
+            warnings,
+            ..
+        } = made?;
         let printed = match context.json {
             true => context.print_json(&json(&id, &manifest)),
             false => context.print(&format!("{id}\n")),
@@ -110,12 +113,10 @@ impl Create {
                 human(manifest.added)
             );
         }
-        if !filter.is_empty() && manifest.below().files == 0 {
-            note!(
-                "quarry: backup: warning: the backup has no files: check its patterns with --dry-run"
-            );
+        for warning in warnings {
+            note!("quarry: backup: warning: {warning}");
         }
-        // Printed last: 'quarry status' shows the last line of a scheduled backup's output.
+        // Printed last: a metaserver before release 0.5.0 reports the last line of this command.
         for unread in manifest.unreadable() {
             note!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
         }
@@ -139,6 +140,10 @@ pub fn json(id: &BackupId, manifest: &Manifest) -> Value {
         "cluster": manifest.cluster.to_string(),
         "begun": rfc3339(manifest.begun),
         "ended": rfc3339(manifest.ended),
+        "taken": rfc3339(manifest.snapshot.at.time()),
+        "whole": manifest.is_whole(),
+        "warnings": manifest.warnings(),
+        "schedule": manifest.notes().and_then(|notes| Some(notes.origin?.number)),
         "files": below.files,
         "directories": below.directories,
         "bytes": below.bytes,

@@ -1,6 +1,7 @@
 //! `quarry backup drill`: test-restores a backup and compares it with its snapshot.
 
-use super::place::{Chosen, Password, Target};
+use super::choice::{Choice, Chosen};
+use super::place::{Password, Target};
 use crate::context::Context;
 use crate::error::{Reported, report_one};
 use crate::output::format::counted;
@@ -32,6 +33,8 @@ pub struct Drill {
     scratch: Option<PathBuf>,
     #[command(flatten)]
     password: Password,
+    #[command(flatten)]
+    choice: Choice,
     /// Backup repository; append :ID to select a backup [default: the newest backup of any directory]
     target: OsString,
 }
@@ -47,7 +50,7 @@ impl Drill {
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "drill");
         let work = async |repository| {
-            let chosen = target.find_any(&repository).await?;
+            let chosen = self.choice.choose(&target, &repository, true).await?;
             let client = source(context).await;
             let drilled = drill(
                 &repository,
@@ -60,7 +63,12 @@ impl Drill {
             if let Some(client) = client {
                 client.close().await?;
             }
-            let drilled = drilled?;
+            let mut drilled = drilled?;
+            // Without the snapshot, nothing else would notice these.
+            let unread = chosen.manifest.unreadable().filter(|_| !drilled.compared);
+            drilled.wrong.extend(
+                unread.map(|one| (one.path.clone(), format!("was not backed up: {}", one.why))),
+            );
             let recorded = record(&repository, &chosen, &drilled).await;
             Ok((chosen, drilled, recorded))
         };

@@ -6,8 +6,7 @@ use crate::output::table::Table;
 use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
 use jiff::tz::TimeZone;
-use quarry_backup::repository::gc::{BackupPreview, DirectoryPreview, PrunePreview};
-use quarry_common::retention::Retention;
+use quarry_backup::repository::gc::{BackupPreview, Decision};
 use quarry_common::time::{format_second, zone_name};
 use serde_json::{Value, json};
 
@@ -18,42 +17,28 @@ struct Row<'a> {
     reasons: Vec<&'static str>,
 }
 
-/// Explains the decisions of the prune for one directory.
-fn explain<'a>(dir: &'a DirectoryPreview, rule: Option<&Retention>) -> Result<Vec<Row<'a>>> {
-    let backups = dir.backups.iter();
-    let times: Vec<_> = backups
-        .filter_map(|backup| Some((&backup.id, backup.time?)))
-        .collect();
-    let by_rule = rule.map(|rule| rule.reasons(&times)).transpose()?;
-    let rows = dir.backups.iter().map(|backup| {
-        let reasons = match (&by_rule, backup.time) {
-            _ if !backup.kept => Vec::new(),
-            (None, _) => vec!["no rule"],
-            (_, None) => vec!["time in the future"],
-            (Some(by_rule), _) => by_rule.get(&backup.id).cloned().unwrap_or(vec!["newest"]),
-        };
-        Row {
-            path: &dir.path,
-            backup,
-            reasons,
-        }
-    });
-    Ok(rows.collect())
-}
-
-/// Prints what a prune with `rule`, whose periods are in `zone`, would do.
+/// Prints what a prune whose periods are in `zone` would do.
 ///
 /// # Errors
 /// Standard output fails.
 pub fn print(
     context: &Context,
-    preview: &PrunePreview,
-    rule: Option<&Retention>,
+    (decision, unneeded): &(Decision, u64),
     zone: &TimeZone,
 ) -> Result<()> {
     let mut rows = Vec::new();
-    for dir in &preview.directories {
-        rows.extend(explain(dir, rule)?);
+    for dir in &decision.directories {
+        rows.extend(dir.backups.iter().map(|backup| {
+            Row {
+                path: &dir.path,
+                backup,
+                reasons: decision
+                    .reasons
+                    .get(&backup.id)
+                    .cloned()
+                    .unwrap_or_default(),
+            }
+        }));
     }
     let forgotten = rows.iter().filter(|row| !row.backup.kept);
     let forgotten: Vec<&str> = forgotten.map(|row| row.backup.id.as_str()).collect();
@@ -63,7 +48,7 @@ pub fn print(
             "timezone": zone_name(zone),
             "backups": rows.iter().map(value).collect::<Vec<_>>(),
             "forgotten": forgotten,
-            "unneeded": preview.unneeded,
+            "unneeded": *unneeded,
         }));
     }
     let taken = format!("snapshot taken ({})", zone_name(zone));
@@ -85,7 +70,7 @@ pub fn print(
         "dry run: {} would be forgotten and {} kept, leaving {} of unneeded data\n",
         counted(forgotten.len() as u64, "backup", "backups"),
         rows.len() - forgotten.len(),
-        human(preview.unneeded)
+        human(*unneeded)
     ))
 }
 

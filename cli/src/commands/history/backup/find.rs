@@ -1,5 +1,6 @@
 //! `quarry backup find`: lists the versions of matching entries, and the backups that hold them.
 
+use super::choice::Choice;
 use super::place::{Password, Target};
 use crate::commands::files::inspect::ls::JsonList;
 use crate::context::Context;
@@ -9,9 +10,8 @@ use crate::output::table::Table;
 use crate::parse::path::{escaped, json_object};
 use anyhow::{Result, anyhow};
 use quarry_backup::format::entry::{Entry, Node};
-use quarry_backup::format::ids::BackupId;
-use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::blobs::Blobs;
+use quarry_backup::repository::series::Backup;
 use quarry_backup::repository::{ListedBackup, Repository};
 use quarry_backup::search::Search;
 use quarry_common::filter::Filter;
@@ -30,8 +30,6 @@ const HEAD: [&str; 7] = [
     "last",
     "directory",
 ];
-
-type Backup = (BackupId, Manifest);
 
 /// Find the backups that hold a file
 ///
@@ -121,7 +119,7 @@ async fn backups(
     failures: &mut Failures,
 ) -> Result<Vec<Backup>> {
     if target.backup().is_ok() {
-        return Ok(vec![target.find(repository).await?]);
+        return Ok(vec![Choice::default().find(target, repository).await?]);
     }
     let mut all = Vec::new();
     for ListedBackup { id, manifest } in repository.backups().await? {

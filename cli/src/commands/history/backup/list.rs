@@ -1,16 +1,18 @@
 //! `quarry backup list` and `quarry backup show`: list backups and their contents.
 
+use super::choice::Choice;
 use super::create::json;
 use super::place::{Password, Target};
 use super::restore::look_up;
 use crate::commands::files::inspect::ls::{JsonList, Line, show_long};
 use crate::context::Context;
 use crate::error::Reported;
-use crate::output::format::{counted, grouped, human, local};
+use crate::output::format::{counted, grouped, human, local, local_rounded_up};
 use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, join};
 use anyhow::Result;
 use quarry_backup::format::entry::{Entry, Node};
+use quarry_backup::format::manifest::Manifest;
 use quarry_backup::repository::blobs::Blobs;
 use quarry_backup::repository::{ListedBackup, Repository};
 use quarry_common::acl;
@@ -56,7 +58,16 @@ impl List {
 }
 
 fn text(backups: &[ListedBackup]) -> String {
-    let head = ["id", "started", "directory", "files", "size", "new"];
+    let head = [
+        "id",
+        "started",
+        "directory",
+        "files",
+        "size",
+        "new",
+        "snapshot taken",
+        "",
+    ];
     let mut table = Table::new(&head, &[3, 4, 5]);
     for backup in backups {
         table.row(match &backup.manifest {
@@ -77,12 +88,23 @@ fn text(backups: &[ListedBackup]) -> String {
                     },
                     human(below.bytes),
                     human(manifest.added),
+                    local_rounded_up(manifest.snapshot.at.time()),
+                    remarks(manifest),
                 ]
             }
             Err(error) => vec![backup.id.to_string(), "damaged".into(), error.text.clone()],
         });
     }
     table.text()
+}
+
+fn remarks(manifest: &Manifest) -> String {
+    let incomplete = (!manifest.is_whole()).then(|| "INCOMPLETE".to_owned());
+    let warnings = manifest
+        .warnings()
+        .into_iter()
+        .map(|text| format!("warning: {text}"));
+    Vec::from_iter(incomplete.into_iter().chain(warnings)).join("; ")
 }
 
 /// Keys of `ls --json` that a backup does not record.
@@ -96,6 +118,8 @@ const UNKNOWN: [&str; 6] = ["stored", "links", "ctime", "atime", "btime", "data_
 pub struct Show {
     #[command(flatten)]
     password: Password,
+    #[command(flatten)]
+    choice: Choice,
     /// Backup repository; append :ID to select a backup [default: the newest]
     target: OsString,
     /// Directory or file in the backup, where / is the directory that was backed up [default: show totals only]
@@ -113,7 +137,7 @@ impl Show {
             let path = RemotePath::parse(path)?;
             return self.list(context, &target, path.trimmed()).await;
         }
-        let find = async |repository| target.find(&repository).await;
+        let find = async |repository| self.choice.find(&target, &repository).await;
         let (id, manifest) = target.open(context, &self.password, find).await?;
         if context.json {
             return context.print_json(&json(&id, &manifest));
@@ -135,6 +159,9 @@ impl Show {
         for rule in manifest.patterns() {
             text.push_str(&format!("  pattern    {}\n", escaped(rule)));
         }
+        for warning in manifest.warnings() {
+            text.push_str(&format!("  warning    {warning}\n"));
+        }
         for unread in manifest.unreadable() {
             let line = format!("  not read   {}: {}\n", escaped(&unread.path), unread.why);
             text.push_str(&line);
@@ -143,7 +170,10 @@ impl Show {
     }
 
     async fn list(&self, context: &Context, target: &Target, path: &[u8]) -> Result<()> {
-        let look = async |repository: Arc<Repository>| lines(target, &repository, path).await;
+        let look = async |repository: Arc<Repository>| {
+            let (_, manifest) = self.choice.find(target, &repository).await?;
+            lines(&manifest, &repository, path).await
+        };
         let lines = target.open(context, &self.password, look).await?;
         if !context.json {
             return show_long(context, &lines, None, false);
@@ -160,10 +190,13 @@ impl Show {
 }
 
 /// What a directory of a backup has, or the one thing that is no directory. Reads only the directories on the way.
-async fn lines(target: &Target, repository: &Arc<Repository>, path: &[u8]) -> Result<Vec<Line>> {
-    let (_, manifest) = target.find(repository).await?;
+async fn lines(
+    manifest: &Manifest,
+    repository: &Arc<Repository>,
+    path: &[u8],
+) -> Result<Vec<Line>> {
     let blobs = Blobs::load(repository).await?;
-    let found = look_up(&blobs, &manifest, path).await?;
+    let found = look_up(&blobs, manifest, path).await?;
     let Node::Directory { contents, .. } = &found.node else {
         return Ok(vec![line(path.to_vec(), path.to_vec(), &found)]);
     };

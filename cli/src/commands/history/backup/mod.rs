@@ -1,5 +1,6 @@
 //! `quarry backup`: commands that manage backups outside the cluster.
 
+mod choice;
 mod create;
 mod drill;
 mod dry_run;
@@ -12,6 +13,7 @@ pub mod place;
 mod prompt;
 mod prune;
 mod restore;
+mod scheduled;
 mod selection;
 mod verify;
 
@@ -52,6 +54,8 @@ enum Action {
     Prune(prune::Prune),
     #[command(aliases = ["password", "change-password"])]
     Passwd(passwd::Passwd),
+    #[command(hide = true)]
+    Scheduled(scheduled::Scheduled),
 }
 
 impl Backup {
@@ -75,6 +79,7 @@ impl Backup {
             Action::Forget(forget) => forget.run(context).await,
             Action::Prune(prune) => prune.run(context).await,
             Action::Passwd(passwd) => passwd.run(context).await,
+            Action::Scheduled(job) => job.run(context).await,
         }
     }
 }

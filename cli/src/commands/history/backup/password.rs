@@ -5,6 +5,7 @@ use crate::parse::value::note;
 use quarry_backup::repository::Repository;
 use quarry_backup::store::Store;
 use quarry_common::input_file::{FILE_LEN_MAX, decode};
+use quarry_common::repository::Address;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -208,17 +209,13 @@ fn entry_in(path: &Path, place: &OsStr) -> Result<Option<String>> {
         let why = format!("line {line} is not of the form \"TARGET\" = \"PASSWORD\"");
         unreadable(path, why)
     })?;
-    let wanted = absolute(Path::new(place));
-    let found = all.into_iter().find(|(place, _)| absolute(place) == wanted);
-    Ok(found.map(|(_, password)| password))
-}
-
-/// The form in which targets are compared, so that a trailing slash or a relative path makes no difference.
-fn absolute(place: &Path) -> PathBuf {
-    let mut triples = place.as_os_str().as_bytes().windows(3);
-    let is_local = !triples.any(|triple| triple == b"://");
-    let absolute = std::path::absolute(place).ok().filter(|_| is_local);
-    absolute.unwrap_or_else(|| place.to_owned())
+    let entry = |form: fn(Address) -> Address| {
+        let wanted = form(Address::parse(place));
+        all.iter()
+            .find(|(place, _)| form(Address::parse(place)) == wanted)
+    };
+    let found = entry(Address::absolute).or_else(|| entry(Address::resolved));
+    Ok(found.map(|(_, password)| password.clone()))
 }
 
 impl Password {
@@ -383,7 +380,8 @@ mod tests {
             ("s3://b/c", "gs://b/c", false),
             ("/b", "/c", false),
         ] {
-            let is_same = absolute(Path::new(one)) == absolute(Path::new(other));
+            let is_same = Address::parse(Path::new(one)).absolute()
+                == Address::parse(Path::new(other)).absolute();
             assert_eq!(is_same, same, "{one} {other}");
         }
     }

@@ -5,25 +5,19 @@ use crate::context::{Context, connect, interruptible};
 use crate::error::UsageError;
 use crate::parse::path::{escaped, join};
 use crate::parse::{local, location};
-use anyhow::{Context as _, Result, anyhow};
-use quarry_backup::format::ids::{BackupId, is_id_prefix};
-use quarry_backup::format::manifest::Manifest;
-use quarry_backup::repository::{ListedBackup, PACKS, Repository};
+use anyhow::{Context as _, Result, bail};
+use quarry_backup::format::ids::is_id_prefix;
+use quarry_backup::repository::{CONFIGURATIONS, PACKS, Repository};
 #[cfg(feature = "cloud")]
 use quarry_backup::store::cloud::Cloud;
 use quarry_backup::store::{Store, cluster::Cluster, directory::Directory};
 use quarry_client::{Client, ClientFile, Options};
-use std::collections::BTreeMap;
+use quarry_common::repository::Address;
+use quarry_common::{Code, Error, byte_path};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// How a directory of a cluster begins.
-const CLUSTER: &[u8] = b"quarry://";
-
-/// How the folders of object stores begin.
-const CLOUDS: [&[u8]; 3] = [b"s3://", b"gs://", b"az://"];
 
 /// A target, and one backup there if one is named.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,8 +83,7 @@ impl Target {
 
     /// Whether the repository is in an object store.
     pub fn is_cloud(&self) -> bool {
-        let place = self.place.as_bytes();
-        CLOUDS.iter().any(|cloud| place.starts_with(cloud))
+        matches!(Address::parse(&self.place), Address::Cloud { .. })
     }
 
     async fn store(&self, context: &Context) -> Result<(Arc<dyn Store>, Option<Client>)> {
@@ -138,46 +131,46 @@ impl Target {
         password: &Password,
         body: impl AsyncFnOnce(Arc<Repository>) -> Result<T>,
     ) -> Result<T> {
-        self.with_store(context, async |store| {
+        let mut is_open = false;
+        let done = self.with_store(context, async |store| {
             let opened = password.open(store, &self.place).await;
             let opened = opened.with_context(|| self.shown())?;
+            is_open = true;
             Box::pin(body(Arc::new(opened))).await
-        })
-        .await
+        });
+        let done = done.await;
+        let is_missing = |error: &anyhow::Error| {
+            error.is::<UsageError>()
+                || error
+                    .downcast_ref::<Error>()
+                    .is_some_and(|error| error.code == Code::NotFound)
+        };
+        if !is_open && done.as_ref().is_err_and(is_missing) {
+            Box::pin(self.check_suffix(context)).await?;
+        }
+        done
     }
 
-    /// The backup that is named, else the newest: of the latest snapshot of the one directory of which there are backups.
-    ///
-    /// # Errors
-    /// There is none, or it cannot be read; a [`UsageError`] if none is named and there are backups of several directories.
-    pub async fn find(&self, repository: &Arc<Repository>) -> Result<(BackupId, Manifest)> {
-        let chosen = self.find_any(repository).await?;
-        if chosen.directories.len() > 1 {
-            let text = format!(
-                "{}: has backups of several directories ({}): select one with :ID (see 'quarry backup list')",
-                self.shown(),
-                chosen.directories.join(", ")
+    /// Explains a missing repository whose name is that of an existing one, a colon, and something that is no id.
+    async fn check_suffix(&self, context: &Context) -> Result<()> {
+        let bytes = self.place.as_bytes();
+        let name = byte_path::last_name(bytes);
+        let Some(colon) = name.iter().position(|byte| *byte == b':') else {
+            return Ok(());
+        };
+        let (place, suffix) = bytes.split_at(bytes.len() - name.len() + colon);
+        let shorter = Target::parse(OsStr::from_bytes(place));
+        let found = shorter.with_store(context, async |store| {
+            Ok(store.get(CONFIGURATIONS[0], None).await?)
+        });
+        if found.await.is_ok() {
+            bail!(
+                "{}: '{}' is not a backup id: use an id from 'quarry backup list', --at TIME, or neither for the newest backup",
+                shorter.shown(),
+                escaped(&suffix[1..])
             );
-            return Err(UsageError::new(text).into());
         }
-        Ok((chosen.id, chosen.manifest))
-    }
-
-    /// The backup that is named, else the newest, whatever directory it is of.
-    ///
-    /// # Errors
-    /// There is none, or it cannot be read.
-    pub async fn find_any(&self, repository: &Arc<Repository>) -> Result<Chosen> {
-        if let Some(text) = &self.backup {
-            let id = BackupId::find(text, repository.ids().await?.iter())?;
-            let manifest = repository.manifest(&id).await?;
-            return Ok(Chosen {
-                id,
-                manifest,
-                directories: Vec::new(),
-            });
-        }
-        newest(repository.backups().await?).with_context(|| self.shown())
+        Ok(())
     }
 
     /// Refuses a target within the directory that is to be backed up: each backup would have all those before it.
@@ -222,44 +215,6 @@ impl Target {
     }
 }
 
-/// A backup of a target.
-pub struct Chosen {
-    /// Its id.
-    pub id: BackupId,
-    /// Its manifest.
-    pub manifest: Manifest,
-    /// If it was not named, the paths of all directories of which there are backups.
-    pub directories: Vec<String>,
-}
-
-/// The backup of the latest snapshot.
-fn newest(all: Vec<ListedBackup>) -> Result<Chosen> {
-    let (mut newest, mut dirs): (Option<(BackupId, Manifest)>, BTreeMap<_, _>) = Default::default();
-    for ListedBackup { id, manifest } in all {
-        // An unreadable backup may be the newest.
-        let manifest = manifest
-            .with_context(|| format!("cannot read backup {id} (select another with :ID)"))?;
-        dirs.insert(
-            (manifest.cluster, manifest.root.inode),
-            escaped(&manifest.path),
-        );
-        let at = |manifest: &Manifest| manifest.snapshot.at;
-        if newest
-            .as_ref()
-            .is_none_or(|(_, newest)| at(newest) <= at(&manifest))
-        {
-            newest = Some((id, manifest));
-        }
-    }
-    let (id, manifest) =
-        newest.ok_or_else(|| anyhow!("no backups yet: create one with 'quarry backup create'"))?;
-    Ok(Chosen {
-        id,
-        manifest,
-        directories: dirs.into_values().collect(),
-    })
-}
-
 #[cfg(feature = "cloud")]
 fn cloud(url: &str) -> Result<Arc<dyn Store>> {
     Ok(Arc::new(Cloud::new(url)?))
@@ -290,15 +245,17 @@ type Found = (PathBuf, ClientFile);
 
 /// The client file, and the directory there.
 fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>)>> {
-    let Some(rest) = typed.as_bytes().strip_prefix(CLUSTER) else {
+    let Address::Cluster { name, dir } = Address::parse(typed) else {
         return local::repository(typed).map(|()| None);
     };
-    let slash = rest.iter().position(|byte| *byte == b'/').ok_or_else(|| {
+    let path = dir.as_os_str().as_bytes();
+    if path.is_empty() {
         let shown = escaped(typed.as_bytes());
-        UsageError::new(format!("{shown}: missing directory: expected {shown}/DIR"))
-    })?;
-    let (name, path) = rest.split_at(slash);
-    let found = match name {
+        return Err(
+            UsageError::new(format!("{shown}: missing directory: expected {shown}/DIR")).into(),
+        );
+    }
+    let found = match &name[..] {
         b"" => ClientFile::find(context.cluster.as_deref())?,
         name => ClientFile::find(Some(&location::client_file_of(name)?))?,
     };

@@ -4,14 +4,15 @@ use super::dry_run;
 use super::place::{Password, Target};
 use crate::context::Context;
 use crate::output::format::{counted, human};
-use crate::parse::path::RemotePath;
+use crate::parse::path::{RemotePath, escaped};
 use crate::parse::{value, zone};
 use anyhow::Result;
 use jiff::tz::TimeZone;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;
-use quarry_backup::repository::gc::{Directory, PrunePolicy, preview, prune};
+use quarry_backup::repository::gc::{Directory, PrunePolicy, explain, prune_for};
 use quarry_client::ClientFile;
+use quarry_common::note;
 use quarry_common::retention::Retention;
 use serde_json::json;
 use std::ffi::OsString;
@@ -58,7 +59,7 @@ impl Forget {
 pub struct Prune {
     /// Forget the backups that this retention rule does not keep. For each directory, 24h,7d,4w,12mo,3y keeps the
     /// newest backup in each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years that have one, and last=N
-    /// keeps the newest N
+    /// keeps the newest N. A backup never displaces one that may have more files
     #[arg(long, value_name = "RULE", value_parser = value::retention)]
     keep: Option<Retention>,
     /// Time zone of the days, weeks, months and years in --keep: a name such as Europe/Berlin, an offset such as
@@ -105,13 +106,20 @@ impl Prune {
             only,
         });
         if self.dry_run {
-            let work = async |repository| Ok(preview(&repository, keep.as_ref()).await?);
+            let work = async |repository| Ok(explain(&repository, keep.as_ref()).await?);
             let planned = target.whole()?.open(context, &self.password, work).await?;
-            let rule = keep.as_ref().map(|keep| &keep.retention);
-            return dry_run::print(context, &planned, rule, &zone);
+            return dry_run::print(context, &planned, &zone);
         }
-        let work = async |repository| Ok(prune(&repository, keep.as_ref(), self.now).await?);
-        let collected = target.whole()?.open(context, &self.password, work).await?;
+        let work =
+            async |repository| Ok(prune_for(&repository, keep.as_ref(), None, self.now).await?);
+        let (collected, decision) = target.whole()?.open(context, &self.password, work).await?;
+        for ((path, why), count) in &decision.surplus {
+            let backups = counted(*count, "more backup", "more backups");
+            note!(
+                "{}: {backups} kept ({why}): see --dry-run and 'quarry backup forget'",
+                escaped(path)
+            );
+        }
         if context.json {
             let forgotten = collected.forgotten.iter().map(BackupId::as_str);
             return context.print_json(&json!({

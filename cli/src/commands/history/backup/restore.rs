@@ -1,8 +1,10 @@
 //! `quarry backup restore`: restores a backup to the local disk or into a cluster.
 
+use super::choice::Choice;
 use super::place::{Password, Target, other_cluster};
 use crate::context::Context;
-use crate::error::{Reported, UsageError, report_one};
+use crate::error::{Incomplete, Reported, UsageError, report_one};
+use crate::output::format::local_rounded_up;
 use crate::output::progress::ProgressDisplay;
 use crate::parse::exclude::listed;
 use crate::parse::path::{RemotePath, escaped, local};
@@ -32,6 +34,9 @@ use std::sync::atomic::Ordering;
 /// rejects a name, a file size, an owner or an attribute, the error is reported and the restore continues. Metadata that
 /// DEST cannot store at all gets a warning.
 ///
+/// The exit code is 3 if the restored files are incomplete because the backup is. A directory that has become more private
+/// since the backup stays so.
+///
 /// To resume after an interruption, run the command again. Existing files are compared with the hashes in the backup,
 /// and kept if they are complete.
 #[derive(Debug, clap::Args)]
@@ -39,6 +44,11 @@ use std::sync::atomic::Ordering;
 pub struct Restore {
     #[command(flatten)]
     password: Password,
+    /// Also restore the permissions of directories that have become more private
+    #[arg(long)]
+    reopen: bool,
+    #[command(flatten)]
+    choice: Choice,
     /// Backup repository; append :ID to select a backup [default: the newest]
     target: OsString,
     /// PATH is the file or directory to restore, as listed by 'quarry backup show TARGET /' [default: the whole
@@ -53,7 +63,8 @@ impl Restore {
     /// Runs the command.
     ///
     /// # Errors
-    /// Repository and destination errors; [`Reported`] if something could not be restored.
+    /// Repository and destination errors; [`Reported`] if something could not be restored; [`Incomplete`] if the backup
+    /// lacks something.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let (path, destination) = match &self.words[..] {
@@ -70,30 +81,39 @@ impl Restore {
         }
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "restore");
-        let mut omitted = None;
         let bring = async |repository: Arc<Repository>| {
-            let (_, manifest) = target.find(&repository).await?;
+            let backup = self.choice.find(&target, &repository).await?;
+            let manifest = &backup.1;
             let blobs = Arc::new(Blobs::load(&repository).await?);
-            let entry = look_up(&blobs, &manifest, &path).await?;
-            omitted = omissions(&manifest).filter(|_| matches!(entry.node, Node::Directory { .. }));
+            let entry = look_up(&blobs, manifest, &path).await?;
+            let is_tree = matches!(entry.node, Node::Directory { .. });
             match other_cluster(context, destination).await? {
                 Some((client, to)) => {
-                    let there = Arc::new(Cluster::new(client.clone()).with_settings(&manifest));
+                    let there = Arc::new(
+                        Cluster::new(client.clone())
+                            .with_settings(manifest)
+                            .reopening(self.reopen),
+                    );
                     let done = into_cluster(&blobs, entry, &there, &to, &progress).await;
                     client.close().await?;
-                    Ok((done?, warnings(&*there)))
+                    Ok((done?, warnings(&*there), backup, is_tree))
                 }
                 None => {
-                    let disk = Arc::new(Disk::of_caller());
+                    let disk = Arc::new(Disk::of_caller().reopening(self.reopen));
                     let done = to_disk(&blobs, entry, &disk, destination, &progress).await?;
-                    Ok((done, warnings(&*disk)))
+                    Ok((done, warnings(&*disk), backup, is_tree))
                 }
             }
         };
         let done = target.open(context, &self.password, bring).await;
         shown.clear();
-        let (failures, mut warnings) = done?;
-        warnings.extend(omitted);
+        let (failures, mut warnings, (id, manifest), is_tree) = done?;
+        if is_tree {
+            warnings.extend(omissions(&manifest).into_iter().chain(manifest.warnings()));
+        }
+        let is_complete = manifest.unreadable_at(&path).next().is_none()
+            && !manifest.notes().unwrap_or_default().excludes_all;
+        warnings.extend(gaps(&manifest, &path));
         for (path, error) in &failures {
             report_one(context.command, &anyhow!("{}: {error}", escaped(path)));
         }
@@ -104,15 +124,33 @@ impl Restore {
             true => {
                 let mut summary = shown.json(failures.len(), 0);
                 summary["warnings"] = warnings.into();
+                summary["id"] = id.as_str().into();
+                summary["complete"] = (is_complete && failures.is_empty()).into();
                 context.print_json(&summary)?;
             }
-            false => note!("{}", shown.summary("restored")),
+            false => note!(
+                "{}, as of {} (backup {id})",
+                shown.summary("restored"),
+                local_rounded_up(manifest.snapshot.at.time())
+            ),
         }
         match failures.is_empty() {
-            true => Ok(()),
+            true if is_complete => Ok(()),
+            true => Err(Incomplete.into()),
             false => Err(Reported.into()),
         }
     }
+}
+
+/// Describes the entries in or above `path` that the backup could not read.
+fn gaps<'a>(manifest: &'a Manifest, path: &'a [u8]) -> impl Iterator<Item = String> {
+    manifest.unreadable_at(path).map(|unread| {
+        format!(
+            "{} is missing or outdated, because the backup could not read it: {}",
+            escaped(&unread.path),
+            unread.why
+        )
+    })
 }
 
 /// Names the patterns of a backup, if it has any.
@@ -125,12 +163,15 @@ fn omissions(manifest: &Manifest) -> Option<String> {
 /// Looks up a path in a backup.
 ///
 /// # Errors
-/// As [`find`]. The error for a missing path names the backup's patterns.
+/// As [`find`]. The error for a missing path says why the backup may lack it.
 pub async fn look_up(blobs: &Blobs, manifest: &Manifest, path: &[u8]) -> Result<Entry> {
     find(blobs, &manifest.root, path)
         .await
         .map_err(|mut error| {
-            if let (Code::NotFound, Some(omitted)) = (error.code, omissions(manifest)) {
+            if let (Code::NotFound, Some(omitted)) = (
+                error.code,
+                gaps(manifest, path).next().or_else(|| omissions(manifest)),
+            ) {
                 error.text = format!("{}; {omitted}", error.text);
             }
             error.into()

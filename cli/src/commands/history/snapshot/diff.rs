@@ -17,6 +17,8 @@ use std::io::Write;
 /// Each line shows the change (+ created, - deleted, M modified, R renamed), the file type as in 'ls -l', the size
 /// before and after, and the path relative to the directory. The run time depends on the number of changes, not on the
 /// size of the directory.
+///
+/// With a snapshot of a directory above, the command walks the tree, and shows a rename as a deletion and a creation.
 #[derive(Debug, clap::Args)]
 pub struct Diff {
     /// Directory in the cluster
@@ -37,33 +39,39 @@ impl Diff {
         let older = wanted(&self.older)?;
         let newer = self.newer.as_deref().map(wanted).transpose()?;
         let compare = async |client: &Client| {
-            let older = client.snapshot(dir.bytes(), &older).await?;
+            let older = client.locate_snapshot(dir.trimmed(), &older).await?;
             let newer = match &newer {
-                Some(newer) => Some(client.snapshot(dir.bytes(), newer).await?),
+                Some(newer) => Some(client.locate_snapshot(dir.trimmed(), newer).await?),
                 None => None,
             };
-            Ok(client.diff(&older, newer.as_ref()).await?)
+            Ok(client
+                .diff_path(dir.trimmed(), &older, newer.as_ref())
+                .await?)
         };
-        let found = context.with_client(compare).await?;
-        if context.json {
-            let mut list = JsonList::new(true);
-            for one in &found {
-                list.add(&value(one))?;
-            }
-            return list.end();
-        }
-        let mut out = std::io::BufWriter::new(std::io::stdout().lock());
-        for one in &found {
-            write!(out, "{} ", line(one))?;
-            if let Some(from) = &one.from {
-                out.write_all(&context.name(from))?;
-                out.write_all(b" -> ")?;
-            }
-            out.write_all(&context.name(&one.path))?;
-            out.write_all(b"\n")?;
-        }
-        Ok(out.flush()?)
+        print(context, &context.with_client(compare).await?)
     }
+}
+
+/// Prints changes as lines or as JSON.
+pub(super) fn print(context: &Context, found: &[Difference]) -> Result<()> {
+    if context.json {
+        let mut list = JsonList::new(true);
+        for one in found {
+            list.add(&value(one))?;
+        }
+        return list.end();
+    }
+    let mut out = std::io::BufWriter::new(std::io::stdout().lock());
+    for one in found {
+        write!(out, "{} ", line(one))?;
+        if let Some(from) = &one.from {
+            out.write_all(&context.name(from))?;
+            out.write_all(b" -> ")?;
+        }
+        out.write_all(&context.name(&one.path))?;
+        out.write_all(b"\n")?;
+    }
+    Ok(out.flush()?)
 }
 
 /// What comes before the path.

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::output::format::{human, local_rounded_up, rfc3339};
 use crate::output::table::Table;
 use crate::parse::at::until;
-use crate::parse::path::{RemotePath, json_object};
+use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -44,7 +44,12 @@ enum Action {
         name: Option<OsString>,
     },
     /// List the snapshots of a directory, oldest first
+    ///
+    /// If it has none, this lists those of the directories above it, except with --json.
     List {
+        /// Include the snapshots of the directories above, which --at also uses
+        #[arg(short, long)]
+        all: bool,
         /// Directory in the cluster
         dir: OsString,
     },
@@ -57,6 +62,8 @@ enum Action {
         names: Vec<OsString>,
     },
     /// Rename a snapshot
+    ///
+    /// A schedule never deletes a snapshot that you have renamed.
     Rename {
         /// Directory in the cluster that you own
         dir: OsString,
@@ -103,7 +110,7 @@ impl Snapshot {
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Create { dir, name } => create(context, &dir, name).await,
-            Action::List { dir } => list(context, &dir).await,
+            Action::List { dir, all } => list(context, &dir, all).await,
             Action::Delete { dir, names } => {
                 let dir = RemotePath::parse(&dir)?;
                 let delete = async |client: &Client| {
@@ -198,12 +205,32 @@ pub fn default_name(now: &jiff::ZonedDateTime) -> Vec<u8> {
     now.strftime("%Y-%m-%dT%H-%M-%S").to_string().into_bytes()
 }
 
-async fn list(context: &Context, dir: &OsString) -> Result<()> {
+async fn list(context: &Context, dir: &OsString, with_inherited: bool) -> Result<()> {
     let dir = RemotePath::parse(dir)?;
-    let ask = async |client: &Client| Ok(client.snapshots(dir.bytes()).await?);
-    let all = context.with_client(ask).await?;
+    let ask = async |client: &Client| {
+        // With --all, the path may be a file or may have been deleted.
+        if !with_inherited {
+            client.snapshots(dir.bytes()).await?;
+        }
+        Ok(client.snapshots_above(dir.trimmed()).await?)
+    };
+    let mut levels = context.with_client(ask).await?;
+    if !with_inherited && (context.json || !levels[0].1.is_empty()) {
+        let above = levels.drain(1..).find(|(_, all)| !all.is_empty());
+        if let Some((above, _)) = above.filter(|_| !context.json) {
+            note!("{} has snapshots too: --all lists them", escaped(above));
+        }
+    }
+    let all = levels
+        .iter()
+        .flat_map(|(of, all)| all.iter().map(move |one| (*of, one)));
+    let mut all: Vec<(&[u8], &Taken)> = all.collect();
+    all.sort_by_key(|(_, one)| one.at);
     if context.json {
-        return context.print_json(&all.iter().map(value).collect());
+        let values = all
+            .iter()
+            .map(|(of, one)| json_object(&[("directory", of)], value(one)));
+        return context.print_json(&values.collect());
     }
     if all.is_empty() {
         note!(
@@ -213,21 +240,21 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
         return Ok(());
     }
     let mut table = Table::new(&["name", "taken", "size", "files", ""], &[2, 3]);
-    for one in &all {
+    for (of, one) in all {
         table.row(vec![
-            crate::parse::path::escaped(&one.name),
+            escaped(&one.name),
             local_rounded_up(one.taken_at()),
             human(one.bytes),
             one.files.to_string(),
-            notes(one),
+            notes(one, Some(of).filter(|of| *of != dir.trimmed())),
         ]);
     }
     context.print(&table.text())
 }
 
-/// What keeps a snapshot from being deleted.
-fn notes(one: &Taken) -> String {
-    let mut notes = Vec::new();
+/// The directory of a snapshot if that is one `above`, and what keeps the snapshot from being deleted.
+fn notes(one: &Taken, above: Option<&[u8]>) -> String {
+    let mut notes = Vec::from_iter(above.map(|dir| format!("of {}", escaped(dir))));
     if one.locked_until > Nanos::now() {
         notes.push(format!(
             "locked until {}",

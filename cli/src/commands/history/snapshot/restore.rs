@@ -2,16 +2,26 @@
 
 use crate::context::Context;
 use crate::error::UsageError;
+use crate::files::target::lstat_if_exists;
 use crate::files::transfer::{self, TransferReporter};
+use crate::os::confirm::confirm;
+use crate::output::format::local_rounded_up;
 use crate::parse::at::wanted;
 use crate::parse::path::{RemotePath, escaped};
-use anyhow::{Result, anyhow};
-use quarry_client::{Client, Replaced, TreeOptions};
-use quarry_common::note;
+use anyhow::{Context as _, Result, anyhow};
+use quarry_client::{
+    Change, Client, Difference, LocatedSnapshot, Replaced, SnapshotSelector, TreeOptions,
+};
+use quarry_common::wire::meta::{Attr, FileKind};
+use quarry_common::{Code, byte_path, note};
 use std::ffi::OsString;
+use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 
 /// Restore files or directories from a snapshot
+///
+/// The snapshot is the one that 'quarry cat --at' reads, and may be of a directory above. On a terminal, the command asks
+/// before it rolls back a directory. A directory that has become more private stays so.
 ///
 /// Files are restored atomically with their owners and attributes. They share their data with the snapshot, so a
 /// restore is fast and needs no extra space. Only a file that was moved in from another metadata shard is copied.
@@ -29,7 +39,7 @@ use std::os::unix::ffi::OsStrExt;
 /// that were being restored and, if you are not an admin, the replaced directories.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// Directory in the cluster that has snapshots
+    /// Directory in the cluster
     dir: OsString,
     /// Snapshot to restore from, by name or time
     #[arg(long, value_name = "NAME|TIME")]
@@ -39,6 +49,15 @@ pub struct Restore {
     /// Restore into this directory, creating it if needed, and leave the current files unchanged
     #[arg(long, value_name = "DIR")]
     to: Option<OsString>,
+    /// List what the restore would create (+), delete (-), modify (M) or rename (R), and change nothing
+    #[arg(short = 'n', long, conflicts_with = "to")]
+    dry_run: bool,
+    /// Do not ask
+    #[arg(short, long)]
+    yes: bool,
+    /// Also restore the permissions of directories that have become more private
+    #[arg(long)]
+    reopen: bool,
 }
 
 impl Restore {
@@ -56,13 +75,25 @@ impl Restore {
         let snapshot = wanted(&self.at)?;
         let mut started = None;
         let restore = async |client: &Client| {
-            let snapshot = client.snapshot(dir.bytes(), &snapshot).await?;
-            let then = client.in_snapshot(&snapshot, dir.trimmed());
+            let located = Box::pin(locate(client, &dir, &from, &snapshot)).await?;
+            let (then, snapshot) = (located.view(client), &located.snapshot);
+            let source = format!(
+                "snapshot '{}' of {}, taken at {}",
+                escaped(&snapshot.name),
+                escaped(&located.dir),
+                local_rounded_up(snapshot.taken_at())
+            );
+            then.lstat(from.trimmed())
+                .await
+                .with_context(|| source.clone())?;
+            if into.is_none()
+                && !Box::pin(self.review(context, client, (&from, &located), &source)).await?
+            {
+                return Ok(None);
+            }
             let to = match &into {
                 None => from.clone(),
                 Some(into) => {
-                    // Nothing is made for what does not exist.
-                    then.lstat(from.trimmed()).await?;
                     client
                         .mkdir_all(into.trimmed(), crate::os::umask::new_mode(0o777))
                         .await?;
@@ -71,10 +102,7 @@ impl Restore {
                         None => &snapshot.name,
                     };
                     let to = into.join(name);
-                    if crate::files::target::lstat_if_exists(client, &to)
-                        .await?
-                        .is_some()
-                    {
+                    if lstat_if_exists(client, &to).await?.is_some() {
                         return Err(anyhow!(
                             "{}: already exists and was left unchanged",
                             to.shown()
@@ -85,18 +113,26 @@ impl Restore {
             };
             let reporter = started.insert(TransferReporter::start(context, TreeOptions::default()));
             let transfer = &reporter.transfer;
-            Ok((
-                to.clone(),
-                then.restore(from.trimmed(), to.trimmed(), transfer).await?,
-            ))
+            let replaced = then
+                .restore_with(from.trimmed(), to.trimmed(), self.reopen, transfer)
+                .await?;
+            Ok(Some((
+                format!("restored {} from {source}", to.shown()),
+                replaced,
+            )))
         };
         let done = Box::pin(context.with_transfer_client(restore)).await;
         let (done, found) = match done {
-            Ok(found) => (Ok(()), Some(found)),
+            Ok(found) => (Ok(()), found),
             Err(error) => (Err(error), None),
         };
         transfer::finish(context, started, done, "restored")?;
-        let replaced = found.and_then(|(_, replaced)| replaced);
+        let Some((summary, replaced)) = found else {
+            return Ok(());
+        };
+        if !context.json {
+            note!("{summary}");
+        }
         if let Some(Replaced::Kept(path)) = &replaced {
             note!(
                 "quarry: snapshot: {}: the replaced directory is kept here because it has snapshots of its own: \
@@ -113,6 +149,89 @@ impl Restore {
         }
         Ok(())
     }
+
+    /// Shows the changes of a dry run, or asks on a terminal. Returns whether to restore.
+    async fn review(
+        &self,
+        context: &Context,
+        client: &Client,
+        (path, snapshot): (&RemotePath, &LocatedSnapshot),
+        source: &str,
+    ) -> Result<bool> {
+        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        let is_directory = |attr: Attr| attr.kind == FileKind::Directory;
+        if !(self.dry_run
+            || asks
+                && lstat_if_exists(client, path)
+                    .await?
+                    .is_some_and(is_directory))
+        {
+            return Ok(true);
+        }
+        let mut changes = client.diff_path(path.trimmed(), snapshot, None).await?;
+        changes.iter_mut().for_each(reverse);
+        let count = |change| changes.iter().filter(|one| one.change == change).count();
+        let plan = format!(
+            "roll {} back to {source} ({} to delete, {} to change, {} to bring back)",
+            path.shown(),
+            count(Change::Deleted),
+            count(Change::Modified) + count(Change::Renamed),
+            count(Change::Created)
+        );
+        if self.dry_run {
+            super::diff::print(context, &changes)?;
+            note!("dry run: would {plan}");
+        } else if !confirm(context.command, &plan).await? {
+            return Err(anyhow!(
+                "nothing was changed: --dry-run lists the changes, and --to restores a copy"
+            ));
+        }
+        Ok(!self.dry_run)
+    }
+}
+
+/// Turns a change since a snapshot into the change that undoes it.
+fn reverse(one: &mut Difference) {
+    std::mem::swap(&mut one.old, &mut one.new);
+    if let Some(from) = &mut one.from {
+        std::mem::swap(from, &mut one.path);
+    }
+    one.change = match one.change {
+        Change::Created => Change::Deleted,
+        Change::Deleted => Change::Created,
+        other => other,
+    };
+}
+
+/// Finds the snapshot to restore `path` from. If `dir` has one of the wanted name, the command has named that one.
+async fn locate(
+    client: &Client,
+    dir: &RemotePath,
+    path: &RemotePath,
+    wanted: &SnapshotSelector,
+) -> Result<LocatedSnapshot> {
+    match client
+        .snapshot(dir.bytes(), &SnapshotSelector::named(&wanted.name[..]))
+        .await
+    {
+        Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {}
+        named => {
+            return Ok(LocatedSnapshot {
+                dir: dir.trimmed().to_vec(),
+                snapshot: named?,
+            });
+        }
+    }
+    // A symbolic link is restored itself, so the snapshots of its target do not count.
+    let is_link = client
+        .lstat(path.trimmed())
+        .await
+        .is_ok_and(|attr| attr.kind == FileKind::Symlink);
+    let parent =
+        byte_path::split(path.trimmed()).filter(|_| is_link && path.trimmed() != dir.trimmed());
+    Ok(client
+        .locate_snapshot(parent.map_or(path.trimmed(), |(parent, _)| parent), wanted)
+        .await?)
 }
 
 /// A path in the directory, or an absolute one below it.

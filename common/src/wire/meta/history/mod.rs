@@ -1,5 +1,6 @@
 //! Messages about snapshots, their schedules, mirrors and deleted entries.
 
+pub mod backups;
 pub mod mirror;
 pub(super) mod removed;
 pub(super) mod schedule;

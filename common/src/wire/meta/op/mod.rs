@@ -242,6 +242,13 @@ pub enum Op {
     /// A change at a path without symbolic links. Its reply depends on the change.
     #[doc(hidden)]
     Direct(Box<super::direct::DirectOp>),
+    /// Replaces the plan of a schedule, except for its backup target. → `Schedule`
+    #[doc(hidden)]
+    SetSchedule {
+        dir: InodeId,
+        number: Version,
+        plan: Box<Plan>,
+    },
 }
 
 /// What `MakeNode` makes.

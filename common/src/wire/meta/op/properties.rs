@@ -61,6 +61,7 @@ impl Op {
             Op::Undelete { dir, .. } => ("undelete", Some(*dir)),
             Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -71,6 +72,7 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Op::SetSchedule { .. } => FeatureLevel::V5,
             Op::Direct(_) => FeatureLevel::V4,
             Op::Object(ObjectOp::DeleteWithUmask { .. } | ObjectOp::PutWithAccess(..))
             | Op::Lease(LeaseOp::CreatePath { .. }) => FeatureLevel::V3,
@@ -127,7 +129,8 @@ impl Op {
             FeatureLevel::V1 => Revision::V1,
             FeatureLevel::V2 => Revision::V2,
             FeatureLevel::V3 => Revision::V3,
-            _ => Revision::V4,
+            FeatureLevel::V4 => Revision::V4,
+            _ => Revision::V5,
         }
     }
 
@@ -161,6 +164,7 @@ impl Op {
             | Op::SetUndelete { dir: inode, .. }
             | Op::SetQuota { dir: inode, .. }
             | Op::AddSchedule { dir: inode, .. }
+            | Op::SetSchedule { dir: inode, .. }
             | Op::ChangeSchedule { dir: inode, .. }
             | Op::PurgeRemoved { dir: inode, .. }
             | Op::Delegation(
@@ -248,6 +252,7 @@ impl Op {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -293,6 +298,7 @@ impl Op {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -335,6 +341,7 @@ impl Op {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -382,6 +389,7 @@ impl Op {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -458,6 +466,7 @@ impl Op {
             | Op::SetUndelete { .. }
             | Op::SetQuota { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
@@ -510,6 +519,7 @@ pub fn left_by_op(op: &Op) -> Vec<InodeId> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

@@ -72,6 +72,7 @@ fn every_operation_keeps_its_properties() {
         (Op::ChangeSnapshot { dir, at, change: SnapshotChange::Delete }, "snapshot_change v1 log=3 main=3"),
         (Op::Undelete { dir, name: n(), at, to, to_name: n() }, "undelete v1 log=3 main=3"),
         (Op::SetUndelete { dir, seconds: None }, "other_write v1 main=3"),
+        (Op::SetSchedule { dir, number: at, plan: Box::new(plan.clone()) }, "other_write v5 main=3"),
         (Op::AddSchedule { dir, plan }, "other_write v1 main=3"),
         (Op::ChangeSchedule { dir, number: at, change: ScheduleChange::Run }, "other_write v1 main=3"),
         (Op::ReleaseUnnamed { inode }, "other_write v2 main=2"),

@@ -291,6 +291,7 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
             | Op::Undelete { .. }
             | Op::SetUndelete { .. }
             | Op::AddSchedule { .. }
+            | Op::SetSchedule { .. }
             | Op::ChangeSchedule { .. }
             | Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }

@@ -69,6 +69,9 @@ impl ClusterService {
             AdminOp::Reclaiming => Ok(AdminReply::Reclaiming(
                 self.handle_refused_writer() || self.is_settling(),
             )),
+            AdminOp::Backups => Box::pin(self.backup_status())
+                .await
+                .map(AdminReply::Backups),
             AdminOp::Space => self.space().await.map(AdminReply::Space),
             AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {

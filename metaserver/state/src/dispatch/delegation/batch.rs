@@ -131,6 +131,7 @@ fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
+        | Op::SetSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }

@@ -1,6 +1,6 @@
 //! Stores snapshot schedules and their last runs. The leader decides when they are due.
 
-use super::snapshot;
+use super::{backups, snapshot};
 use crate::engine::audit::{Target, Value};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
@@ -16,9 +16,9 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY_MAX};
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::meta::{OpReply, Plan, Schedule, ScheduleChange};
-use quarry_common::{Code, Result};
+use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ pub struct ScheduleRecord {
     pub wanted: bool,
     /// The time for which it ran last; that of its making before.
     pub ran_for: Nanos,
-    /// The last of its snapshots that was backed up.
+    /// The last of its snapshots that has a whole backup; the schedule's number before the first.
     pub backed_up: Version,
     /// What people are to know: why the last run took no snapshot, or else what was wrong with the last backup.
     pub failed: Option<String>,
@@ -104,13 +104,79 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
         backed_up: number,
         failed: None,
     };
+    backups::update(txn, (dir, number), &schedule, |record| {
+        record.is_untried = true
+    })?;
+    Ok(store(txn, "schedule_add", (dir, number), schedule))
+}
+
+/// Replaces the plan of a schedule.
+pub(crate) fn set(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (dir, number): (InodeId, Version),
+    plan: &Plan,
+) -> OpResult<OpReply> {
+    let mut schedule = owned(txn, actor, (dir, number))?;
+    check_may_end(txn, actor, &schedule)?;
+    if plan.backup_target() != schedule.plan.backup_target() {
+        let text = "the backup target of a schedule cannot change: add another schedule";
+        return Err(Error::new(Code::Invalid, text).into());
+    }
+    let all = schedules(txn.state(), Some(dir)).map_err(OpError::Broken)?;
+    let others = all.iter().filter(|(_, other, _)| *other != number);
+    check_keep(
+        &plan.keep,
+        others.map(|(.., other)| &*other.plan.keep),
+        txn.level(),
+    )?;
+    // A change of nothing confirms the directory's current path.
+    if *plan == schedule.plan {
+        backups::update(txn, (dir, number), &schedule, |record| record.paths.clear())?;
+    }
+    schedule.plan = plan.clone();
+    Ok(store(txn, "schedule_set", (dir, number), schedule))
+}
+
+/// Stores and audits a schedule with a new plan.
+fn store(
+    txn: &mut Txn<'_>,
+    op: &'static str,
+    (dir, number): (InodeId, Version),
+    schedule: ScheduleRecord,
+) -> OpReply {
     txn.put(Family::Schedules, keys::snapshot(dir, number), &schedule);
     let fields = [
         ("schedule", Value::Number(number.0)),
-        ("keep", Value::Text(plan.keep.as_bytes())),
+        ("keep", Value::Text(schedule.plan.keep.as_bytes())),
     ];
-    txn.audit("schedule_add", Target::Directory(dir), &fields);
-    Ok(OpReply::Schedule(schedule.told(dir, number)))
+    txn.audit(op, Target::Directory(dir), &fields);
+    OpReply::Schedule(schedule.told(dir, number))
+}
+
+/// Reads a schedule of a directory that the caller owns.
+fn owned(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (dir, number): (InodeId, Version),
+) -> OpResult<ScheduleRecord> {
+    let record = txn.directory(dir)?;
+    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    require_owner(&caller, &record, OwnerAction::ChangeSchedule)?;
+    let schedule = txn.get(Family::Schedules, &keys::snapshot(dir, number))?;
+    schedule.ok_or_else(|| Refusal::ScheduleMissing { number }.into())
+}
+
+/// Only an admin can start backups, so nobody else may end or change them.
+fn check_may_end(txn: &Txn<'_>, actor: &Actor<'_>, schedule: &ScheduleRecord) -> Result<()> {
+    if schedule.plan.backup.is_none()
+        || actor.caller.superuser
+        || txn.level() < Feature::GuardedBackups.level()
+    {
+        return Ok(());
+    }
+    let text = "this schedule makes backups, so only an admin may change, pause or remove it";
+    Err(Error::new(Code::NotPermitted, text))
 }
 
 /// Refuses to keep more snapshots than a directory can have, together with its other schedules: no more would be taken.
@@ -150,13 +216,21 @@ pub fn change(
     (dir, number): (InodeId, Version),
     change: ScheduleChange,
 ) -> OpResult<OpReply> {
-    let record = txn.directory(dir)?;
-    let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::ChangeSchedule)?;
-    let key = keys::snapshot(dir, number);
-    let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
-        return Err(Refusal::ScheduleMissing { number }.into());
-    };
+    let (key, is_admin) = (keys::snapshot(dir, number), actor.caller.superuser);
+    // The record outlasts a removed directory.
+    if change == ScheduleChange::Remove
+        && is_admin
+        && backups::remove(txn, (dir, number))?
+        && backups::path_of(txn.state(), dir)
+            .map_err(OpError::Broken)?
+            .is_none()
+    {
+        return Ok(OpReply::Nothing);
+    }
+    let mut schedule = owned(txn, actor, (dir, number))?;
+    if change != ScheduleChange::Run {
+        check_may_end(txn, actor, &schedule)?;
+    }
     let op = match change {
         ScheduleChange::Remove => "schedule_remove",
         ScheduleChange::Pause(true) => "schedule_pause",
@@ -173,6 +247,9 @@ pub fn change(
         ScheduleChange::Pause(paused) => schedule.paused = paused,
         ScheduleChange::Run => schedule.wanted = true,
     }
+    backups::update(txn, (dir, number), &schedule, |record| {
+        record.is_run_by_user = !is_admin
+    })?;
     txn.put(Family::Schedules, key, &schedule);
     Ok(OpReply::Nothing)
 }
@@ -243,6 +320,9 @@ pub fn note_backup(
             }
             Err(error) => schedule.failed = Some(error.text),
         }
+        backups::update(txn, (dir, number), &schedule, |record| {
+            record.is_untried = false
+        })?;
         txn.put(Family::Schedules, key, &schedule);
     }
     Ok(())

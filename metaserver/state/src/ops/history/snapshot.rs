@@ -19,6 +19,7 @@ use quarry_common::limits::{
     SNAPSHOT_HOLDS_MAX, SNAPSHOT_LOCK_DAYS_MAX, SNAPSHOTS_PER_DIRECTORY_MAX,
 };
 use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{OpReply, SnapshotChange};
 use quarry_metaserver_store::Family;
 
@@ -144,6 +145,10 @@ pub fn change(
             check_name(name)?;
             if *name != snapshot.name {
                 check_free(&record, &all(txn, dir)?, name)?;
+                // Whoever names a snapshot wants to keep it.
+                snapshot
+                    .schedule
+                    .take_if(|_| txn.level() >= FeatureLevel::V5);
             }
             snapshot.name = name.clone();
             ("snapshot_rename", ("name", Value::Text(name)))
@@ -220,15 +225,17 @@ fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
     Ok(())
 }
 
-/// A schedule does not need a snapshot any more: it goes, unless it is held or locked.
+/// Deletes a snapshot that has expired, unless it is held or locked, or has just been renamed.
 pub fn drop_scheduled(
     txn: &mut Txn<'_>,
     (dir, at): (InodeId, Version),
     old: &SnapshotRecord,
 ) -> OpResult<()> {
     match check_may_go(txn, old) {
-        Ok(()) => delete(txn, dir, at, &old.name),
-        Err(_) => Ok(()),
+        Ok(()) if old.schedule.is_some() || txn.level() < FeatureLevel::V5 => {
+            delete(txn, dir, at, &old.name)
+        }
+        _ => Ok(()),
     }
 }
 

@@ -437,7 +437,7 @@ fn others(world: &World) -> Result<()> {
         "{said}"
     );
     let to = world.at("tuesday")?;
-    ok(&mut as_anna(&["restore", &annas, &to]))?;
+    ensure!(as_anna(&["restore", &annas, &to]).output()?.status.code() == Some(3));
     ensure!(fs::read(Path::new(&to).join("closed"))? == fs::read("/etc/passwd")?);
     Ok(())
 }
@@ -475,6 +475,7 @@ fn another_program_restores_it(world: &World) -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/restore-backup.py");
     make(&world.scratch.join("plain"), 3, Scale::Small)?;
     world.dev.ok(["put", "-r", &world.at("plain")?, "/"])?;
+    world.dev.ok(["snapshot", "create", "/plain", "right"])?;
     for (name, more) in [("open", None), ("sealed", Some("--encrypt"))] {
         let target = world.at(name)?;
         let backup = |args: &[&str]| {
@@ -485,7 +486,25 @@ fn another_program_restores_it(world: &World) -> Result<()> {
             command
         };
         ok(backup(&["init", &target]).args(more))?;
+        world.dev.ok(["mkdir", "/plain/wrong"])?;
+        world.dev.ok(["snapshot", "create", "/plain", name])?;
+        world
+            .dev
+            .ok(["snapshot", "restore", "/plain", "--at", "right"])?;
         ok(&mut backup(&["create", "/plain", &target]))?;
+        // Neither a late backup of an older snapshot nor a forgotten one is the newest.
+        ok(&mut backup(&["create", "--at", name, "/plain", &target]))?;
+        let empty = json(&mut backup(&[
+            "create",
+            "--json",
+            "--exclude=*",
+            "/plain",
+            &target,
+        ]))?;
+        ok(&mut backup(&[
+            "forget",
+            &format!("{target}:{}", empty["id"].as_str().context("an id")?),
+        ]))?;
         let to = world.at(&format!("{name} restored"))?;
         let mut python = tool("python3")?;
         python.env("QUARRY_BACKUP_PASSWORD", "open sesame");

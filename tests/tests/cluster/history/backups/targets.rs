@@ -1,5 +1,5 @@
 //! Backups and restores with ordinary users and on ordinary targets. The scenarios mostly run Unix tools, so they are
-//! shell functions in `targets.sh`.
+//! shell functions in `targets.sh` and `decisions.sh`.
 
 use anyhow::{Context, Result};
 use quarry_tests::cluster::Sandbox;
@@ -8,7 +8,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-const SCENARIOS: &str = include_str!("targets.sh");
+const SCENARIOS: &str = concat!(include_str!("targets.sh"), include_str!("decisions.sh"));
 
 /// Runs the named scenarios on one cluster.
 fn run(names: &[&str]) -> Result<()> {
@@ -64,4 +64,22 @@ fn backups_exclude_what_sync_excludes() -> Result<()> {
 #[test]
 fn versions_are_found_with_the_new_password_only() -> Result<()> {
     run(&["find_lists_versions_after_a_change_of_password"])
+}
+
+#[test]
+fn restores_take_the_right_state_and_say_what_it_lacks() -> Result<()> {
+    run(&[
+        "every_command_resolves_a_time_alike",
+        "a_rollback_asks_only_on_a_terminal",
+        "an_incomplete_backup_says_so_at_the_restore",
+        "no_restore_opens_a_private_directory",
+    ])
+}
+
+#[test]
+fn mistakes_with_schedules_are_refused_or_reported() -> Result<()> {
+    run(&[
+        "a_schedule_reports_its_target_patterns_and_replaced_directory",
+        "an_owner_cannot_end_or_displace_the_admins_backups",
+    ])
 }

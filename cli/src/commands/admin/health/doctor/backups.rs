@@ -9,9 +9,9 @@ use anyhow::{Result, anyhow};
 use quarry_admin::doctor::{Check, Finding, View};
 use quarry_backup::repository::drills::{self, DrillState, Source};
 use quarry_common::Code;
+use quarry_common::repository::Address;
 use quarry_common::time::{Nanos, rounded};
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -34,7 +34,9 @@ struct Backups<'a> {
 /// The findings about the scheduled backups in `view`, and about the repositories in `named`.
 pub async fn check(context: &Context, view: Option<&View>, named: &[OsString]) -> Vec<Finding> {
     let (mut findings, mut all) = (Vec::new(), Vec::new());
-    let is_same = |one: &OsStr, other: &OsStr| Path::new(one) == Path::new(other);
+    let is_same = |one: &OsStr, other: &OsStr| {
+        Address::parse(one).absolute() == Address::parse(other).absolute()
+    };
     if let Some(view) = view {
         for (path, schedule) in view.schedules.iter().flatten() {
             let Some(target) = schedule.plan.backup_target() else {

@@ -1,0 +1,118 @@
+//! Tests which backups may displace which.
+
+use super::*;
+use crate::format::manifest::{Notes, Unread};
+use crate::format::settings::{self, Settings};
+use crate::repository::gc::prune_for;
+use quarry_common::filter::Filter;
+use quarry_common::wire::meta::backups::{Origin, scheduled_name};
+
+fn origin(number: u64, keep: &str, is_extra: bool) -> Origin {
+    Origin {
+        number: Version(number),
+        keep: Some(keep.into()),
+        is_extra,
+    }
+}
+
+/// Makes one backup a day as the words describe it, and returns the days that the rule `2d` keeps.
+async fn kept(days: &str, schedule: Option<&Origin>) -> Vec<usize> {
+    let (_, repository) = new(None).await;
+    let mut ids = Vec::new();
+    for (day, words) in (1..).zip(days.split(',')) {
+        let id = back_up_at(&repository, Nanos(day * DAY), Nanos(day * DAY)).await;
+        let (mut manifest, mut notes) = (repository.manifest(&id).await.unwrap(), Notes::default());
+        for word in words.split_whitespace() {
+            match word {
+                "whole" | "released" => {}
+                "unread" => manifest.unread.push(Unread {
+                    path: b"/x".into(),
+                    why: "lost".into(),
+                }),
+                "filtered" => manifest
+                    .unread
+                    .extend(Unread::rules(&Filter::of([&b"- x"[..]]))),
+                "empty" => notes.excludes_all = true,
+                "auto" => manifest.snapshot.name = scheduled_name(Nanos(0)),
+                "own" | "extra" => notes.origin = Some(origin(1, "9d", word == "extra")),
+                "twin" => notes.origin = Some(origin(2, "2d", false)),
+                "other" => notes.origin = Some(origin(3, "9y", false)),
+                "/a" | "/b" => manifest.path = word.into(),
+                inode => manifest.root.inode = InodeId(inode.parse().unwrap()),
+            }
+        }
+        if !words.contains("released") {
+            manifest.root = settings::with(manifest.root, &Settings::new(), &notes);
+        }
+        repository
+            .write(&format!("{BACKUPS}/{id}"), MANIFEST_VERSION, &manifest)
+            .await
+            .unwrap();
+        ids.push(id);
+    }
+    prune_for(&repository, Some(&two_days(None)), schedule, false)
+        .await
+        .unwrap();
+    let left = repository.ids().await.unwrap();
+    (0..ids.len())
+        .filter(|day| left.contains(&ids[*day]))
+        .collect()
+}
+
+#[tokio::test]
+async fn worse_backups_displace_no_better_ones_and_do_not_pile_up() {
+    for worse in ["unread", "filtered", "empty", "extra"] {
+        let days = format!("whole, whole, whole, {worse}, {worse}, {worse}");
+        assert_eq!(kept(&days, None).await, [1, 2, 4, 5], "{worse}");
+        assert_eq!(
+            kept(&format!("{days}, whole, whole"), None).await,
+            [6, 7],
+            "{worse}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_damaged_backup_displaces_no_intact_one() {
+    let (memory, repository) = new(None).await;
+    back_up(&repository, &tree(1, 2, 20_000)).await.unwrap();
+    let (newer, _) = back_up(&repository, &tree(2, 2, 20_000)).await.unwrap();
+    let keep = PrunePolicy {
+        retention: "last=1".parse().unwrap(),
+        only: None,
+    };
+    memory.remove_behind(&first_pack(&repository, &newer).await);
+    assert_eq!(
+        prune(&repository, Some(&keep), false)
+            .await
+            .unwrap()
+            .forgotten,
+        []
+    );
+}
+
+#[tokio::test]
+async fn a_rule_follows_a_replaced_or_renamed_directory_but_keeps_rotating_paths_apart() {
+    assert_eq!(kept("/a 1, /a 2, /a 3", None).await, [1, 2]);
+    assert_eq!(kept("/a 1, /a 2, /b 2, /b 3", None).await, [2, 3]);
+    assert_eq!(kept("/a 1, /b 1, /a 1, /a 1", None).await, [2, 3]);
+    assert_eq!(
+        kept("/a 1, /b 1, /a 2, /b 2, /a 3, /b 3", None).await,
+        [2, 3, 4, 5]
+    );
+}
+
+#[tokio::test]
+async fn an_upgrade_forgets_nothing_that_the_last_release_kept() {
+    let days = "released 1, released 1, released 1, released 2, 3, 4, 5";
+    assert_eq!(kept(days, None).await, [1, 2, 3, 5, 6]);
+}
+
+#[tokio::test]
+async fn a_schedule_leaves_the_backups_of_people_and_of_other_rules() {
+    let days = "released, whole, other, released auto, twin, own, own, own";
+    assert_eq!(
+        kept(days, Some(&origin(1, "2d", false))).await,
+        [0, 1, 2, 6, 7]
+    );
+}

@@ -1,0 +1,53 @@
+//! Keeps a restore from opening a directory that has become more private since the backup.
+
+use super::{Destination, in_the_way, is_shared};
+use crate::format::entry::Entry;
+use quarry_client::escaped;
+use quarry_client::local::Mismatch;
+use quarry_client::preserve::Metadata;
+use quarry_common::error::Result;
+use quarry_common::ids::Uid;
+
+/// The mode of a directory that a restore has created and not finished. The sticky bit has no effect here, and tells the
+/// next run that nobody chose these permissions.
+pub(super) const UNFINISHED: u16 = 0o1700;
+
+/// Takes the access that an existing directory does not grant from `entry`, which has `entries`.
+///
+/// # Errors
+/// `Exists` if the saved owner would get another user's private files.
+pub(super) async fn keep<D: Destination>(
+    destination: &D,
+    (folder, path): (&D::Folder, &[u8]),
+    entry: &mut Entry,
+    entries: &[Entry],
+) -> Result<()> {
+    let Some((inode, present)) = destination.guarded(folder).await? else {
+        return Ok(());
+    };
+    let kept = Metadata::new(&entry.attr(), entry.xattrs.clone()).without_opening(&present);
+    let owner = kept.as_ref().map_or(entry.uid, |kept| kept.uid);
+    let changes_hands = !present.is_public() && ![present.uid, Uid(0)].contains(&owner);
+    if changes_hands && is_shared(destination, folder, entries).await? {
+        return Err(in_the_way(
+            escaped(&entry.name),
+            "a private directory with another user's files",
+        ));
+    }
+    let Some(kept) = kept else {
+        return Ok(());
+    };
+    let is_unfinished =
+        present.mode & 0o1777 == UNFINISHED && !is_shared(destination, folder, entries).await?;
+    // An empty destination, as from mktemp(1), was made to become the copy.
+    let is_blank =
+        path.is_empty() && inode != entry.inode.0 && !is_shared(destination, folder, &[]).await?;
+    if is_unfinished || is_blank {
+        return Ok(());
+    }
+    (entry.mode, entry.uid, entry.gid, entry.xattrs) = (kept.mode, kept.uid, kept.gid, kept.xattrs);
+    let shown = escaped(if path.is_empty() { b"/" } else { path });
+    destination.warnings().map_or(Ok(()), |warnings| {
+        warnings.report(shown, vec![Mismatch::stays_private()])
+    })
+}
