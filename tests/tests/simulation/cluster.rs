@@ -18,7 +18,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 const PORT: u16 = 7400;
-const VALID: Duration = Duration::from_secs(90 * 86_400);
+/// Certificates outlast a simulated year.
+const VALID: Duration = Duration::from_secs(800 * 86_400);
 
 /// The largest error of a clock's rate: as fast as NTP slews.
 const DRIFT_PPM: i64 = 500;
@@ -241,6 +242,8 @@ impl Cluster {
             session_lease_seconds: shape.session_lease_seconds,
             doom_grace_seconds: shape.doom_grace_seconds,
             out_after_seconds: shape.out_after_seconds,
+            // Tests with backups set `BACKUP_RUNNER`.
+            program: Some(PathBuf::new()),
             ..MetaserverConfig::new(server.address(), server.dir())
         };
         let seed = self.admin.get().is_none().then(|| ClusterSeed {

@@ -3,6 +3,7 @@
 #![cfg(all(target_os = "linux", target_arch = "x86_64"))]
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
+mod backups;
 mod cluster;
 mod coverage;
 mod data;

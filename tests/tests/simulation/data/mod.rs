@@ -4,7 +4,7 @@ mod checks;
 mod erasure;
 mod files;
 mod model;
-mod rot;
+pub mod rot;
 mod scripts;
 mod stalls;
 mod writer;
