@@ -76,6 +76,7 @@ tests:
       - {series: 'quarry_cluster_disk_lost_chunks{job="quarry",instance="m1"}', values: 2x70}
       - {series: 'quarry_cluster_disk_bad_replicas{job="quarry",instance="m1"}', values: 2x70}
       - {series: 'quarry_cluster_schedules{job="quarry",instance="m1",state="failed"}', values: 1x70}
+      - {series: 'quarry_cluster_backups_overdue{job="quarry",instance="m1"}', values: 1x70}
       - {series: 'quarry_cluster_checkpoint_failing{job="quarry",instance="m1"}', values: 1x70}
       - {series: 'quarry_cluster_archive_lag_seconds{job="quarry",instance="m1"}', values: 30x70}
     promql_expr_test:
@@ -91,6 +92,7 @@ tests:
           - {labels: '{alertname="QuarryChunksLost"}', value: 1}
           - {labels: '{alertname="QuarryBadReplicas"}', value: 1}
           - {labels: '{alertname="QuarryScheduleFailed"}', value: 1}
+          - {labels: '{alertname="QuarryBackupOverdue"}', value: 1}
           - {labels: '{alertname="QuarryCheckpointFailed"}', value: 1}
           - {labels: '{alertname="QuarryArchiveBehind"}', value: 1}
   - name: scrubbing and renewal are overdue

@@ -15,7 +15,7 @@ groups:
             severity=~"warning|critical",
             kind!~"shard_down|metaserver_down|dataserver_down|disk_down|disk_nearly_full|pool_nearly_full",
             kind!~"lost_chunks|unavailable|unwritable|last_replica|under_replicated|too_few_disks|rebuild_held_back",
-            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|archive_behind|mirror_behind|worker_failing"
+            kind!~"bad_replicas|scrub_overdue|checkpoint_failed|archive_behind|mirror_behind|worker_failing|backup_overdue"
           })
         for: 5m
         annotations:
@@ -171,6 +171,13 @@ groups:
         annotations:
           summary: The last run of {{ $value }} snapshot or backup schedules failed.
           runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryschedulefailed
+      - alert: QuarryBackupOverdue
+        expr: sum by (job) (max by (job, shard) (quarry_cluster_backups_overdue)) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: There is no recent whole backup of {{ $value }} directories that should have one.
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrybackupoverdue
       - alert: QuarryCheckpointFailed
         expr: max by (job) (quarry_cluster_checkpoint_failing) == 1
         for: 15m
