@@ -116,7 +116,7 @@ class Repository:
                 sys.exit("the password is wrong")
             contexts = "quarry 2026 backup sealing", "quarry 2026 backup names of blobs"
             self.keys = [blake3.blake3(secret, derive_key_context=context).digest() for context in contexts]
-        for pack in sorted((self.path / "packs").iterdir()):
+        for pack in sorted(self.path.glob("packs/*")):
             data = pack.read_bytes()
             assert blake3.blake3(data).hexdigest() == pack.name, f"{pack} is damaged"
             (length,) = struct.unpack("<I", data[-4:])
@@ -263,6 +263,8 @@ def report(backup: Backup) -> bool:
 
 
 def main():
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
     source, destination = sys.argv[1:]
     source, prefix = re.fullmatch(r"(.*?)(?::(\d{4,8}|\d{8}-[-0-9a-f]*))?", source, re.DOTALL).groups("")
     repository = Repository(source)
