@@ -16,6 +16,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::repository::Address;
 use quarry_common::retention::Retention;
 use quarry_common::time::{LOCAL_ZONE, Nanos};
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::backups::{scheduled_name, scheduled_time};
 use quarry_common::wire::meta::{Op, Plan, When};
 use quarry_common::worker::Pace;
@@ -77,10 +78,41 @@ async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> 
             // A shard that is down must not hold up the schedules of other directories.
             failed = ran.err().or(failed);
         } else {
+            record_path(service, (dir, number), &schedule).await?;
             backups.begin(service, (dir, number), &schedule)?;
         }
     }
     failed.map_or(Ok(()), Err)
+}
+
+/// Has the state machine record the path of a schedule from before feature level 5, by repeating its last result.
+async fn record_path(
+    service: &ShardService,
+    (dir, number): (InodeId, Version),
+    schedule: &ScheduleRecord,
+) -> Result<()> {
+    if schedule.plan.backup.is_none()
+        || service.level()? < Feature::GuardedBackups.level()
+        || backups::record(&*service.kv, (dir, number))?.is_some()
+        || backups::is_dormant(&*service.kv, (dir, number), schedule)?
+    {
+        return Ok(());
+    }
+    let failed = schedule.failed.clone();
+    let backed_up = failed.map_or(Ok(schedule.backed_up), |text| {
+        Err(Error::new(Code::Io, text))
+    });
+    service
+        .propose(
+            Default::default(),
+            Action::NoteBackup {
+                dir,
+                number,
+                backed_up,
+            },
+        )
+        .await
+        .map(drop)
 }
 
 /// The scheduled time of the run that is due now, if any.

@@ -25,6 +25,9 @@ const ALLOWED_MAX: i64 = 24 * 3_600;
 /// The limit on the paths in one call to another shard.
 const LOOKUPS_MAX: usize = 256;
 
+/// The limit on the calls for one path, which ends a loop of symbolic links.
+const STEPS_MAX: u32 = 32;
+
 /// The time of the latest run whose backup should have ended by `now`.
 fn expected(schedule: &ScheduleRecord, now: Nanos) -> Option<Nanos> {
     let before = |time: Nanos, seconds: i64| Nanos::from_parts(time.parts().0 - seconds, 0);
@@ -136,10 +139,12 @@ impl ShardService {
     /// Selects the gaps whose paths now name a directory without scheduled backups, one for each path.
     async fn unprotected(&self, gaps: Vec<Gap>) -> Vec<Gap> {
         let start = |gap: Gap| ((InodeId::ROOT, gap.path.clone()), gap);
-        let mut waiting =
-            BTreeMap::from([(ShardId::FIRST, Vec::from_iter(gaps.into_iter().map(start)))]);
+        let mut waiting = BTreeMap::from([(
+            (0, ShardId::FIRST),
+            Vec::from_iter(gaps.into_iter().map(start)),
+        )]);
         let mut found = BTreeMap::new();
-        while let Some((shard, lookups)) = waiting.pop_first() {
+        while let Some(((steps @ ..STEPS_MAX, shard), lookups)) = waiting.pop_first() {
             for some in lookups.chunks(LOOKUPS_MAX) {
                 let call = Call::BackupPaths(some.iter().map(|(from, _)| from.clone()).collect());
                 let Ok(replies) = self.ask_shard::<Vec<Lookup>>(shard, call, SHORT_CALL).await
@@ -149,7 +154,7 @@ impl ShardService {
                 for (reply, (_, gap)) in replies.into_iter().zip(some) {
                     match reply {
                         Lookup::At(dir, rest) => waiting
-                            .entry(dir.shard())
+                            .entry((steps + 1, dir.shard()))
                             .or_default()
                             .push(((dir, rest), gap.clone())),
                         Lookup::Unprotected => _ = found.insert(gap.path.clone(), gap.clone()),

@@ -9,10 +9,10 @@ use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{DentryRecord, InodeRecord, Record};
 use crate::namespace::fences;
-use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::FileKind;
+use quarry_common::{Result, byte_path};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -125,7 +125,7 @@ pub fn path_of(state: &dyn KvRead, mut dir: InodeId) -> Result<Option<Vec<u8>>> 
 /// The progress of finding out whether a path names a directory without scheduled backups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lookup {
-    /// The rest of the path starts at this directory, whose shard must continue.
+    /// The rest of the path starts at this directory or symbolic link, whose shard must continue.
     At(InodeId, Vec<u8>),
     /// It names such a directory.
     Unprotected,
@@ -133,18 +133,32 @@ pub enum Lookup {
     Clear,
 }
 
-/// Follows `path` from `start` as far as the shard of `start` can, without following symbolic links.
+/// Follows `path` from `start` up to the next symbolic link or shard.
 pub fn look_up(state: &dyn KvRead, start: InodeId, path: &[u8]) -> Result<Lookup> {
+    let inode = |id| load::<InodeRecord>(state, Family::Inodes, &keys::inode(id));
+    if let Some(link) = inode(start)?.filter(|record| record.kind == FileKind::Symlink) {
+        let from = if link.target.starts_with(b"/") {
+            InodeId::ROOT
+        } else {
+            link.parent
+        };
+        return Ok(Lookup::At(from, byte_path::join(&link.target, path)));
+    }
     let mut names = path
         .split(|byte| *byte == b'/')
-        .filter(|name| !name.is_empty());
+        .filter(|name| !matches!(name, [] | [b'.']));
     let mut dir = start;
     while let Some(name) = names.next() {
-        match load::<DentryRecord>(state, Family::Dentries, &keys::dentry(dir, name))? {
-            Some(entry) if entry.kind == FileKind::Directory => dir = entry.inode,
-            _ => return Ok(Lookup::Clear),
-        }
-        if dir.shard() != start.shard() {
+        let next = match name {
+            b".." => inode(dir)?.map(|record| (record.parent, FileKind::Directory)),
+            _ => load::<DentryRecord>(state, Family::Dentries, &keys::dentry(dir, name))?
+                .map(|entry| (entry.inode, entry.kind)),
+        };
+        let Some((next, kind @ (FileKind::Directory | FileKind::Symlink))) = next else {
+            return Ok(Lookup::Clear);
+        };
+        dir = next;
+        if kind == FileKind::Symlink || dir.shard() != start.shard() {
             return Ok(Lookup::At(dir, Vec::from_iter(names).join(&b'/')));
         }
     }
