@@ -5,7 +5,6 @@
 
 use super::sweep::unreadable_backup;
 use crate::format::ids::BackupId;
-use crate::format::manifest::Manifest;
 use crate::repository::blobs::Blobs;
 use crate::repository::lookup::inventory::Inventory;
 use crate::repository::reachability::Marker;
@@ -120,14 +119,26 @@ impl Quality<'_> {
     }
 }
 
-/// Whether the rule of a schedule applies to a backup. It leaves those of people and of other rules alone.
-fn governs(schedule: &Origin, manifest: &Manifest) -> bool {
-    match manifest.notes() {
-        Some(notes) => notes
-            .origin
-            .is_some_and(|own| own.number == schedule.number || own.keep == schedule.keep),
-        None => scheduled_time(&manifest.snapshot.name).is_some(),
-    }
+/// The backups that the rule of a schedule applies to: its own, and those of schedules whose latest rule is the same.
+/// `backups` is ordered oldest first.
+fn governed(schedule: &Origin, backups: &[Backup]) -> HashSet<BackupId> {
+    let origins = backups.iter().filter_map(|(_, one)| one.notes()?.origin);
+    let rules: HashMap<_, _> = origins.map(|origin| (origin.number, origin.keep)).collect();
+    let is_governed = |(_, manifest): &&Backup| match manifest.notes() {
+        Some(notes) => notes.origin.is_some_and(|own| {
+            own.number == schedule.number || rules[&own.number] == schedule.keep
+        }),
+        // Earlier releases did not record the schedule. Its number is the version at which it was added.
+        None => {
+            scheduled_time(&manifest.snapshot.name).is_some()
+                && manifest.snapshot.at > schedule.number
+        }
+    };
+    backups
+        .iter()
+        .filter(is_governed)
+        .map(|(id, _)| id.clone())
+        .collect()
 }
 
 /// Decides which backups to keep, for each directory that `keep` applies to. Without `keep`, all are kept.
@@ -145,6 +156,8 @@ pub(super) async fn decide(
         backups.push((listed.id, manifest));
     }
     let (rule, now) = (keep.map(|keep| &keep.retention), Nanos::now());
+    backups.sort_by(by_age);
+    let governed = schedule.map(|schedule| governed(schedule, &backups));
     let released = kept_by_earlier_releases(&backups, keep, now);
     let mut all = Series::all(backups);
     if let Some(dir) = keep.and_then(|keep| keep.only.as_ref()) {
@@ -160,7 +173,11 @@ pub(super) async fn decide(
         let path = &series.newest().1.path;
         let mut backups: Vec<&Backup> = series.backups().iter().collect();
         let times = times(&backups, now);
-        backups.retain(|(_, manifest)| schedule.is_none_or(|schedule| governs(schedule, manifest)));
+        backups.retain(|(id, _)| {
+            governed
+                .as_ref()
+                .is_none_or(|governed| governed.contains(id))
+        });
         let mut kept = select(rule, backups.iter().copied(), &times);
         let better = select_by_quality(rule, &backups, &times, &damaged);
         let exceptions = [
@@ -266,11 +283,10 @@ fn kept_by_earlier_releases(backups: &[Backup], keep: Option<&PrunePolicy>, now:
             .push(backup);
     }
     let mut kept = Reasons::new();
-    for ((_, inode), mut group) in groups {
+    for ((_, inode), group) in groups {
         let rule = keep
             .filter(|_| only.is_none_or(|only| only == inode))
             .map(|keep| &keep.retention);
-        group.sort_by(|one, other| by_age(one, other));
         let mut selected = select(rule, group.iter().copied(), &times(&group, now));
         let earlier = group
             .iter()

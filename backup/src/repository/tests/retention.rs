@@ -36,6 +36,7 @@ async fn kept(days: &str, schedule: Option<&Origin>) -> Vec<usize> {
                 "auto" => manifest.snapshot.name = scheduled_name(Nanos(0)),
                 "own" | "extra" => notes.origin = Some(origin(1, "9d", word == "extra")),
                 "twin" => notes.origin = Some(origin(2, "2d", false)),
+                "changed" => notes.origin = Some(origin(2, "9y", false)),
                 "other" => notes.origin = Some(origin(3, "9y", false)),
                 "/a" | "/b" => manifest.path = word.into(),
                 inode => manifest.root.inode = InodeId(inode.parse().unwrap()),
@@ -114,5 +115,15 @@ async fn a_schedule_leaves_the_backups_of_people_and_of_other_rules() {
     assert_eq!(
         kept(days, Some(&origin(1, "2d", false))).await,
         [0, 1, 2, 6, 7]
+    );
+    let schedule = origin(1, "2d", false);
+    assert_eq!(
+        kept("twin, changed, own, own", Some(&schedule)).await,
+        [0, 1, 2, 3]
+    );
+    let added_later = origin(Nanos(2 * DAY).micros(), "2d", false);
+    assert_eq!(
+        kept("released auto, twin, twin, twin", Some(&added_later)).await,
+        [0, 2, 3]
     );
 }
