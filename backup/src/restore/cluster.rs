@@ -2,7 +2,7 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::private::UNFINISHED;
+use super::private::{UNFINISHED, keeps_file};
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -226,7 +226,24 @@ impl Cluster {
             self.warnings.add(name, Aspect::HardLink, SHARED_INODE);
             return Ok(());
         }
+        if !self.reopens
+            && keeps_file(
+                &self.warnings,
+                &name,
+                entry,
+                &self.permissions(&there).await?,
+            )
+        {
+            return Ok(());
+        }
         self.settle(there, entry).await
+    }
+
+    async fn permissions(&self, attr: &Attr) -> Result<Metadata> {
+        let acls = self
+            .client
+            .xattrs_inode(attr, |name| name == ACCESS || name == DEFAULT);
+        Ok(Metadata::new(attr, acls.await?))
     }
 
     async fn settle(&self, now: Attr, entry: &Entry) -> Result<()> {
@@ -337,11 +354,10 @@ impl Destination for Cluster {
         if folder.is_new || self.reopens {
             return Ok(None);
         }
-        let acls = self
-            .client
-            .xattrs_inode(&folder.attr, |name| name == ACCESS || name == DEFAULT)
-            .await?;
-        Ok(Some((folder.inode.0, Metadata::new(&folder.attr, acls))))
+        Ok(Some((
+            folder.inode.0,
+            self.permissions(&folder.attr).await?,
+        )))
     }
 
     async fn peek(&self, folder: &Folder, name: &str, len: usize) -> Option<Vec<u8>> {

@@ -2,7 +2,7 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::private::UNFINISHED;
+use super::private::{UNFINISHED, keeps_file};
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -207,6 +207,11 @@ impl Disk {
                 .add(path.display(), Aspect::HardLink, SHARED_INODE);
             return Ok(());
         }
+        let present =
+            preserve::Metadata::read_local(path).map_err(|error| failed(path, "stat", error))?;
+        if !self.reopens && keeps_file(&self.warnings, &path.to_string_lossy(), entry, &present) {
+            return Ok(());
+        }
         self.apply(path, entry)
     }
 }
@@ -316,7 +321,8 @@ impl Destination for Disk {
         let read = || {
             Ok(Some((
                 folder.metadata()?.ino(),
-                preserve::Metadata::of_local_directory(folder)?,
+                // The empty name adds a slash, which follows a symbolic link.
+                preserve::Metadata::read_local(&folder.join(""))?,
             )))
         };
         read().map_err(|error| failed(folder, "stat", error))

@@ -1,9 +1,9 @@
-//! Keeps a restore from opening a directory that has become more private since the backup.
+//! Keeps a restore from opening a directory or file that has become more private since the backup.
 
-use super::{Destination, in_the_way, is_shared};
+use super::{Destination, Warnings, in_the_way, is_shared};
 use crate::format::entry::Entry;
 use quarry_client::escaped;
-use quarry_client::local::Mismatch;
+use quarry_client::local::{Aspect, Mismatch};
 use quarry_client::preserve::Metadata;
 use quarry_common::error::Result;
 use quarry_common::ids::Uid;
@@ -50,4 +50,30 @@ pub(super) async fn keep<D: Destination>(
     destination.warnings().map_or(Ok(()), |warnings| {
         warnings.report(shown, vec![Mismatch::stays_private()])
     })
+}
+
+/// Whether an existing file with the right contents keeps its metadata, because it was public and is no longer.
+///
+/// An interrupted restore can leave other files more private than they were saved, so those are opened with a warning.
+pub(super) fn keeps_file(
+    warnings: &Warnings,
+    name: &str,
+    entry: &Entry,
+    present: &Metadata,
+) -> bool {
+    let saved = Metadata::new(&entry.attr(), entry.xattrs.clone());
+    if saved.is_public() && !present.is_public() {
+        warnings.add(name, Aspect::Acl, Mismatch::stays_private().text);
+        return true;
+    }
+    if (saved.uid, saved.gid) == (present.uid, present.gid)
+        && saved.without_opening(present).is_some()
+    {
+        warnings.add(
+            name,
+            Aspect::Mode,
+            "gets its saved permissions back, which let more users read it",
+        );
+    }
+    false
 }

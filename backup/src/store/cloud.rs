@@ -36,9 +36,8 @@ use retry::{RETRY_FOR, Retry};
 use settings::{Settings, Workaround};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
-use tokio::sync::OnceCell;
 use transport::Upload;
 
 /// A folder of an object store.
@@ -51,7 +50,7 @@ pub struct Cloud {
     /// The folder as it is spelled, and percent-encoded as releases before 0.5.0 stored it.
     folders: [Path; 2],
     /// Whether the repository is in the second of those.
-    is_encoded: OnceCell<bool>,
+    is_encoded: OnceLock<bool>,
     url: String,
 }
 
@@ -96,7 +95,7 @@ impl Cloud {
             lacks_conditional_put: AtomicBool::new(false),
             outage_detector: OutageDetector::default(),
             folders: [Path::parse(&folder).unwrap_or(encoded.clone()), encoded],
-            is_encoded: OnceCell::new(),
+            is_encoded: OnceLock::new(),
             url: url.trim_end_matches('/').to_owned(),
         })
     }
@@ -138,9 +137,10 @@ impl Cloud {
     /// Waits for `operation` with all its retries, and warns once if the store stops responding.
     async fn watch<T>(&self, operation: impl Future<Output = Result<T>>) -> Result<T> {
         let operation = async {
-            self.is_encoded
-                .get_or_try_init(|| Box::pin(self.find_encoded()))
-                .await?;
+            if self.is_encoded.get().is_none() {
+                let found = Box::pin(self.find_encoded()).await?;
+                self.is_encoded.get_or_init(|| found);
+            }
             operation.await
         };
         let probe = || async {

@@ -42,16 +42,12 @@ impl Metadata {
         }
     }
 
-    /// Reads the permissions of a local directory.
+    /// Reads the permissions of a local entry.
     ///
     /// # Errors
     /// It cannot be examined.
-    pub fn of_local_directory(path: &std::path::Path) -> std::io::Result<Metadata> {
-        // The empty name adds a slash, which follows a symbolic link.
-        Ok(Metadata::local(
-            &path.metadata()?,
-            read_at(&path.join(""), is_acl)?,
-        ))
+    pub fn read_local(path: &std::path::Path) -> std::io::Result<Metadata> {
+        Ok(Metadata::local(&path.metadata()?, read_at(path, is_acl)?))
     }
 
     /// Describes a local entry.

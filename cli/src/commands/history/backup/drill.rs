@@ -69,6 +69,15 @@ impl Drill {
             drilled.wrong.extend(
                 unread.map(|one| (one.path.clone(), format!("was not backed up: {}", one.why))),
             );
+            if chosen
+                .manifest
+                .notes()
+                .is_some_and(|notes| notes.excludes_all)
+            {
+                drilled
+                    .wrong
+                    .insert(b"/".to_vec(), "the patterns exclude every file".into());
+            }
             let recorded = record(&repository, &chosen, &drilled).await;
             Ok((chosen, drilled, recorded))
         };
@@ -76,6 +85,9 @@ impl Drill {
         shown.clear();
         let (chosen, drilled, recorded) = drilled?;
         let (id, path) = (&chosen.id, &chosen.manifest.path);
+        for warning in chosen.manifest.warnings() {
+            note!("quarry: backup: warning: {warning}");
+        }
         for (path, why) in &drilled.wrong {
             report_one(context.command, &anyhow!("{}: {why}", escaped(path)));
         }

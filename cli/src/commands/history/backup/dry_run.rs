@@ -7,7 +7,7 @@ use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
 use jiff::tz::TimeZone;
 use quarry_backup::repository::gc::{BackupPreview, Decision};
-use quarry_common::time::{format_second, zone_name};
+use quarry_common::time::{Nanos, format_second, zone_name};
 use serde_json::{Value, json};
 
 /// A backup, and the reasons for keeping it.
@@ -54,7 +54,11 @@ pub fn print(
     let taken = format!("snapshot taken ({})", zone_name(zone));
     let mut table = Table::new(&["id", &taken, "directory", "action", "reason"], &[]);
     for row in &rows {
-        let time = row.backup.time.map(|time| format_second(time, zone));
+        // Rounded up, so that --at finds the backup.
+        let time = row
+            .backup
+            .time
+            .map(|time| format_second(Nanos(time.0.saturating_add(999_999_999)), zone));
         table.row(vec![
             row.backup.id.to_string(),
             time.unwrap_or_else(|| "-".into()),

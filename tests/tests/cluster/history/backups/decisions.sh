@@ -88,22 +88,22 @@ no_restore_opens_a_private_directory() {
     echo form >src/deep/staff/form
     back_up
     chmod 700 src/deep/staff
+    chmod 600 src/deep/staff/form
     chmod 1700 src/deep/unfinished
     exits 0 quarry backup restore repo src
     grep 'staff: has become more private' said
-    test "$(stat -c %a src/deep/* | xargs)" = '700 755'
+    test "$(stat -c %a src/deep/* src/deep/staff/form | xargs)" = '700 755 600'
 
     local staff=$R/src/deep/staff
     quarry snapshot create "$R" open
-    from_backup() { quarry backup restore repo "quarry://$R/src" "$@"; }
-    from_snapshot() { quarry snapshot restore "$R" --at open "$@"; }
-    for restore in from_backup from_snapshot; do
+    for words in "backup restore repo quarry://$R/src" "snapshot restore $R --at open"; do
+        read -ra restore <<<"quarry $words"
         quarry chmod 700 "$staff"
         quarry rm "$staff/form"
-        exits 0 "$restore"
+        exits 0 "${restore[@]}"
         grep 'staff: has become more private' said
         test "$(mode_of "$staff") $(quarry cat "$staff/form")" = 'drwx------ form'
-        "$restore" --reopen
+        "${restore[@]}" --reopen
         test "$(mode_of "$staff")" = drwxr-xr-x
     done
 }
@@ -126,7 +126,12 @@ a_schedule_reports_its_target_patterns_and_replaced_directory() {
     test "$(quarry backup restore repo /file -)" = text
 
     quarry mv "$R/data" "$R/old"
+    quarry ln -s "..$R/old" "$R/data"
     status_lacks "$R"
+    quarry rm "$R/data"
+    quarry ln -s . "$R/data"
+    status_has "$R/data was replaced"
+    quarry rm "$R/data"
     quarry mkdir "$R/data"
     status_has "$R/data was replaced"
     # This releases the snapshot of the old directory.
