@@ -4,6 +4,7 @@
 use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
+use crate::data::routes::Routes;
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
@@ -82,6 +83,7 @@ pub struct SharedLink {
     pub(crate) map: Arc<MapCache>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) health: Health,
+    routes: Mutex<Routes>,
     send_turns: SendTurns,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
@@ -107,8 +109,10 @@ pub struct Target {
     pub head: Peer,
     /// The disk at the head of the pipeline.
     pub disk: DiskId,
-    /// All disks of the pipeline.
+    /// All disks of the pipeline, in its order.
     pub members: Vec<DiskId>,
+    /// Whether the head is not the first member in the map.
+    pub is_rotated: bool,
     /// The epoch of the placement group's membership.
     pub pg_epoch: Epoch,
 }
@@ -141,6 +145,7 @@ impl DataLink {
             map,
             shards,
             health: Health::default(),
+            routes: Mutex::default(),
             send_turns: SendTurns::default(),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
             staging: StagingLimits::default(),
@@ -205,11 +210,7 @@ impl DataLink {
         let Ok(peer) = peer_of(&self.map.get(), disk) else {
             return;
         };
-        let silent = matches!(
-            error.code,
-            Code::Unreachable | Code::OtherServer | Code::Disconnected
-        );
-        if silent && self.health.handle_silence(peer.server, now) {
+        if is_silence(error) && self.health.handle_silence(peer.server, now) {
             let meta = Arc::clone(&self.meta);
             task::spawn(async move {
                 let body = MetaBody::Suspect(peer.server);
@@ -218,6 +219,20 @@ impl DataLink {
                 }
             });
         }
+    }
+
+    /// Makes later pipelines avoid the link to a disk that did not reply to the member `from`, or else to this client.
+    pub(super) fn handle_link_failure(&self, from: Option<DiskId>, to: DiskId, error: &Error) {
+        let map = self.map.get();
+        let server = |disk| Some(map.disk(disk).ok()?.0.server);
+        if let Some(to) = server(to).filter(|_| is_silence(error)) {
+            lock(&self.routes).handle_failure((from.and_then(server), to), Instant::now());
+        }
+    }
+
+    /// Makes later pipelines follow the order of the map.
+    pub(super) fn handle_head_refused(&self) {
+        lock(&self.routes).handle_refusal(Instant::now());
     }
 
     /// Refreshes the cluster map after a server reported it outdated or a member failed. If the leader is unreachable,
@@ -286,8 +301,16 @@ impl DataLink {
             score += u32::from(!row.chain().any(is_here));
         }
         if small && score == 0 {
-            let head = row.chain().next().and_then(|disk| peer_of(map, disk).ok());
-            score = u32::from(!head.is_some_and(|head| self.transport.connected(&head)));
+            let choices = if self.transport.chooses_heads() {
+                row.present()
+            } else {
+                1
+            };
+            let mut heads = row
+                .chain()
+                .take(choices)
+                .filter_map(|disk| peer_of(map, disk).ok());
+            score = u32::from(!heads.any(|head| self.transport.connected(&head)));
         }
         score
     }
@@ -336,15 +359,37 @@ impl DataLink {
             );
             return Err(Error::new(Code::TooFewDisks, text));
         }
-        let head = row.chain().next();
-        let disk = head.ok_or_else(|| Error::bug("a group with members has no head"))?;
+        let mut members: Vec<DiskId> = row.chain().collect();
+        let head = self.choose_head(&map, &members, small)?;
+        members.rotate_left(head);
+        let disk = *members
+            .first()
+            .ok_or_else(|| Error::bug("a group with members has no head"))?;
         Ok(Target {
             head: peer_of(&map, disk)?,
             disk,
-            members: row.chain().collect(),
+            members,
+            is_rotated: head > 0,
             pg_epoch: row.epoch,
             chunk: Arc::new(chunk),
         })
+    }
+
+    /// Returns the position of the member at which a pipeline starts. A small chunk is not worth a handshake.
+    fn choose_head(&self, map: &ClusterMap, members: &[DiskId], small: bool) -> Result<usize> {
+        if !self.transport.chooses_heads() {
+            return Ok(0);
+        }
+        let (mut ring, mut costs) = (Vec::new(), Vec::new());
+        for disk in members {
+            let peer = peer_of(map, *disk)?;
+            ring.push(peer.server);
+            costs.push((
+                small && !self.transport.connected(&peer),
+                rand::random::<u32>(),
+            ));
+        }
+        Ok(lock(&self.routes).head(&ring, Instant::now(), |at| costs[at]))
     }
 
     /// Returns whether every placement group of a pool has a disk that recently reported being full.
@@ -369,6 +414,13 @@ impl DataLink {
         named.extend((more > 0).then(|| format!("{more} more")));
         named.join(", ")
     }
+}
+
+fn is_silence(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::Unreachable | Code::OtherServer | Code::Disconnected
+    )
 }
 
 /// Returns the dataserver that owns a disk.

@@ -95,6 +95,12 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Whether a write may be sent to any member of its placement group. By default it goes to the first.
+    #[doc(hidden)]
+    fn chooses_heads(&self) -> bool {
+        false
+    }
+
     /// Describes the connection to a metaserver, once its round trip is known.
     #[doc(hidden)]
     fn metaserver_link_info(&self, _to: &Peer) -> Option<LinkInfo> {

@@ -286,6 +286,10 @@ impl Transport for Quic {
         })
     }
 
+    fn chooses_heads(&self) -> bool {
+        true
+    }
+
     fn metaserver_link_info(&self, to: &Peer) -> Option<super::LinkInfo> {
         /// With fewer samples, a busy machine can look distant.
         const SAMPLES_MIN: u64 = 16;

@@ -230,13 +230,17 @@ impl Node {
         address: &str,
         request: &DataRequest,
     ) -> Result<DataReply> {
-        let peer = self.dataserver(server, address).await?;
-        let request = codec::encode(request).into();
-        let asked = peer.requests.call(request, SMALL_WRITE_WAIT);
-        let answer = peer.while_alive(DataRequest::ping(), asked).await?;
-        let answer: Result<DataReply, Error> = codec::decode("a dataserver's reply", &answer)?;
-        answer
+        call_peer(&self.dataserver(server, address).await?, request).await
     }
+}
+
+/// Like [`Node::call`], on an established connection.
+pub(crate) async fn call_peer(peer: &Peer, request: &impl serde::Serialize) -> Result<DataReply> {
+    let asked = peer
+        .requests
+        .call(codec::encode(request).into(), SMALL_WRITE_WAIT);
+    let answer = peer.while_alive(DataRequest::ping(), asked).await?;
+    codec::decode::<Result<DataReply, Error>>("a dataserver's reply", &answer)?
 }
 
 /// Unix time in seconds, for checking the expiry of capabilities.

@@ -56,6 +56,24 @@ pub async fn admit(
     target: &WriteTarget,
     capacity: u32,
 ) -> Result<Admitted> {
+    match admit_rotated(node, caller, None, target, capacity).await? {
+        (admitted, None) => Ok(admitted),
+        (_, Some(disk)) => Err(Error::new(
+            Code::NotMember,
+            format!("disk {disk} is not the first member"),
+        )),
+    }
+}
+
+/// Like [`admit`], for a pipeline that starts at any member. `head` is the one that a forwarded write names. Also returns
+/// the head to name to the next hop.
+pub(super) async fn admit_rotated(
+    node: &Node,
+    caller: Caller,
+    head: Option<DiskId>,
+    target: &WriteTarget,
+    capacity: u32,
+) -> Result<(Admitted, Option<DiskId>)> {
     let (pool, chunk) = (target.pool, target.chunk);
     let client = caller.client(target.on_behalf_of);
     let key = |number| node.membership.capability_key(number);
@@ -66,7 +84,12 @@ pub async fn admit(
     node.membership.check_lease()?;
     let map = node.membership.map_of(pool, chunk, target.pg_epoch).await?;
     let row = writable_row(&map, (pool, chunk), target.pg_epoch, capacity)?;
-    let after = after(&map, row, target.disk, caller)?;
+    let head = match caller {
+        Caller::Dataserver(..) => head,
+        Caller::Client(_) | Caller::Metaserver(_) => Some(target.disk),
+    };
+    let head = head.filter(|head| row.chain().next() != Some(*head));
+    let after = after(&map, row, head, target.disk, caller)?;
     let next = after.first().map(|next| find(&map, *next)).transpose()?;
     let epoch: Epoch = row.epoch;
     let place = HopPosition {
@@ -77,12 +100,15 @@ pub async fn admit(
         after,
         capacity,
     };
-    Ok(Admitted {
-        place,
-        disk,
-        client,
-        next,
-    })
+    Ok((
+        Admitted {
+            place,
+            disk,
+            client,
+            next,
+        },
+        head,
+    ))
 }
 
 /// Returns the chunk's row if a write of that epoch and size may go to its members.
@@ -129,8 +155,19 @@ fn check_members(map: &ClusterMap, pool: PoolId, row: &Row) -> Result<()> {
 
 /// Returns the members after `disk`, if the caller precedes it in the pipeline: a client writes to the head, and a
 /// member only to the next one.
-fn after(map: &ClusterMap, row: &Row, disk: DiskId, caller: Caller) -> Result<Vec<DiskId>> {
-    let chain: Vec<DiskId> = row.chain().collect();
+fn after(
+    map: &ClusterMap,
+    row: &Row,
+    head: Option<DiskId>,
+    disk: DiskId,
+    caller: Caller,
+) -> Result<Vec<DiskId>> {
+    let mut chain: Vec<DiskId> = row.chain().collect();
+    chain.rotate_left(
+        row.chain()
+            .position(|member| Some(member) == head)
+            .unwrap_or(0),
+    );
     let named: Vec<String> = chain.iter().map(DiskId::to_string).collect();
     let refuse = |what: &str| {
         Err(Error::new(

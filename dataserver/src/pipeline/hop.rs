@@ -7,6 +7,7 @@
 
 use super::admit::{self, Admitted, Next};
 use super::core::{AckPermit, Action, Core, SyncPoint};
+use super::rotation::Forwarded;
 use crate::disk::{ChunkWriter, Disk};
 use crate::node::Node;
 use crate::node::caller::Caller;
@@ -62,6 +63,18 @@ pub async fn serve(
     caller: Caller,
     header: WriteChunk,
     reader: BulkReader,
+    writer: BulkWriter,
+) {
+    serve_rotated(node, caller, None, header, reader, writer).await;
+}
+
+/// Like [`serve`], with the head that a forwarded header names.
+pub(crate) async fn serve_rotated(
+    node: &Node,
+    caller: Caller,
+    head: Option<DiskId>,
+    header: WriteChunk,
+    reader: BulkReader,
     mut writer: BulkWriter,
 ) {
     trace::describe_write_stream(&header);
@@ -79,7 +92,7 @@ pub async fn serve(
         Err(error) => return answer_failure(&mut writer, Some(disk), error).await,
     };
     let turn = node.queues.transfer(caller, disk, header.capacity);
-    match Hop::start(node, caller, &header).await {
+    match Hop::start(node, caller, head, &header).await {
         Ok(hop) => Box::pin(hop.run(node, turn, reader, writer)).await,
         Err((disk, error)) => answer_failure(&mut writer, Some(disk), error).await,
     }
@@ -119,15 +132,17 @@ impl Hop {
     async fn start(
         node: &Node,
         caller: Caller,
+        head: Option<DiskId>,
         header: &WriteChunk,
     ) -> Result<Hop, (DiskId, Error)> {
         let own = |error| (header.target.disk, error);
-        let admitted = admit::admit(node, caller, &header.target, header.capacity)
-            .await
-            .map_err(own)?;
+        let (admitted, head) =
+            admit::admit_rotated(node, caller, head, &header.target, header.capacity)
+                .await
+                .map_err(own)?;
         let next = match &admitted.next {
             Some(next) => {
-                let opened = open_next(node, &admitted, next, header).await;
+                let opened = open_next(node, &admitted, next, head, header).await;
                 Some(opened.map_err(|error| (next.disk, error))?)
             }
             None => None,
@@ -200,6 +215,7 @@ async fn open_next(
     node: &Node,
     admitted: &Admitted,
     next: &Next,
+    head: Option<DiskId>,
     header: &WriteChunk,
 ) -> Result<Downstream> {
     let late = || {
@@ -217,6 +233,7 @@ async fn open_next(
         target: admitted.target_of(next, &header.target),
         capacity: header.capacity,
     };
+    let header = Forwarded::new(head, peer.connection.revision(), header)?;
     // The header waits for space in the send window, so a delay does not mean that the member is gone.
     let opening = async {
         let (send, recv) = peer.connection.open(StreamType::WriteChunk).await?;

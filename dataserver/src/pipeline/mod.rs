@@ -8,4 +8,5 @@ pub mod admit;
 pub mod batch;
 pub mod core;
 pub mod hop;
+pub(crate) mod rotation;
 pub mod small;

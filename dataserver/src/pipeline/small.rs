@@ -1,12 +1,13 @@
 //! Writes a chunk of at most 64 KiB with one request and one reply per member.
 
 use super::admit::{self, Admitted, Next};
-use crate::node::Node;
+use super::rotation::Forwarded;
 use crate::node::caller::Caller;
 use crate::node::io_limiter;
+use crate::node::{Node, call_peer};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
-use quarry_common::ids::ChunkId;
+use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::token::MemberMac;
 use quarry_common::token::receipt::Durable;
@@ -26,6 +27,18 @@ pub async fn write(
     data: Bytes,
     crc: Crc,
 ) -> Result<Vec<MemberMac>> {
+    write_rotated(node, caller, None, target, data, crc).await
+}
+
+/// Like [`write()`], with the head that a forwarded request names.
+pub(crate) async fn write_rotated(
+    node: &Node,
+    caller: Caller,
+    head: Option<DiskId>,
+    target: WriteTarget,
+    data: Bytes,
+    crc: Crc,
+) -> Result<Vec<MemberMac>> {
     if data.is_empty() || data.len() > SMALL_CHUNK_LEN_MAX {
         return Err(Error::malformed(format!(
             "invalid length for a small chunk: {} bytes",
@@ -38,15 +51,17 @@ pub async fn write(
         .queues
         .small_write(caller, target.disk, data.len())
         .await?;
-    let admitted = admit::admit(node, caller, &target, len).await?;
+    let (admitted, head) = admit::admit_rotated(node, caller, head, &target, len).await?;
     node.pace.note_client();
     let _busy = node.budgets.request(target.disk);
     let place = &admitted.place;
     let (pool, chunk) = (place.pool, place.chunk);
     let write = admitted.disk.write_small(pool, chunk, data.clone(), crc);
     let write = io_limiter::wait_for(place.disk, write);
-    let (written, passed_on) =
-        tokio::join!(write, pass_on(node, &admitted, &target, data.clone(), crc));
+    let (written, passed_on) = tokio::join!(
+        write,
+        pass_on(node, &admitted, head, &target, data.clone(), crc)
+    );
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;
     node.metrics.written_bytes.add(len.into());
     node.note_small_write(place.disk);
@@ -81,6 +96,7 @@ pub(super) fn check_crc(chunk: ChunkId, data: &[u8], crc: Crc) -> Result<()> {
 async fn pass_on(
     node: &Node,
     admitted: &Admitted,
+    head: Option<DiskId>,
     target: &WriteTarget,
     data: Bytes,
     crc: Crc,
@@ -98,10 +114,12 @@ async fn pass_on(
         crc,
     };
     let _timer = trace::phase(Phase::Replica);
-    let reply = node
-        .call(next.server, &next.address, &request)
+    let peer = node
+        .dataserver(next.server, &next.address)
         .await
         .map_err(named)?;
+    let request = Forwarded::new(head, peer.connection.revision(), request).map_err(named)?;
+    let reply = call_peer(&peer, &request).await.map_err(named)?;
     let after = admitted.place.after.iter().copied();
     match reply {
         DataReply::Written { macs } if macs.iter().map(|word| word.disk).eq(after) => Ok(macs),

@@ -6,7 +6,7 @@ use crate::node::Node;
 use crate::node::caller::Caller;
 use crate::node::overload::Requester;
 use crate::node::users::Shares;
-use crate::pipeline::{hop, small};
+use crate::pipeline::{hop, rotation, small};
 use crate::read;
 use crate::read::tcp::Issuer;
 use crate::repair;
@@ -141,9 +141,10 @@ async fn answer(
             payload.len()
         )));
     }
+    let (head, payload) = rotation::split(payload);
     match codec::decode::<DataRequest>("a request", payload).inspect(trace::describe_data)? {
         DataRequest::WriteSmall { target, data, crc } => {
-            let macs = small::write(node, caller, target, data, crc).await?;
+            let macs = small::write_rotated(node, caller, head, target, data, crc).await?;
             Ok(DataReply::Written { macs })
         }
         DataRequest::Read(wanted) => read::small(node, caller, wanted).await,
@@ -243,9 +244,17 @@ async fn write_chunk(
     recv: RecvStream,
 ) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
-    match header::<WriteChunk>(&mut reader).await {
-        Ok((user, header)) => {
-            let serving = hop::serve(node, caller, header, reader, writer);
+    let decoded = encoded_header(&mut reader).await.and_then(|(user, bytes)| {
+        let (head, bytes) = rotation::split(&bytes);
+        Ok((
+            user,
+            head,
+            codec::decode::<WriteChunk>("a stream header", bytes)?,
+        ))
+    });
+    match decoded {
+        Ok((user, head, header)) => {
+            let serving = hop::serve_rotated(node, caller, head, header, reader, writer);
             shares.requester(user).scope(serving).await;
         }
         Err(error) => {

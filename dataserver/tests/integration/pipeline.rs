@@ -241,18 +241,24 @@ async fn a_seal_is_refused_when_the_members_changed_during_the_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_writes_to_the_head_and_nowhere_else() {
+async fn a_client_writes_to_any_member_and_nowhere_else() {
     let cluster = Cluster::start(3).await;
     let client = cluster.client("anna");
     cluster.place(&[1, 2]).await;
     let data = Bytes::from(pattern(1, 100));
-    for disk in [2, 3].map(DiskId) {
-        let mut target = client.target(ChunkId(1));
-        target.disk = disk;
-        let small = client.write_small(target.clone(), data.clone()).await;
-        assert_code(small, Code::NotMember);
-        assert_code(client.open(target).await.receipt().await, Code::NotMember);
-    }
+    let mut target = client.target(ChunkId(1));
+    target.disk = DiskId(3);
+    assert_code(
+        client.write_small(target.clone(), data.clone()).await,
+        Code::NotMember,
+    );
+    assert_code(
+        client.open(target.clone()).await.receipt().await,
+        Code::NotMember,
+    );
+    target.disk = DiskId(2);
+    let receipt = client.write_small(target, data).await.unwrap();
+    assert!(receipt.macs.iter().map(|mac| mac.disk.0).eq([2, 1]));
     let mut target = client.target(ChunkId(1));
     let peer = client.peer(DiskId(1)).await;
     target.disk = DiskId(77);

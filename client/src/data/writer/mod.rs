@@ -282,6 +282,8 @@ struct Failure {
     error: Error,
     /// How long the pipeline had been idle and healthy before the failure.
     idle: Duration,
+    /// Whether the pipeline did not start at the first member in the map.
+    is_rotated: bool,
 }
 
 impl Failure {
@@ -292,6 +294,7 @@ impl Failure {
             reporter: None,
             error,
             idle: Duration::ZERO,
+            is_rotated: false,
         }
     }
 
@@ -383,6 +386,7 @@ impl Runner {
                 Ok(())
             }
             Err(mut failure) => {
+                failure.is_rotated = target.is_rotated;
                 failure.disk = match failure.is_our_silence() {
                     true => None,
                     false => failure.disk.or(Some(target.disk)),
@@ -447,10 +451,8 @@ impl Runner {
             let failed = |disk, error, idle: Option<(u64, tokio::time::Instant)>| {
                 let still = idle.filter(|(sent, _)| self.shared.core().idle_after() == Some(*sent));
                 Failure {
-                    disk,
-                    reporter: None,
-                    error,
                     idle: still.map_or(Duration::ZERO, |(_, since)| since.elapsed()),
+                    ..Failure::of(disk, error)
                 }
             };
             loop {

@@ -79,8 +79,14 @@ impl RetryPolicy {
             disk,
             reporter,
             error,
+            is_rotated,
             ..
         } = failure;
+        if is_rotated && error.code == Code::NotMember {
+            self.link.handle_head_refused();
+            return Ok(());
+        }
+        disk.inspect(|disk| self.link.handle_link_failure(reporter, *disk, &error));
         self.count += 1;
         tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
         let now = Instant::now();

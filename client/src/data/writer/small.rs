@@ -48,7 +48,10 @@ pub(super) async fn write(
             let named = disk_named(&error.text, &target.members);
             // If no disk is named, suspect the head, but not of being full.
             let head = (error.kind() != Kind::NoSpace).then_some(target.disk);
-            Err(Failure::of(named.or(head), error).among(&target.members))
+            Err(Failure {
+                is_rotated: target.is_rotated,
+                ..Failure::of(named.or(head), error).among(&target.members)
+            })
         }
     }
 }

@@ -8,6 +8,7 @@ mod history;
 mod leaders;
 mod leases;
 mod linearizability;
+mod links;
 mod merging;
 mod networks;
 mod scrub;
