@@ -209,7 +209,7 @@ class Copy:
         self.site.run(f"snapshot create {target} before-{version}")
         self.site.run(f"sync -a quarry://{SOURCE} quarry://{target}")
         self.site.run(f"snapshot create {target} v{version}")
-        self.site.run(f"snapshot restore {target} --at before-{version}")
+        self.site.run(f"snapshot restore {target} --at before-{version} --reopen")
 
     def start(self, places: dict[str, object]) -> subprocess.Popen[str]:
         words = COPIERS[self.copier].format(target=f"{ROOT}/{self.bucket}", **places).split()

@@ -2,7 +2,7 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::private::{UNFINISHED, keeps_file};
+use super::private::{UNFINISHED, check_file};
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -226,16 +226,12 @@ impl Cluster {
             self.warnings.add(name, Aspect::HardLink, SHARED_INODE);
             return Ok(());
         }
-        if !self.reopens
-            && keeps_file(
-                &self.warnings,
-                &name,
-                entry,
-                &self.permissions(&there).await?,
-            )
-        {
-            return Ok(());
-        }
+        check_file(
+            &self.warnings,
+            &name,
+            entry,
+            &self.permissions(&there).await?,
+        );
         self.settle(there, entry).await
     }
 

@@ -2,7 +2,7 @@
 
 use super::compare::{has_contents, read_start};
 use super::guard::check_is_not_repository;
-use super::private::{UNFINISHED, keeps_file};
+use super::private::{UNFINISHED, check_file};
 use super::warnings::SHARED_INODE;
 use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
@@ -209,9 +209,7 @@ impl Disk {
         }
         let present =
             preserve::Metadata::read_local(path).map_err(|error| failed(path, "stat", error))?;
-        if !self.reopens && keeps_file(&self.warnings, &path.to_string_lossy(), entry, &present) {
-            return Ok(());
-        }
+        check_file(&self.warnings, &path.to_string_lossy(), entry, &present);
         self.apply(path, entry)
     }
 }

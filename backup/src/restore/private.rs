@@ -1,9 +1,9 @@
-//! Keeps a restore from opening a directory or file that has become more private since the backup.
+//! Keeps a restore from opening a directory that has become more private since the backup.
 
 use super::{Destination, Warnings, in_the_way, is_shared};
 use crate::format::entry::Entry;
 use quarry_client::escaped;
-use quarry_client::local::{Aspect, Mismatch};
+use quarry_client::local::Aspect;
 use quarry_client::preserve::Metadata;
 use quarry_common::error::Result;
 use quarry_common::ids::Uid;
@@ -46,34 +46,22 @@ pub(super) async fn keep<D: Destination>(
         return Ok(());
     }
     (entry.mode, entry.uid, entry.gid, entry.xattrs) = (kept.mode, kept.uid, kept.gid, kept.xattrs);
-    let shown = escaped(if path.is_empty() { b"/" } else { path });
-    destination.warnings().map_or(Ok(()), |warnings| {
-        warnings.report(shown, vec![Mismatch::stays_private()])
-    })
+    if let Some(warnings) = destination.warnings() {
+        warnings.note_private(&escaped(if path.is_empty() { b"/" } else { path }));
+    }
+    Ok(())
 }
 
-/// Whether an existing file with the right contents keeps its metadata, because it was public and is no longer.
-///
-/// An interrupted restore can leave other files more private than they were saved, so those are opened with a warning.
-pub(super) fn keeps_file(
-    warnings: &Warnings,
-    name: &str,
-    entry: &Entry,
-    present: &Metadata,
-) -> bool {
+/// Warns if the saved permissions open an existing file to more users. Its contents are those of the backup.
+pub(super) fn check_file(warnings: &Warnings, name: &str, entry: &Entry, present: &Metadata) {
     let saved = Metadata::new(&entry.attr(), entry.xattrs.clone());
-    if saved.is_public() && !present.is_public() {
-        warnings.add(name, Aspect::Acl, Mismatch::stays_private().text);
-        return true;
-    }
-    if (saved.uid, saved.gid) == (present.uid, present.gid)
-        && saved.without_opening(present).is_some()
-    {
+    // An interrupted restore leaves a file that is not public with another owner and a narrow mode.
+    let has_owner = (saved.uid, saved.gid) == (present.uid, present.gid);
+    if (saved.is_public() || has_owner) && saved.without_opening(present).is_some() {
         warnings.add(
             name,
             Aspect::Mode,
             "gets its saved permissions back, which let more users read it",
         );
     }
-    false
 }

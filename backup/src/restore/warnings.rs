@@ -12,6 +12,9 @@ use std::sync::{Mutex, MutexGuard};
 pub(super) const SHARED_INODE: &str =
     "has hard links that the backup does not have, so its metadata was left unchanged";
 
+/// Up to this many warnings, each directory that stays private gets one of its own.
+const NAMED_MAX: usize = 100;
+
 /// The first difference of one aspect, and the number of further ones.
 struct Tally {
     topic: (Aspect, Option<String>),
@@ -39,6 +42,17 @@ impl Warnings {
         for mismatch in Metadata::new(&top.attr(), top.xattrs.clone()).unapplied() {
             self.count("/", mismatch.topic(), mismatch.text);
         }
+    }
+
+    /// Records that the directory `name` does not get its saved permissions.
+    pub(super) fn note_private(&self, name: &str) {
+        let Mismatch { aspect, text, .. } = Mismatch::stays_private();
+        let topic = if self.tallies().len() < NAMED_MAX {
+            name
+        } else {
+            &text
+        };
+        self.count(name, (aspect, Some(topic.to_owned())), &text);
     }
 
     fn count(&self, name: impl Display, topic: (Aspect, Option<String>), text: impl Display) {

@@ -44,7 +44,7 @@ use std::sync::atomic::Ordering;
 pub struct Restore {
     #[command(flatten)]
     password: Password,
-    /// Also restore the permissions of files and directories that have become more private
+    /// Also restore the permissions of directories that have become more private
     #[arg(long)]
     reopen: bool,
     #[command(flatten)]

@@ -92,7 +92,8 @@ no_restore_opens_a_private_directory() {
     chmod 1700 src/deep/unfinished
     exits 0 quarry backup restore repo src
     grep 'staff: has become more private' said
-    test "$(stat -c %a src/deep/* src/deep/staff/form | xargs)" = '700 755 600'
+    test "$(stat -c %a src/deep/* src/deep/staff/form | xargs)" = '700 755 644'
+    grep 'form: gets its saved permissions back' said
 
     local staff=$R/src/deep/staff
     quarry snapshot create "$R" open
