@@ -14,12 +14,12 @@ use clap::Subcommand;
 use jiff::tz::TimeZone;
 use quarry_client::Client;
 use quarry_common::ids::Version;
-use quarry_common::note;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::typed::clean;
 use quarry_common::wire::meta::backups::Cause;
 use quarry_common::wire::meta::{Plan, Schedule as Made, ScheduleChange, When};
+use quarry_common::{Code, note};
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::time::Duration;
@@ -162,28 +162,28 @@ impl Add {
     }
 }
 
-/// Waits until the leader has tried the target of a new schedule, and returns what is wrong with it.
+/// Waits until the leader has tried the target of a new schedule, and returns a warning unless that succeeded.
 async fn trial(client: &Client, dir: &RemotePath, number: Version) -> Option<String> {
     let tried = async {
-        // Earlier releases try nothing.
-        while client.backup_status().await.ok()?.untried.contains(&number) {
+        while client.backup_status().await?.untried.contains(&number) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let all = client.schedules(Some(dir.bytes())).await.ok()?;
-        all.into_iter()
-            .find(|(_, one)| one.number == number)?
-            .1
-            .failed
+        client.schedules(Some(dir.bytes())).await
     };
-    let late = |_| {
-        Some(
-            "the leading metaserver has not reached the target yet: check 'quarry status'"
-                .to_owned(),
-        )
-    };
-    tokio::time::timeout(RUN_WITHIN, tried)
-        .await
-        .unwrap_or_else(late)
+    match tokio::time::timeout(RUN_WITHIN, tried).await {
+        Ok(Ok(all)) => {
+            all.into_iter()
+                .find(|(_, one)| one.number == number)?
+                .1
+                .failed
+        }
+        // Earlier releases try nothing.
+        Ok(Err(error)) if error.code == Code::NotSupported => None,
+        Ok(Err(error)) => Some(format!("the state of its target is unknown: {error}")),
+        Err(_) => Some(
+            "the leading metaserver has not reached the target yet: check 'quarry status'".into(),
+        ),
+    }
 }
 
 impl Schedule {
