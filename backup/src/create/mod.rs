@@ -68,7 +68,7 @@ pub async fn create(
     Ok((created.id, created.manifest))
 }
 
-/// What to back up.
+/// The parameters of a backup.
 #[doc(hidden)]
 #[derive(Clone, Copy)]
 pub struct Request<'a> {

@@ -60,7 +60,7 @@ pub struct Unread {
     pub why: String,
 }
 
-/// What the run that made a backup knew about it.
+/// The origin and the warnings of a backup.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notes {

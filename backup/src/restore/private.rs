@@ -9,7 +9,7 @@ use quarry_common::error::Result;
 use quarry_common::ids::Uid;
 
 /// The mode of a directory that a restore has created and not finished. The sticky bit has no effect here, and tells the
-/// next run that nobody chose these permissions.
+/// next run that the mode is temporary.
 pub(super) const UNFINISHED: u16 = 0o1700;
 
 /// Takes the access that an existing directory does not grant from `entry`, which has `entries`.

@@ -13,7 +13,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 /// The sending dataserver, or `None` for this client, and the receiving one.
 pub type Link = (Option<ServerId>, ServerId);
 
-/// What recent writes have shown about the links.
+/// Recent link failures and refused heads.
 #[derive(Default)]
 pub struct Routes {
     failed_at: HashMap<Link, Instant>,

@@ -56,7 +56,7 @@ pub struct EpochRange {
 }
 
 impl Row {
-    /// The disks of the pipeline, head first.
+    /// The members in the map's order. A pipeline may start at any of them.
     pub fn chain(&self) -> impl Iterator<Item = DiskId> {
         self.members.iter().flatten().map(|member| member.disk)
     }

@@ -68,7 +68,7 @@ pub struct BackupPreview {
 /// The backups that are kept, each with the reasons.
 type Reasons = BTreeMap<BackupId, Vec<&'static str>>;
 
-/// What a prune does with each backup, and why.
+/// The retention decision for each backup, with its reasons.
 #[derive(Clone, Debug, Default)]
 pub struct Decision {
     /// The directories that the policy applies to.

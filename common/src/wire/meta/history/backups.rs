@@ -129,7 +129,7 @@ pub struct Job {
 pub struct Outcome {
     /// Whether it stored a backup that is not whole.
     pub is_incomplete: bool,
-    /// What the operator must know.
+    /// The warnings for `quarry status`.
     pub warnings: Vec<String>,
 }
 

@@ -98,7 +98,7 @@ pub(super) fn remove(txn: &mut Txn<'_>, key: Key) -> OpResult<bool> {
     Ok(exists)
 }
 
-/// Whether a schedule is a paused copy, as restores and mirrors make them, from which nobody expects anything.
+/// Whether a schedule is a paused copy, as restores and mirrors make them. Health checks skip it.
 pub fn is_dormant(
     state: &dyn KvRead,
     (dir, number): Key,

@@ -167,7 +167,7 @@ fn owned(
     schedule.ok_or_else(|| Refusal::ScheduleMissing { number }.into())
 }
 
-/// Only an admin can start backups, so nobody else may end or change them.
+/// Requires an admin for a change to a schedule that makes backups.
 fn check_may_end(txn: &Txn<'_>, actor: &Actor<'_>, schedule: &ScheduleRecord) -> Result<()> {
     if schedule.plan.backup.is_none()
         || actor.caller.superuser

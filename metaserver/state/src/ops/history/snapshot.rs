@@ -145,7 +145,7 @@ pub fn change(
             check_name(name)?;
             if *name != snapshot.name {
                 check_free(&record, &all(txn, dir)?, name)?;
-                // Whoever names a snapshot wants to keep it.
+                // A renamed snapshot is exempt from retention.
                 snapshot
                     .schedule
                     .take_if(|_| txn.level() >= FeatureLevel::V5);
