@@ -3,7 +3,7 @@
 use crate::error::{Failure, Result};
 use crate::node::node;
 use crate::service::Service;
-use crate::store::{Volume, in_use};
+use crate::store::{Id, Volume, in_use};
 use quarry_mount::mount_table;
 use std::time::Duration;
 use tokio::process::Command;
@@ -12,6 +12,9 @@ use tonic::Code;
 
 /// How long an outage may delay unstaging.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pause before the search for leftover volumes is repeated after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether an access mode needs the node to own the volume.
 pub fn is_exclusive(mode: i32, writes: bool) -> bool {
@@ -80,4 +83,40 @@ pub async fn release(service: &Service, id: &str) -> Result<()> {
     let text = "the volume is unmounted, but the cluster does not answer";
     let released = timeout(RELEASE_TIMEOUT, Box::pin(work)).await;
     released.map_err(|_| Failure(Code::Unavailable, text.to_owned()))?
+}
+
+/// Gives up the volumes that this node owns and has not mounted. After a reboot, the kubelet does not unstage them.
+pub async fn release_leftovers(service: &Service) {
+    while let Err(Failure(_, text)) = Box::pin(try_release_leftovers(service)).await {
+        if service.store().is_ok() {
+            tracing::warn!("cannot release the unused volumes of this node yet: {text}");
+        }
+        tokio::time::sleep(RETRY_AFTER).await;
+    }
+}
+
+async fn try_release_leftovers(service: &Service) -> Result<()> {
+    let Some(node) = &service.node else {
+        return Ok(());
+    };
+    let (store, mut token) = (service.store()?, String::new());
+    let leftover = |id: Id| async move {
+        let Some(volume) = store.find_volume(id.as_str()).await? else {
+            return Ok(None);
+        };
+        let is_own = store.owner(&volume).await?.as_ref() == Some(&node.id);
+        Ok((is_own && !is_mounted(id.as_str())?).then_some(id))
+    };
+    loop {
+        let (ids, next) = store.page("volumes", &token, 0, leftover).await?;
+        for id in ids {
+            // A call that is staging the volume has claimed it, but not mounted it yet.
+            let _volume = service.reserve("volume", id.as_str())?;
+            release(service, id.as_str()).await?;
+        }
+        if next.is_empty() {
+            return Ok(());
+        }
+        token = next;
+    }
 }

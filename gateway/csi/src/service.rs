@@ -3,7 +3,7 @@
 use crate::error::{Failure, Result};
 use crate::node::Node;
 use crate::store::Store;
-use crate::{controller, identity, node, registration, socket};
+use crate::{controller, exclusive, identity, node, registration, socket};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -65,6 +65,9 @@ impl Service {
     /// Serves until the future is dropped. `registry` is the socket by which the kubelet finds a node's plugin.
     pub async fn serve(self, endpoint: UnixListener, registry: Option<UnixListener>) {
         let service = Arc::new(self);
+        // The set ends the task together with this future.
+        let (mut tasks, own) = (tokio::task::JoinSet::new(), Arc::clone(&service));
+        tasks.spawn(async move { exclusive::release_leftovers(&own).await });
 
         loop {
             tokio::select! {

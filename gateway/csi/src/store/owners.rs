@@ -33,7 +33,7 @@ impl Store {
         Ok(owner.filter(|owner| owner != node && !is_shared))
     }
 
-    async fn owner(&self, volume: &Volume) -> Result<Option<String>> {
+    pub(crate) async fn owner(&self, volume: &Volume) -> Result<Option<String>> {
         self.note(volume.attr.parent, OWNER).await
     }
 
