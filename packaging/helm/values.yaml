@@ -25,7 +25,7 @@ metaserver:
   size: 20Gi
   checkpoints: {} # A shared volume for /checkpoints, such as {nfs: {server: filer, path: /quarry}}.
   env: {}
-  resources: {requests: {cpu: 100m, memory: 1Gi}}
+  resources: {requests: {cpu: 100m, memory: 1Gi}} # The caches are sized by the memory request.
   nodeSelector: {}
   tolerations: []
 

@@ -4,14 +4,27 @@ use super::machine::Machine;
 use std::fs;
 use std::path::Path;
 
-/// The machine's memory or the limit of the process's cgroup, whichever is lower.
+/// The lowest of the machine's memory, the limit of the process's cgroup, and `QUARRY_MEMORY_MIB`.
 pub(super) fn limit() -> u64 {
     let machine = rustix::system::sysinfo();
     let installed = u128::from(machine.totalram) * u128::from(machine.mem_unit);
     let installed = u64::try_from(installed).unwrap_or(u64::MAX);
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(Path::new("/sys/fs/cgroup"), &groups)
-        .map_or(installed, |limit| limit.min(installed))
+    let limits = [
+        cgroup_limit(Path::new("/sys/fs/cgroup"), &groups),
+        requested(),
+    ];
+    limits.into_iter().flatten().fold(installed, u64::min)
+}
+
+/// The memory that a scheduler has reserved without enforcing it. Kubernetes passes 0 for a pod without a request.
+fn requested() -> Option<u64> {
+    let text = std::env::var("QUARRY_MEMORY_MIB")
+        .ok()
+        .filter(|text| !text.trim().is_empty())?;
+    let invalid = |_: &_| tracing::warn!("ignoring QUARRY_MEMORY_MIB={text:?}: expected a number");
+    let mib = text.trim().parse::<u64>().inspect_err(invalid).ok()?;
+    (mib > 0).then(|| mib.saturating_mul(1 << 20))
 }
 
 /// [`Machine::share`] of this machine.

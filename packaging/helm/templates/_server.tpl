@@ -3,7 +3,9 @@
 {{- $ := first . }}
 {{- $role := last . }}
 {{- $values := get $.Values $role | deepCopy }}
-{{- $defaults := dict "QUARRY_DASHBOARD_URL" "https://localhost:7443" }}
+{{- /* The kubelet first evicts the pods that exceed their requests. */}}
+{{- $memory := dict "resourceFieldRef" (dict "resource" "requests.memory" "divisor" "1Mi") }}
+{{- $defaults := dict "QUARRY_DASHBOARD_URL" "https://localhost:7443" "QUARRY_MEMORY_MIB" $memory }}
 {{- if eq $role "dataserver" }}
 {{- $defaults = dict "QUARRY_HOST" (ternary "$(POD)" "$(NODE)" $.Values.singleNode) }}
 {{- end }}
