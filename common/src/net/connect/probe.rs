@@ -7,9 +7,12 @@
 
 use crate::error::{Code, Error};
 use crate::net::SyncFuture;
+use crate::sync::lock;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
@@ -27,6 +30,12 @@ const ID_LEN: usize = 8;
 
 /// No QUIC packet that a server sends is shorter (RFC 9000 §10.3).
 const QUIC_LEN_MIN: usize = 21;
+
+/// How long later probes of an address use the same port. Each new port takes an entry in a NAT router.
+const PORT_REUSED_FOR: Duration = Duration::from_secs(30);
+
+/// The ports from which each address was probed, with the time of their first use.
+static PORTS: Mutex<BTreeMap<(SocketAddr, u16), Instant>> = Mutex::new(BTreeMap::new());
 
 /// What listens at an address.
 #[derive(Debug)]
@@ -76,8 +85,23 @@ pub(in crate::net) async fn socket_to(address: SocketAddr) -> io::Result<UdpSock
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = bind_for(address, any)?;
+    socket.set_nonblocking(true)?;
+    let socket = UdpSocket::from_std(socket)?;
     socket.connect(address).await?;
+    Ok(socket)
+}
+
+/// Binds a port that has probed `address` lately and is free, or else a new one.
+fn bind_for(address: SocketAddr, any: IpAddr) -> io::Result<std::net::UdpSocket> {
+    let (mut ports, bind) = (lock(&PORTS), |port| std::net::UdpSocket::bind((any, port)));
+    ports.retain(|_, since| since.elapsed() < PORT_REUSED_FOR);
+    let mut recent = ports.range((address, 0)..=(address, u16::MAX));
+    if let Some(socket) = recent.find_map(|((_, port), _)| bind(*port).ok()) {
+        return Ok(socket);
+    }
+    let socket = bind(0)?;
+    ports.insert((address, socket.local_addr()?.port()), Instant::now());
     Ok(socket)
 }
 

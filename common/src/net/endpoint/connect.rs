@@ -10,11 +10,13 @@ use crate::net::connection::{Connection, EndCode, negotiated_revision};
 use crate::net::profile::{Link, LinkProfile};
 use crate::net::streams::hello::Hello;
 use crate::net::{SyncFuture, distance};
+use crate::sync::lock;
 use crate::wire::Revision;
 use crate::wire::origin::Origin;
 use quinn::crypto::rustls::QuicClientConfig;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 impl Endpoint {
     /// Connects to the peer of that name, which should be at `address`.
@@ -38,14 +40,22 @@ impl Endpoint {
     ) -> SyncFuture<'a, Result<Connection>> {
         Box::pin(async move {
             let failed = |error: Error| error.context(format!("connect to {peer} at {address}"));
+            let port = lock(&self.inner.ports).choose(address, Instant::now());
             let attempt = async {
                 tokio::select! {
                     biased;
-                    connected = self.handshake(address, peer) => connected,
+                    connected = self.handshake(address, peer, port) => connected,
                     refused = not_ours(address) => Err(refused),
                 }
             };
-            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+            let ended = tokio::time::timeout(CONNECT_TIMEOUT, attempt).await;
+            // Dataservers learn a metaserver's address from the port that it dials from.
+            let shows_address =
+                (self.identity().name().role, peer.role) == (Role::Metaserver, Role::Dataserver);
+            if ended.is_err() && !shows_address {
+                lock(&self.inner.ports).handle_timeout(address, port);
+            }
+            match ended {
                 Ok(connected) => connected.map_err(failed),
                 Err(_) => Err(failed(Error::new(
                     Code::Unreachable,
@@ -58,7 +68,12 @@ impl Endpoint {
         })
     }
 
-    async fn handshake(&self, address: SocketAddr, peer: &PeerName) -> Result<Connection> {
+    async fn handshake(
+        &self,
+        address: SocketAddr,
+        peer: &PeerName,
+        port: u64,
+    ) -> Result<Connection> {
         let settings = self.inner.settings.get();
         let (mut tls, refusal) = tls::dial(&settings.dial, &settings.identity, peer)?;
         tls.alpn_protocols = self.offered.alpn_offer();
@@ -73,7 +88,7 @@ impl Endpoint {
             config.initial_dst_cid_provider(Arc::new(distance::request_large_windows));
         }
         let connecting = self
-            .socket_for(address)?
+            .socket_for(address, port)?
             .connect_with(config, address, tls::SERVER_NAME)
             .map_err(|error| {
                 Error::new(

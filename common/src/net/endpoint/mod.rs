@@ -4,6 +4,7 @@ mod accept;
 mod backlog;
 mod connect;
 mod handshake;
+mod ports;
 mod settings;
 
 #[cfg(test)]
@@ -19,6 +20,7 @@ use crate::identity::{Identity, PeerName};
 use crate::ids::ProcessNumber;
 use crate::sync::lock;
 use crate::wire::Revision;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,9 +51,12 @@ struct Inner {
     gate: Arc<Gate>,
     /// `None` for a client.
     listening: Option<Listening>,
-    /// Sockets to dial from, opened on first use: IPv4, IPv6.
-    dialling: Mutex<[Option<quinn::Endpoint>; 2]>,
+    /// Sockets to dial from, by their address and the index of their port. They are opened on first use.
+    dialling: Mutex<Dialling>,
+    ports: Mutex<ports::Ports>,
 }
+
+type Dialling = BTreeMap<(IpAddr, u64), quinn::Endpoint>;
 
 struct Listening {
     sockets: Sockets,
@@ -101,6 +106,7 @@ impl Endpoint {
                 gate,
                 listening: Some(listening),
                 dialling: Mutex::default(),
+                ports: Mutex::default(),
             }),
         })
     }
@@ -118,6 +124,7 @@ impl Endpoint {
                 gate: Arc::default(),
                 listening: None,
                 dialling: Mutex::default(),
+                ports: Mutex::default(),
             }),
         })
     }
@@ -207,7 +214,7 @@ impl Endpoint {
 
     /// Closes all connections with a reason, and waits up to a second for the peers to acknowledge.
     pub async fn close(&self, reason: &str) {
-        let mut quics: Vec<quinn::Endpoint> = self.dialling().iter().flatten().cloned().collect();
+        let mut quics: Vec<quinn::Endpoint> = self.dialling().values().cloned().collect();
         if let Some(listening) = &self.inner.listening {
             listening.stop_accepting();
             quics.extend_from_slice(listening.sockets.all());
@@ -226,7 +233,11 @@ impl Endpoint {
     }
 
     /// The listening socket if it can reach the address, and otherwise one to dial from.
-    fn socket_for(&self, address: SocketAddr) -> Result<quinn::Endpoint> {
+    fn socket_for(&self, address: SocketAddr, port: u64) -> Result<quinn::Endpoint> {
+        let mut from: IpAddr = match address {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
         if let Some(Listening { sockets, .. }) = &self.inner.listening {
             let local = sockets.address();
             let anywhere = local.ip().is_unspecified();
@@ -235,23 +246,22 @@ impl Endpoint {
             let reaches = anywhere || loopback == to_loopback;
             let speaks = local.is_ipv4() == address.is_ipv4() || (anywhere && local.is_ipv6());
             if reaches && speaks {
-                return Ok(sockets.receiver_of(address).clone());
+                if port == ports::USUAL {
+                    return Ok(sockets.receiver_of(address).clone());
+                }
+                from = local.ip();
             }
         }
         let mut dialling = self.dialling();
-        let (slot, any): (_, IpAddr) = match address {
-            SocketAddr::V4(_) => (&mut dialling[0], Ipv4Addr::UNSPECIFIED.into()),
-            SocketAddr::V6(_) => (&mut dialling[1], Ipv6Addr::UNSPECIFIED.into()),
-        };
-        if let Some(quic) = slot {
+        if let Some(quic) = dialling.get(&(from, port)) {
             return Ok(quic.clone());
         }
-        let quic = socket::dial_from(SocketAddr::new(any, 0))?;
-        *slot = Some(quic.clone());
+        let quic = socket::dial_from(SocketAddr::new(from, 0))?;
+        dialling.insert((from, port), quic.clone());
         Ok(quic)
     }
 
-    fn dialling(&self) -> MutexGuard<'_, [Option<quinn::Endpoint>; 2]> {
+    fn dialling(&self) -> MutexGuard<'_, Dialling> {
         lock(&self.inner.dialling)
     }
 }
