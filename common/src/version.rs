@@ -120,6 +120,7 @@ features! {
     Failback: V4, "copying revocations to a standby, and keeping settings and accounts through a failback";
     RejectedCommands: V5, "rejecting a command that breaks an invariant of the metadata";
     GuardedBackups: V5, "changing schedules, reserving scheduled backups for admins, and noticing replaced directories";
+    MachineLabels: V5, "telling machines apart by their identity instead of their host name";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -19,6 +19,7 @@ pub mod metaservers;
 mod metrics;
 pub mod node;
 pub mod pipeline;
+mod probe;
 pub mod read;
 mod recovery;
 pub mod repair;

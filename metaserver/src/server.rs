@@ -22,7 +22,7 @@ pub use directory::{check_directory, has_state};
 pub(crate) use lock::DirectoryLock;
 
 use crate::config::{ClusterSeed, MetaserverConfig};
-use crate::serve::{LeaderStatus, accept_loop, report_workers};
+use crate::serve::{LeaderStatus, accept_loop, report_as_follower, report_workers};
 use audit_logs::AuditLogs;
 use directory::create_directory;
 use group::{Group, Replica};
@@ -208,6 +208,8 @@ async fn launch(
     let group = Group::open(setup, endpoint, &replica, kv, &running.alarm, None).await?;
     let Group { service, raft, .. } = &group;
     running.raft = Some(Arc::clone(raft));
+    // Before it answers the others: two processes could vote twice in one term.
+    raft.check_no_twin(&setup.address()).await?;
     if !raft.is_initialised().await? && !raft.is_rebuilding() {
         match &setup.seed {
             Some(seed) => found(raft, setup.server, &setup.address(), seed).await?,
@@ -223,6 +225,7 @@ async fn launch(
         "reports",
         report_workers(Arc::clone(service), setup.paths()),
     );
+    stop.spawn_cancellable("follower reports", report_as_follower(Arc::clone(service)));
     let monitoring = directory::monitor_disk_space(replica.dir.clone(), &service.workers);
     stop.spawn_cancellable("disk space", monitoring);
     let others = shards::Hosting {

@@ -19,6 +19,7 @@ impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verdict = self.0.verdict();
         match self.0.probe.0.iter().any(ProbeResult::answers) {
+            true if self.0.unreachable_leader().is_some() => f.write_str(&verdict),
             true => write!(f, "the cluster has no leader: {verdict}"),
             false => write!(
                 f,
@@ -45,7 +46,7 @@ pub fn require_quorum<'a, T: 'a>(
 /// Completes once the metaservers cannot elect a leader, or cannot be probed.
 pub fn quorum_lost(file: &ClientFile) -> LocalFuture<'_, anyhow::Error> {
     Box::pin(async move {
-        let mut had_obstacle = false;
+        let (mut had_obstacle, mut was_cut_off) = (false, None);
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let diagnosis = match Diagnosis::of(file).await {
@@ -54,10 +55,15 @@ pub fn quorum_lost(file: &ClientFile) -> LocalFuture<'_, anyhow::Error> {
             };
             // An obstacle must persist, because a burst of packet loss also raises the measured round trip.
             let has_obstacle = diagnosis.obstacle.is_some();
-            if !diagnosis.probe.has_majority() || (had_obstacle && has_obstacle) {
+            // Followers name a dead leader for a moment.
+            let cut_off = diagnosis.unreachable_leader();
+            if !diagnosis.probe.has_majority()
+                || (cut_off.is_some() && cut_off == was_cut_off)
+                || (had_obstacle && has_obstacle)
+            {
                 return NoLeader(diagnosis).into();
             }
-            had_obstacle = has_obstacle;
+            (had_obstacle, was_cut_off) = (has_obstacle, cut_off);
         }
     })
 }

@@ -2,6 +2,7 @@
 
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::retry::Backoff;
+use quarry_common::wire::meta::faults::Trouble;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -37,7 +38,7 @@ pub struct Health {
 struct State {
     disks: HashMap<DiskId, Disk>,
     servers: HashMap<ServerId, Duration>,
-    reported_at: HashMap<ServerId, Instant>,
+    reported_at: HashMap<(Trouble, Option<ServerId>), Instant>,
     answers: VecDeque<Duration>,
     since_computed: usize,
     hedge_after: Option<Duration>,
@@ -91,11 +92,23 @@ impl Health {
 
     /// Records that a server did not reply, and returns whether to report it. Reports are rate-limited.
     pub fn handle_silence(&self, server: ServerId, now: Instant) -> bool {
+        self.is_report_due((Trouble::Failed, Some(server)), REPORT_EVERY, now)
+    }
+
+    /// Returns true at most once per `interval` for each kind of report.
+    pub fn is_report_due(
+        &self,
+        kind: (Trouble, Option<ServerId>),
+        interval: Duration,
+        now: Instant,
+    ) -> bool {
         let mut state = self.state();
-        let before = state.reported_at.get(&server);
-        let due = before.is_none_or(|at| now.saturating_duration_since(*at) >= REPORT_EVERY);
+        let due = state
+            .reported_at
+            .get(&kind)
+            .is_none_or(|at| now >= *at + interval);
         if due {
-            state.reported_at.insert(server, now);
+            state.reported_at.insert(kind, now);
         }
         due
     }

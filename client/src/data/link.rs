@@ -10,6 +10,7 @@ use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
 use crate::data::staging::StagingLimits;
 use crate::data::trailer_cache::TrailerCache;
+use crate::data::trouble::REPORT_WITHIN;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::{CachedMap, Coverage, MapCache};
 use crate::meta::session::ranges::OpenChunk;
@@ -23,6 +24,7 @@ use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::wire::meta::MetaBody;
+use quarry_common::wire::meta::faults::Trouble;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,9 +37,6 @@ const OPEN_CHUNKS_MAX: usize = 32;
 
 /// Beyond this many users, the links of the idle ones are dropped.
 const USERS_KEPT: usize = 128;
-
-/// Timeout for reporting an unresponsive dataserver. A later report is useless.
-const REPORT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Maximum number of full disks listed in a message.
 const FULL_NAMED: usize = 8;
@@ -59,7 +58,7 @@ pub struct DataOptions {
 
 /// Everything that one user's readers and writers of chunks need.
 pub struct DataLink {
-    shared: Arc<SharedLink>,
+    pub(super) shared: Arc<SharedLink>,
     /// The user for whom a gateway or a multi-user mount acts.
     user: Option<Uid>,
     /// Names that user to the dataservers.
@@ -83,7 +82,7 @@ pub struct SharedLink {
     pub(crate) map: Arc<MapCache>,
     pub(crate) shards: Arc<Shards>,
     pub(crate) health: Health,
-    routes: Mutex<Routes>,
+    pub(super) routes: Mutex<Routes>,
     send_turns: SendTurns,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
@@ -222,11 +221,19 @@ impl DataLink {
     }
 
     /// Makes later pipelines avoid the link to a disk that did not reply to the member `from`, or else to this client.
+    /// Any failure makes the leader probe.
     pub(super) fn handle_link_failure(&self, from: Option<DiskId>, to: DiskId, error: &Error) {
         let map = self.map.get();
         let server = |disk| Some(map.disk(disk).ok()?.0.server);
-        if let Some(to) = server(to).filter(|_| is_silence(error)) {
+        if let Some(to) =
+            server(to).filter(|_| is_silence(error) || error.code == Code::Configuration)
+        {
             lock(&self.routes).handle_failure((from.and_then(server), to), Instant::now());
+        }
+        match from {
+            None if is_silence(error) => self.report_unreachable(to),
+            _ if error.code == Code::OldMap => {}
+            _ => self.report(Trouble::Failed, from.into_iter().chain([to]).collect()),
         }
     }
 
@@ -292,6 +299,9 @@ impl DataLink {
             } else {
                 0
             };
+        }
+        if lock(&self.routes).is_blocked(|| servers_of(map, row.chain()), now) {
+            score += 30;
         }
         if !small && self.prefers_own_host.load(Ordering::Relaxed) {
             let is_here = |disk| {
@@ -414,6 +424,13 @@ impl DataLink {
         named.extend((more > 0).then(|| format!("{more} more")));
         named.join(", ")
     }
+}
+
+/// The dataservers of these disks.
+pub(super) fn servers_of(map: &ClusterMap, disks: impl Iterator<Item = DiskId>) -> Vec<ServerId> {
+    disks
+        .filter_map(|disk| Some(map.topology.disks.get(&disk)?.server))
+        .collect()
 }
 
 fn is_silence(error: &Error) -> bool {

@@ -17,6 +17,7 @@ mod send_turns;
 mod space_wait;
 mod staging;
 mod trailer_cache;
+mod trouble;
 mod writer;
 
 pub use link::{DataLink, DataOptions, Target, peer_of};

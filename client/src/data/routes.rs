@@ -4,6 +4,7 @@
 //! Some head therefore avoids any one link, unless two members are all there are.
 
 use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::faults::Component;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,8 @@ pub type Link = (Option<ServerId>, ServerId);
 #[derive(Default)]
 pub struct Routes {
     failed_at: HashMap<Link, Instant>,
+    /// When the leader first and last named each part as slow or failing.
+    blamed: HashMap<Component, (Instant, Instant)>,
     /// When a dataserver last insisted on the order of the map, as releases before 0.5.0 do.
     refused_at: Option<Instant>,
 }
@@ -25,7 +28,47 @@ fn is_recent(at: Instant, now: Instant) -> bool {
     now.saturating_duration_since(at) < REMEMBERED_FOR
 }
 
+/// The links of the pipeline that starts at position `head`.
+fn links(ring: &[ServerId], head: usize) -> impl Iterator<Item = Link> + Clone {
+    let server = move |hop: usize| ring[(head + hop) % ring.len()];
+    (0..ring.len()).map(move |hop| (hop.checked_sub(1).map(server), server(hop)))
+}
+
+/// The dataservers of that pipeline, and the links between them.
+fn parts(ring: &[ServerId], head: usize) -> impl Iterator<Item = Component> {
+    let between = links(ring, head).filter_map(|(from, to)| Some(Component::Link(from?, to)));
+    between.chain(ring.iter().copied().map(Component::Dataserver))
+}
+
 impl Routes {
+    /// Records the parts that the leader's probes blame.
+    pub fn handle_advice(&mut self, parts: &[Component], now: Instant) {
+        self.blamed.retain(|_, (_, last)| is_recent(*last, now));
+        for part in parts {
+            self.blamed.entry(*part).or_insert((now, now)).1 = now;
+        }
+    }
+
+    /// Whether a part of a pipeline has been blamed that was not when it `began`.
+    pub fn is_blamed_since(&self, pipeline: &[ServerId], began: Instant) -> bool {
+        parts(pipeline, 0).any(|part| {
+            self.blamed
+                .get(&part)
+                .is_some_and(|(first, _)| *first > began)
+        })
+    }
+
+    fn blamed_parts(&self, ring: &[ServerId], head: usize, now: Instant) -> usize {
+        let blamed = parts(ring, head).filter_map(|part| self.blamed.get(&part));
+        blamed.filter(|(_, last)| is_recent(*last, now)).count()
+    }
+
+    /// Whether every pipeline along a ring has a blamed part.
+    pub fn is_blocked(&self, ring: impl FnOnce() -> Vec<ServerId>, now: Instant) -> bool {
+        let ring = (!self.blamed.is_empty()).then(ring);
+        ring.is_some_and(|ring| (0..ring.len()).all(|head| self.blamed_parts(&ring, head, now) > 0))
+    }
+
     /// Records that a link carried no reply.
     pub fn handle_failure(&mut self, link: Link, now: Instant) {
         self.failed_at.retain(|_, at| is_recent(*at, now));
@@ -55,13 +98,17 @@ impl Routes {
                 .filter(|at| is_recent(*at, now))
         };
         let rank = |head: &usize| {
-            let server = |hop: usize| ring[(head + hop) % ring.len()];
-            let links = (0..ring.len()).map(|hop| (hop.checked_sub(1).map(server), server(hop)));
+            let links = links(ring, *head);
             // A link that fails in one direction often fails in the other too.
             let reversed = links
                 .clone()
                 .filter_map(|(from, to)| failure((Some(to), from?)));
-            (links.filter_map(failure).max(), reversed.max(), cost(*head))
+            (
+                links.filter_map(failure).max(),
+                self.blamed_parts(ring, *head, now),
+                reversed.max(),
+                cost(*head),
+            )
         };
         (0..ring.len()).min_by_key(rank).unwrap_or(0)
     }

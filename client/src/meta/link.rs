@@ -340,10 +340,17 @@ impl MetaLink {
         };
         let error = attempt.error;
         tracing::debug!(server = %peer.server, %error, "metaserver request failed");
-        let warning = || match (self.shard, policy.is_leaderless()) {
-            (ShardId::FIRST, true) => format!("waiting for a metaserver leader ({error})"),
-            (ShardId::FIRST, false) => format!("waiting for a metaserver to respond ({error})"),
-            (shard, _) => format!("waiting for the leader of shard {shard} ({error})"),
+        let warning = || match (
+            policy.unreachable_leader(),
+            self.shard,
+            policy.is_leaderless(),
+        ) {
+            (Some(Peer { server, address }), ShardId::FIRST, _) => format!(
+                "cannot reach the leader, metaserver {server} at {address}, although its followers respond"
+            ),
+            (_, ShardId::FIRST, true) => format!("waiting for a metaserver leader ({error})"),
+            (_, ShardId::FIRST, false) => format!("waiting for a metaserver to respond ({error})"),
+            (_, shard, _) => format!("waiting for the leader of shard {shard} ({error})"),
         };
         self.stall_warning
             .warn(policy.started_at(), policy.give_up_at(), warning);
@@ -383,10 +390,12 @@ impl MetaLink {
             Reason::NoLeader => {
                 let transport = Arc::clone(&self.transport);
                 let diagnosis = Diagnosis::over(transport, self.servers()).await;
-                format!(
-                    "the metaservers have had no leader for {waited} s: {}",
-                    diagnosis.verdict()
-                )
+                diagnosis.unreachable_leader().unwrap_or_else(|| {
+                    format!(
+                        "the metaservers have had no leader for {waited} s: {}",
+                        diagnosis.verdict()
+                    )
+                })
             }
             Reason::NoReply => {
                 let mut text = format!(

@@ -148,9 +148,31 @@ impl Diagnosis {
         })
     }
 
+    /// Says so if the metaservers that respond follow a leader that does not respond to this machine.
+    #[doc(hidden)]
+    pub fn unreachable_leader(&self) -> Option<String> {
+        let is_followed = |id| {
+            self.probe
+                .voters()
+                .filter(|one| one.answers())
+                .all(|one| matches!(one.says, Role::Follows(Some(leader)) if leader == id))
+        };
+        let witness = self.probe.voters().find(|one| one.answers())?.server;
+        let ProbeResult {
+            server, address, ..
+        } = self
+            .probe
+            .voters()
+            .find(|one| !one.answers() && is_followed(one.server))?;
+        Some(format!(
+            "this machine cannot reach the leader, metaserver {server} at {address}, although metaserver {witness} does: \
+             allow UDP traffic to it, or run 'quarry metaserver transfer-leader {witness}' on another machine"
+        ))
+    }
+
     /// The obstacle if one is known, and otherwise [`QuorumProbe::verdict`].
     pub fn verdict(&self) -> String {
-        let obstacle = self.obstacle.clone();
+        let obstacle = self.unreachable_leader().or_else(|| self.obstacle.clone());
         obstacle.unwrap_or_else(|| self.probe.verdict())
     }
 }

@@ -7,6 +7,7 @@
 use crate::transport::Peer;
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::ServerId;
+use quarry_common::retry::redirect_target;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -134,6 +135,8 @@ pub struct RetryPolicy {
     rejected: BTreeMap<ServerId, String>,
     /// Servers that replied to their latest attempt, though not with a result.
     responsive: BTreeSet<ServerId>,
+    /// The leader that the latest reply named.
+    named_leader: Option<Peer>,
     /// The time of the fastest reply since the last pause, for [`load_pause`].
     reply_time: Option<Duration>,
 }
@@ -154,6 +157,7 @@ impl RetryPolicy {
             rejected: BTreeMap::new(),
             responsive: BTreeSet::new(),
             reply_time: None,
+            named_leader: None,
         }
     }
 
@@ -200,6 +204,9 @@ impl RetryPolicy {
             self.attempt_timeout = ATTEMPT_TIMEOUT_MAX.min(2 * self.attempt_timeout);
         }
         self.last_code = code;
+        if attempt.replied {
+            self.named_leader = redirect_target(attempt.error);
+        }
         self.is_mutation = attempt.is_mutation;
         match attempt.replied {
             true => self.responsive.insert(attempt.server),
@@ -273,6 +280,13 @@ impl RetryPolicy {
     /// Whether some metaservers respond, but none as the leader.
     pub fn is_leaderless(&self) -> bool {
         self.last_code != Code::Overloaded && !self.responsive.is_empty()
+    }
+
+    /// The leader, if only its followers respond.
+    pub fn unreachable_leader(&self) -> Option<&Peer> {
+        self.named_leader
+            .as_ref()
+            .filter(|leader| self.is_leaderless() && !self.responsive.contains(&leader.server))
     }
 
     /// The number of attempts that failed with a transient error.

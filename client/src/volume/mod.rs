@@ -82,7 +82,7 @@ fn exclusive_lock() -> Lock {
 }
 
 impl WriterLock {
-    /// Acquires the lock without waiting, and returns the file's attributes at that time.
+    /// Acquires the lock unless a live writer has it, and returns the file's attributes at that time.
     async fn acquire(
         client: &Client,
         file: &Arc<SharedFile>,
@@ -94,7 +94,13 @@ impl WriterLock {
             file: file.clone(),
             owner: lock.owner,
         };
-        let locked = file.try_lock(lock).await;
+        let mut locked = file.try_lock(lock).await;
+        if matches!(locked, Ok(None)) {
+            client
+                .outlast_silent_holder(file.inode(), lock, name)
+                .await?;
+            locked = file.try_lock(lock).await;
+        }
         match locked.map_err(|error| error.context(name))? {
             Some(attr) => Ok((guard, attr)),
             None => {
@@ -102,7 +108,7 @@ impl WriterLock {
                 let holder = holder.map_or_else(String::new, |holder| format!(", {holder}"));
                 let text = format!(
                     "{name}: the volume is in use by another writer{holder}: disconnect that writer first, or \
-                     use 'quarry sessions evict' if it has crashed"
+                     use 'quarry sessions evict' if it hangs"
                 );
                 Err(Error::new(Code::Locked, text))
             }
@@ -142,7 +148,8 @@ fn check_kind(attr: &Attr, name: &str) -> Result<()> {
 impl Client {
     /// Opens the regular file at `path` as a block volume. A path through `.snapshot` can be opened for reading.
     ///
-    /// [`VolumeAccess::Write`] takes the file's exclusive flock(2) lock, without waiting. If the session lease expires
+    /// [`VolumeAccess::Write`] takes the file's exclusive flock(2) lock. It waits only for a writer that does not
+    /// respond, until that writer's lease ends. If the session lease expires
     /// and another client then locks or changes the file, this volume can never change it again, and all its calls fail.
     ///
     /// # Errors

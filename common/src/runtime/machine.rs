@@ -1,9 +1,35 @@
-//! The cores and the memory that this process may use, from which default limits are derived.
+//! The identity of this machine, and the cores and the memory that this process may use.
 
 use super::memory;
+use crate::wire::origin::host_name;
+use serde::{Deserialize, Serialize};
+use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
+use xxhash_rust::xxh3::xxh3_64;
 
 static CURRENT: OnceLock<Machine> = OnceLock::new();
+
+/// Identifies a running machine. A clone of a VM shares its template's host name and `/etc/machine-id`, and a container
+/// has its own, so neither would do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MachineId {
+    /// A hash of the kernel's boot id, which is random and common to all its containers.
+    pub kernel: u64,
+    /// The network namespace.
+    pub network: u64,
+}
+
+impl MachineId {
+    /// The machine of this process. Without `/proc`, the host name is all that is known.
+    pub fn current() -> MachineId {
+        let boot =
+            std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host_name().into());
+        MachineId {
+            kernel: xxh3_64(&boot),
+            network: std::fs::metadata("/proc/self/ns/net").map_or(0, |namespace| namespace.ino()),
+        }
+    }
+}
 
 /// The resources of a process. The state machine's rules must not depend on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

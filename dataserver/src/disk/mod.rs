@@ -22,6 +22,7 @@ mod damage;
 pub(crate) mod directory;
 mod format;
 mod index;
+mod probe;
 mod reads;
 mod reclaim;
 mod recovery;

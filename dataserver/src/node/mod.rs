@@ -120,6 +120,8 @@ pub struct Node {
     pub(crate) filling: crate::repair::filling::FillingGroups,
     /// This dataserver's background work.
     pub workers: quarry_common::worker::Workers,
+    /// The leader's probes.
+    pub(crate) probes: crate::probe::Probes,
     /// Counts requests and data.
     pub(crate) metrics: crate::metrics::Metrics,
     bulk_clients: Mutex<bulk_clients::BulkClients>,
@@ -158,6 +160,7 @@ impl Node {
             tcp: Default::default(),
             workers: Default::default(),
             metrics: Default::default(),
+            probes: Default::default(),
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),

@@ -200,6 +200,7 @@ async fn answer(
             }))
         }
         DataRequest::Budget(claim) => crate::budget::answer(node, caller, claim).await,
+        DataRequest::Probe(probe) => Box::pin(crate::probe::answer(node, caller, probe)).await,
         DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::Verify {
             disk,

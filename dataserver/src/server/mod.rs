@@ -158,6 +158,9 @@ impl Dataserver {
         let node = Arc::new(Node::new(name.cluster, membership, disks, dial, files));
         node.set_options(options);
         node.notices.set_level(rules.level);
+        if config.host.is_none() {
+            node.probes.host_name.get_or_init(|| config.host_label());
+        }
         // The periodic report repeats this, and shows its errors.
         drop(reports::send_classes(&node, &metaservers).await);
 
@@ -212,6 +215,8 @@ impl Dataserver {
             let ends = cancel.clone();
             tasks.spawn(async move { ends.run_until_cancelled(handing_out).await });
         }
+        let sweeping = crate::probe::drop_unused_connections(Arc::clone(&node));
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(sweeping));
         let metrics = crate::metrics::publish(Arc::clone(&node));
         tasks.spawn(cancel.clone().run_until_cancelled_owned(metrics));
         tracing::info!("{name} is listening on {address}");

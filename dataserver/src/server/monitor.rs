@@ -2,6 +2,7 @@
 
 use super::blocking;
 use crate::disk::Disk;
+use crate::disk::directory::watchdog::is_busy;
 use crate::node::Node;
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::workers::{SyncTime, millis};
@@ -13,9 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 /// The number of syncs per disk timeout, and the number by which the leader judges a disk's speed.
 const SAMPLES: usize = 6;
-
-/// A disk that completes other IO at this interval is busy, not slow. A hard disk needs half of it for a seek and 1 MiB.
-const BUSY_IO_EVERY_MS: u64 = 30;
 
 /// Runs until `stop`. A sync that has begun is finished when this returns.
 pub(super) async fn run(node: Arc<Node>, disk: Disk, stop: CancellationToken) {
@@ -66,8 +64,8 @@ impl Samples {
         if self.0.len() == SAMPLES {
             self.0.pop_front();
         }
-        let is_busy = completed_meanwhile > (took_ms / BUSY_IO_EVERY_MS).max(1);
-        self.0.push_back((took_ms, is_busy));
+        self.0
+            .push_back((took_ms, is_busy(took_ms, completed_meanwhile)));
     }
 
     fn summary(&self, disk: DiskId) -> Option<SyncTime> {

@@ -69,6 +69,7 @@ pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
             traffic: current.since(&previous),
         };
         previous = current;
+        node.probes.set_traffic(&report.traffic);
         let mut usage = budget::usage(&node);
         let sent = match send_update(&node, &metaservers, &mut encoder, &report, &mut usage).await {
             Err(error) if error.code == Code::NotSupported => {

@@ -1,5 +1,6 @@
 //! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
+mod evictions;
 mod planned;
 mod settling;
 mod speed;
@@ -83,6 +84,8 @@ pub struct Health {
     quiet: Option<(Epoch, Instant)>,
     /// The disks whose liveness has changed since the last log lines, by their old and new liveness.
     unlogged: Vec<((DiskLiveness, DiskLiveness), Vec<DiskId>)>,
+    /// The disks that fail their probes, each with the reason.
+    evicted: BTreeMap<DiskId, String>,
     planned: Planned,
     speeds: Speeds,
 }
@@ -201,6 +204,7 @@ impl Health {
             unplaced_since: None,
             quiet: None,
             unlogged: Vec::new(),
+            evicted: BTreeMap::new(),
             planned: Planned::default(),
             speeds: Speeds::default(),
         }
@@ -245,12 +249,15 @@ impl Health {
         &mut self,
         map: &ClusterMap,
         server: ServerId,
-        disks: Vec<DiskReport>,
+        mut disks: Vec<DiskReport>,
         now: Instant,
     ) {
         self.suspects.remove(&server);
         self.gone.remove(&server);
-        for report in &disks {
+        for report in &mut disks {
+            if let Some(cause) = report.disk.and_then(|disk| self.evicted.get(&disk)) {
+                report.failed.get_or_insert_with(|| cause.clone());
+            }
             let event = match report.failed {
                 None => Event::Well,
                 Some(_) => Event::Failed,
@@ -477,7 +484,7 @@ impl Health {
     }
 
     /// The time since a dataserver's last heartbeat, or since this leader started if it has received none.
-    fn silence(&self, server: ServerId, now: Instant) -> Duration {
+    pub(crate) fn silence(&self, server: ServerId, now: Instant) -> Duration {
         let heard = self.heard.get(&server).map(|heard| heard.at);
         let heard = heard.or_else(|| self.joined_at.get(&server).copied());
         now.saturating_duration_since(heard.unwrap_or(self.began_at))

@@ -17,6 +17,7 @@ mod workers;
 
 pub use crate::deprecated::serve::*;
 pub(crate) use cluster::admin::dashboard::DashboardSlot;
+pub(crate) use cluster::faults::report_as_follower;
 pub use cluster::workers::members::reconcile_members;
 pub use cluster::workers::placement::place;
 pub(crate) use cluster::workers::reports::report_workers;

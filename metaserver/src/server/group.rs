@@ -150,7 +150,13 @@ impl Group {
         let worker = workers.register("announce address", Pace::Every(10 * ANNOUNCE_EVERY));
         stop.spawn_cancellable(
             "announcing",
-            announce(raft(), service(), setup.address(), worker),
+            announce(
+                raft(),
+                service(),
+                setup.address(),
+                worker,
+                Arc::clone(&self.alarm),
+            ),
         );
         stop.spawn_cancellable("log retention", service().keep_log_for_archive());
         stop.spawn_cancellable("clock", keep_time(service()));
@@ -199,9 +205,21 @@ async fn monitor_audit_log(audit: Arc<Queue>, worker: Worker) {
 }
 
 /// Tells the other metaservers where this one is reached, until they know.
-async fn announce(raft: Arc<Raft>, service: Arc<ShardService>, address: String, worker: Worker) {
+async fn announce(
+    raft: Arc<Raft>,
+    service: Arc<ShardService>,
+    address: String,
+    worker: Worker,
+    alarm: Arc<Alarm>,
+) {
     let shard = service.shard();
     loop {
+        // The other process may have been out of reach when this one started.
+        if shard == ShardId::FIRST
+            && let Err(error) = raft.check_no_twin(&address).await
+        {
+            return alarm.raise(&error);
+        }
         // Shard 0 may know where the members of this shard have moved.
         raft.suggest_addresses(&service.known_metaservers());
         let announced = raft.announce(&address).await;

@@ -119,6 +119,14 @@ impl<C: ClientConnection> ClientLiveness<C> {
         unknown.map(ask).collect()
     }
 
+    /// Whether the client of a session has sent a datagram lately.
+    pub(crate) fn is_heard(&mut self, session: SessionId, now: Instant) -> bool {
+        self.0.get_mut(&session).is_some_and(|client| {
+            client.hear(now);
+            now < client.heard_at + SILENT_AFTER
+        })
+    }
+
     /// Whether a session is tracked.
     pub(crate) fn contains(&self, session: SessionId) -> bool {
         self.0.contains_key(&session)

@@ -127,6 +127,16 @@ impl Host {
         });
     }
 
+    /// Makes its link to another host lose this share of the datagrams, and carry at most `rate` bytes per second.
+    pub fn degrade(self, to: Host, loss: f64, rate: Option<u64>) {
+        with_kernel(|kernel| kernel.network.degraded.insert((self.0, to.0), (loss, rate)));
+    }
+
+    /// Makes its writes to files fail with this error number.
+    pub fn set_write_error(self, errno: Option<i32>) {
+        with_kernel(|kernel| kernel.hosts[self.0].write_error = errno);
+    }
+
     /// Sets its wall clock ahead by this much.
     pub fn set_clock_offset(self, millis: i64) {
         with_kernel(|kernel| kernel.hosts[self.0].wall_offset = millis * 1_000_000);

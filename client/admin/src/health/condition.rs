@@ -13,6 +13,7 @@ use quarry_common::time::rounded;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::backups::{Cause, Gap};
 use quarry_common::wire::meta::balance::BalanceLimit;
+use quarry_common::wire::meta::faults::{Fault, FaultKind};
 use quarry_common::wire::meta::retirement::Maintenance;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{ServerDirectory, SlowDisk};
@@ -198,6 +199,8 @@ pub enum Condition {
     },
     /// A directory should have a recent whole backup, and has none.
     BackupOverdue(Gap),
+    /// A finding of the leader's probes, or a failure that clients report.
+    Fault(Fault),
 }
 
 impl Condition {
@@ -215,6 +218,16 @@ impl Condition {
         match self {
             Condition::Disk { fault, .. } => fault.class(),
             Condition::Pgs { fault, .. } => fault.class(),
+            Condition::Fault(fault) => match fault.kind {
+                FaultKind::WritesFail => ("writes_fail", Verdict::WritesFail),
+                FaultKind::Evicted => ("dataserver_evicted", Verdict::Problem),
+                FaultKind::BrokenLink => ("broken_link", Verdict::Problem),
+                FaultKind::SlowLink => ("slow_link", Verdict::Problem),
+                FaultKind::SharedMachine => ("shared_machine", Verdict::Problem),
+                FaultKind::FragileMetadata => ("fragile_metadata", Verdict::Problem),
+                FaultKind::ClientLink => ("client_link", Verdict::Notice),
+                FaultKind::TooFewMachines => ("too_few_machines", Verdict::Notice),
+            },
             Condition::NoDataservers => ("no_dataservers", Verdict::NoDataservers),
             Condition::LostReplicas { .. } => ("lost_replicas", Verdict::DataLost),
             Condition::UnreadableChunks { .. } => ("unreadable_chunks", Verdict::Unreadable),
@@ -275,7 +288,7 @@ impl Condition {
             Condition::MetaserverDown { server, address } => format!(
                 "metaserver {server} ({address}) is not responding: start it, or check its log"
             ),
-            Condition::LeaderWarning { text } => text.clone(),
+            Condition::LeaderWarning { text } | Condition::Fault(Fault { text, .. }) => text.clone(),
             Condition::NoDataservers => {
                 "no dataserver has registered: start them with 'quarry dataserver run'".to_owned()
             }

@@ -54,6 +54,8 @@ pub enum Verdict {
     AtRisk,
     /// A pool has no space for writes, or almost none.
     Full,
+    /// Writes or probes fail although the disks are up.
+    WritesFail,
     /// Some placement groups accept no writes.
     Unwritable,
     /// Some data is only on disks that are down or have bad replicas.
@@ -111,6 +113,7 @@ impl Verdict {
             | Verdict::Full
             | Verdict::ShardDown
             | Verdict::NoDataservers
+            | Verdict::WritesFail
             | Verdict::Unwritable
             | Verdict::MaybeUnreadable
             | Verdict::Unreadable
@@ -136,6 +139,7 @@ impl Verdict {
             Verdict::AtRisk => "All data is readable, but further failures could lose some of it.",
             Verdict::Full => "Writes fail, or soon will, because the disks are full.",
             Verdict::ShardDown => "Some files cannot be opened, because their shard has no leader.",
+            Verdict::WritesFail => "Some writes fail, although their servers are running.",
             Verdict::Unwritable => "Some writes fail or wait, because too few disks are up.",
             Verdict::MaybeUnreadable => {
                 "Some data may be unreadable, because disks are down and others have bad replicas."

@@ -106,7 +106,10 @@ pub fn no_leader_json(no_leader: &NoLeader) -> Value {
     json!({
         "healthy": false,
         "severity": Verdict::NoLeader.severity(),
-        "verdict": Verdict::NoLeader.sentence(),
+        "verdict": match no_leader.0.unreachable_leader() {
+            Some(_) => Verdict::Unknown.sentence(),
+            None => Verdict::NoLeader.sentence(),
+        },
         "problems": [no_leader.to_string()],
         "leader": null,
         "metaservers": no_leader.json(),

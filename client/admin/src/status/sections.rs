@@ -3,7 +3,7 @@
 use crate::future::LocalFuture;
 use crate::health::Condition;
 use crate::subsystems::{
-    Section, backups, balance, busiest_users, conversion, drains, encryption, mirrors,
+    Section, backups, balance, busiest_users, conversion, drains, encryption, faults, mirrors,
     read_encryption, recovery, scrub, shards, slow_disks, space, workers,
 };
 use quarry_client::Client;
@@ -40,9 +40,10 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
         Box::pin(busiest_users::status_section(client)),
     );
     let backups = fetch("backups", Box::pin(backups::status_section(client)));
-    let (others, backups, busiest) = tokio::join!(others, backups, busiest);
-    <[Section; 12]>::from(others)
-        .into_iter()
+    let faults = fetch("the probes", Box::pin(faults::status_section(client)));
+    let (faults, others, backups, busiest) = tokio::join!(faults, others, backups, busiest);
+    std::iter::once(faults)
+        .chain(<[Section; 12]>::from(others))
         .chain([backups, busiest])
         .collect()
 }

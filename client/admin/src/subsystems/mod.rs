@@ -6,6 +6,7 @@ pub(crate) mod busiest_users;
 pub(crate) mod conversion;
 pub mod drains;
 pub mod encryption;
+pub(crate) mod faults;
 pub mod mirrors;
 pub mod protection;
 pub(crate) mod read_encryption;

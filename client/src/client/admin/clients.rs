@@ -199,6 +199,32 @@ impl Client {
         }
     }
 
+    /// Waits while a client that may be dead holds a lock in the way of `lock`, at most until its lease ends.
+    pub(crate) async fn outlast_silent_holder(
+        &self,
+        inode: InodeId,
+        lock: Lock,
+        name: &str,
+    ) -> Result<()> {
+        for round in 0.. {
+            match self
+                .clients_op(inode.shard(), ClientsOp::IsHolderSilent(inode, lock))
+                .await
+            {
+                Ok(ClientsReply::IsHolderSilent(Some(true))) => {}
+                Err(error) if error.code != Code::NotSupported => return Err(error),
+                _ => break,
+            }
+            if round == 0 {
+                tracing::warn!(
+                    "{name}: its writer does not respond: waiting until that writer's lease ends"
+                );
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+        Ok(())
+    }
+
     /// Lists the clients. While the list `is_lacking`, gives them up to `time` to report to a new leader.
     async fn clients_after_reports(
         &self,

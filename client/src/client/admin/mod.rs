@@ -5,6 +5,7 @@ mod balance;
 pub mod clients;
 mod convert;
 mod dashboard;
+mod faults;
 mod keys;
 mod leadership;
 mod pools;

@@ -378,7 +378,15 @@ impl Runner {
         if stays_open.is_err() {
             self.shared.core().stop_growing();
         }
-        let sent = self.transfer(stream, &target, capacity).await;
+        let progress = || {
+            let core = self.shared.core();
+            core.idle_after().is_none().then(|| core.acknowledged())
+        };
+        let sent = tokio::select! {
+            biased;
+            sent = self.transfer(stream, &target, capacity) => sent,
+            error = self.link.superseded(&target, progress) => Err(error.into()),
+        };
         match sent {
             Ok(part) => {
                 self.link.handle_written(&target);

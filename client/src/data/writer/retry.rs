@@ -7,6 +7,7 @@ use crate::data::{DataLink, space_wait};
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::retry::Backoff;
+use quarry_common::wire::meta::faults::Trouble;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,9 @@ const FULL_MAX: u32 = 24;
 
 /// The longest wait for space without any progress, also for clients that have no deadline.
 const SPACE_WAIT_MAX: Duration = Duration::from_secs(300);
+
+/// Writes that fail for this long are reported for the verdict.
+const FAILING_AFTER: Duration = Duration::from_secs(10);
 
 /// Decides after each failure whether and when to retry.
 pub(super) struct RetryPolicy {
@@ -38,7 +42,7 @@ impl RetryPolicy {
     pub fn new(link: Arc<DataLink>, shard: ShardId) -> RetryPolicy {
         RetryPolicy {
             since_and_deadline: None,
-            backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
+            backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(1)),
             refusals: Refusals::new(),
             protocol_errors: 0,
             full_count: 0,
@@ -96,6 +100,14 @@ impl RetryPolicy {
         self.link.stall_warning.warn(since, deadline, || {
             format!("cannot write to the dataservers yet ({error})")
         });
+        // The verdict shows full disks and overload anyway.
+        if now >= since + FAILING_AFTER
+            && error.kind() != Kind::NoSpace
+            && !matches!(error.code, Code::Overloaded | Code::OldMap | Code::NoLease)
+        {
+            self.link
+                .report(Trouble::KeepsFailing, Vec::from_iter(disk));
+        }
         match error.kind() {
             Kind::NoSpace => {
                 if let Some(disk) = disk {

@@ -24,7 +24,7 @@ pub(super) async fn write(
     let mut target = link.target(shard, true, deadline).await?;
     let fan_out = link.batches.fan_out(&link.map.get(), &target, &data, crc);
     if let Some(fan_out) = fan_out {
-        match fan_out.macs().await {
+        match unless_superseded(link, &target, fan_out.macs()).await? {
             Ok(macs) => return Ok((target, macs)),
             // A member was rolled back to a release without batches. The others may have the chunk, so its id is spent.
             Err((_, error)) if error.code == Code::NotSupported => {
@@ -41,7 +41,7 @@ pub(super) async fn write(
     let reply = link
         .transport
         .data(&target.head, &request, PIPELINE_TIMEOUT);
-    match reply.await {
+    match unless_superseded(link, &target, reply).await? {
         Ok(DataReply::Written { macs }) => Ok((target, macs)),
         Ok(_) => Err(Error::malformed("unexpected reply from a dataserver").into()),
         Err(error) => {
@@ -53,6 +53,18 @@ pub(super) async fn write(
                 ..Failure::of(named.or(head), error).among(&target.members)
             })
         }
+    }
+}
+
+async fn unless_superseded<T>(
+    link: &DataLink,
+    target: &Target,
+    write: impl Future<Output = T>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        written = write => Ok(written),
+        error = link.superseded(target, || Some(0)) => Err(error),
     }
 }
 

@@ -363,6 +363,7 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
         | DataRequest::Fragment(_)
         | DataRequest::Convert(_)
         | DataRequest::Budget(_)
+        | DataRequest::Probe(_)
         | DataRequest::Inspect(_) => Err(Error::malformed("a client asks no such thing")),
     }
 }

@@ -91,6 +91,7 @@ pub fn describe_data(request: &DataRequest) {
         },
         DataRequest::Inspect(_) => Request::new("inspect", Class::Stream),
         DataRequest::List(_) => Request::new("list", Class::Control),
+        DataRequest::Probe(_) => Request::new("probe", Class::Wait),
         DataRequest::Budget(claim) => on_disk("budget", Class::Wait, &claim.disk),
         DataRequest::Ping => Request::new("ping", Class::Control),
         _ => Request::new("other", Class::Control),

@@ -11,6 +11,8 @@ pub mod inspect;
 #[doc(hidden)]
 pub mod on_behalf;
 #[doc(hidden)]
+pub mod probe;
+#[doc(hidden)]
 pub mod slice;
 pub mod tcp;
 pub mod ticket;
@@ -192,6 +194,9 @@ pub enum DataRequest {
     /// From a server: asks a disk to admit background work; from protocol revision 4 on.
     #[doc(hidden)]
     Budget(BudgetClaim),
+    /// Tests disks or a link; from protocol revision 5 on.
+    #[doc(hidden)]
+    Probe(probe::Probe),
 }
 
 impl DataRequest {
@@ -345,6 +350,12 @@ pub enum DataReply {
     /// To `Budget`: `None` if the job may start, and otherwise when to ask again.
     #[doc(hidden)]
     Budget(Option<std::time::Duration>),
+    /// To `Probe::Server`.
+    #[doc(hidden)]
+    ProbedServer(Box<probe::ServerProbe>),
+    /// To `Probe::Link`.
+    #[doc(hidden)]
+    ProbedLink(probe::ProbeOutcome),
 }
 
 /// What a disk knows of a chunk.

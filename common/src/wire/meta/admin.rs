@@ -129,6 +129,9 @@ pub enum AdminOp {
     /// The state of the scheduled backups. Open to all users. → `Backups`
     #[doc(hidden)]
     Backups,
+    /// A request about partial failures. → `Faults`
+    #[doc(hidden)]
+    Faults(super::faults::FaultsOp),
 }
 
 impl AdminOp {
@@ -205,10 +208,11 @@ impl AdminOp {
             | AdminOp::Join(_) => Revision::V2,
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
             AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
+            AdminOp::Clients(super::clients::ClientsOp::IsHolderSilent(..)) => Revision::V5,
             AdminOp::Clients(_) => Revision::V4,
             AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
             AdminOp::Space => Revision::V4,
-            AdminOp::Backups => Revision::V5,
+            AdminOp::Backups | AdminOp::Faults(_) => Revision::V5,
             _ => Revision::V1,
         }
     }
@@ -307,6 +311,9 @@ pub enum AdminReply {
     /// To `Backups`.
     #[doc(hidden)]
     Backups(super::backups::BackupStatus),
+    /// To `Faults`.
+    #[doc(hidden)]
+    Faults(super::faults::FaultsReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

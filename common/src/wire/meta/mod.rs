@@ -13,7 +13,7 @@ mod sharding;
 mod storage;
 
 #[doc(hidden)]
-pub use cluster::protection;
+pub use cluster::{faults, protection};
 pub use cluster::{recovery, servers, upgrade, workers};
 pub use history::snapshot;
 #[doc(hidden)]

@@ -227,6 +227,7 @@ impl DataFile {
         }
         self.file
             .sync_data()
+            .map(|()| health.watchdog.note_sync())
             .map_err(|error| health.sync_error(&self.path, error))
     }
 }

@@ -21,6 +21,14 @@ pub struct Health {
 }
 
 impl Health {
+    /// A record that belongs to no disk, and logs no failure.
+    pub fn scratch() -> Health {
+        Health {
+            failure: String::new().into(),
+            ..Health::default()
+        }
+    }
+
     /// Returns `DiskFailed` with the first failure if the disk has failed.
     pub fn check(&self) -> Result<()> {
         match self.failure.get() {

@@ -8,4 +8,4 @@ pub(super) mod new_directory;
 pub(super) mod preallocation;
 pub(super) mod space;
 pub(crate) mod volume;
-pub(super) mod watchdog;
+pub(crate) mod watchdog;

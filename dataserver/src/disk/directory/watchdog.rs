@@ -7,6 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use tokio::sync::watch;
 
+/// A disk that completes other IO at this interval is busy, not slow. A hard disk needs half of it for a seek and 1 MiB.
+const BUSY_IO_EVERY_MS: u64 = 30;
+
+/// Whether the operations that a disk has completed meanwhile explain the time that one took.
+pub fn is_busy(took_ms: u64, completed_meanwhile: u64) -> bool {
+    completed_meanwhile > (took_ms / BUSY_IO_EVERY_MS).max(1)
+}
+
 /// The unfinished IO of one disk.
 #[derive(Default)]
 pub struct Watchdog {
@@ -21,6 +29,7 @@ struct State {
     /// The number of unfinished operations, by the tick in which they began.
     running: BTreeMap<u64, usize>,
     completed: u64,
+    syncs: u64,
 }
 
 /// An operation, which is unfinished until this is dropped.
@@ -50,6 +59,16 @@ impl Watchdog {
         let age = age.filter(|age| *age >= timeout_seconds);
         self.hung_for
             .send_if_modified(|known| std::mem::replace(known, age) != age);
+    }
+
+    /// Records a successful sync of data.
+    pub fn note_sync(&self) {
+        lock(&self.state).syncs += 1;
+    }
+
+    /// The number of those syncs.
+    pub fn syncs(&self) -> u64 {
+        lock(&self.state).syncs
     }
 
     /// The number of finished operations.

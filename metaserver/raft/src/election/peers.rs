@@ -11,7 +11,7 @@ use crate::recovery::{RESTORE, Roster};
 use crate::sync_times::SyncReport;
 use crate::transport::wire::{RaftCall, RaftReply};
 use crate::types::{LogId, node_id};
-use crate::{Consensus, Network, Raft};
+use crate::{Consensus, GroupMember, Network, Raft};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::RaftProgress;
@@ -136,6 +136,39 @@ impl Raft {
                 false => tokio::time::sleep(UNANSWERED_EVERY).await,
             }
         }
+    }
+
+    /// Checks that no other process is this member. Of two, the one at the address that the group knows continues.
+    ///
+    /// # Errors
+    /// `Configuration` if this process, which is at `address`, must stop.
+    #[doc(hidden)]
+    pub async fn check_no_twin(&self, address: &str) -> Result<()> {
+        let own = self.roster();
+        if own.at.is_none() {
+            return Ok(());
+        }
+        let reports = ask_reports(&self.network, self.shard, self.others(), REPORT_TIMEOUT).await;
+        let rosters = reports.values().flatten().map(|report| &report.roster);
+        let newest = rosters
+            .chain([&own])
+            .max_by_key(|roster| roster.at)
+            .unwrap_or(&own);
+        let elsewhere = newest
+            .members
+            .iter()
+            .find(|member| member.id == self.server && member.address != address);
+        if let Some(GroupMember { id, address, .. }) = elsewhere
+            && tokio::time::timeout(REPORT_TIMEOUT, self.network.finds_twin(*id, address)).await
+                == Ok(true)
+        {
+            let text = format!(
+                "metaserver {id} is already running: another process with its identity answers at {address}; if the \
+                 metaserver has moved there, disable it on this machine and delete its directory"
+            );
+            return Err(Error::new(Code::Configuration, text));
+        }
+        Ok(())
     }
 
     /// Runs one round of reports.

@@ -129,6 +129,17 @@ impl Network {
         }
     }
 
+    /// Whether a process other than this one proves at `address` that it is the member `own`.
+    pub(crate) async fn finds_twin(&self, own: ServerId, address: &str) -> bool {
+        let Some(link) = &self.link else { return false };
+        let found = link.dial.anew(&link.name(own), address).await;
+        found.is_ok_and(|found| {
+            found
+                .peer_process()
+                .is_some_and(|process| process != link.dial.endpoint().process())
+        })
+    }
+
     /// The address at which a member was last reached.
     pub(crate) fn last_address(&self, to: ServerId) -> Option<SocketAddr> {
         let link = self.link.as_ref()?;

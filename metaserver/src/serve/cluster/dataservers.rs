@@ -2,6 +2,7 @@
 
 use super::ClusterService;
 use super::group_commit::GroupCommit;
+use crate::controller::machines::kept_label;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::serve::workers::admission::generation;
@@ -154,14 +155,23 @@ impl ClusterService {
     pub(in crate::serve) async fn register(
         &self,
         peer: &Peer,
-        registration: Registration,
+        mut registration: Registration,
     ) -> Result<MetaReply> {
         let server = peer.dataserver()?;
+        if peer
+            .connection
+            .peer_origin()
+            .is_some_and(|origin| origin.machine == registration.host)
+            && let Some(label) = kept_label(&self.map().topology, server, &registration.host)
+        {
+            registration.host = label;
+        }
         let mut reports = registration.disks.clone();
         self.health()
             .handle_registering(&self.map(), server, Instant::now());
         let disks = self.commit_registration(server, registration).await?;
         self.state.survey.expire(server);
+        self.forget_faults(server);
         for (report, disk) in reports.iter_mut().zip(&disks) {
             report.disk = Some(*disk);
         }
@@ -260,13 +270,14 @@ impl ClusterService {
         Ok(MetaReply::Noted)
     }
 
-    /// Somebody got no answer from a dataserver.
+    /// Handles a report that a dataserver does not answer.
     pub(in crate::serve) fn suspect(&self, peer: &Peer, server: ServerId) -> Result<MetaReply> {
         peer.user()
             .map(|_| ())
             .or_else(|_| peer.dataserver().map(|_| ()))?;
         tracing::debug!(%server, by = %peer.name, "a dataserver was reported unreachable");
         self.health().handle_suspect(&self.map(), server);
+        self.doubt_server(server);
         Ok(MetaReply::Noted)
     }
 

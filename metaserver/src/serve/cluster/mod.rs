@@ -7,6 +7,7 @@ pub(super) mod admin;
 mod bootstrap;
 mod capacity;
 mod dataservers;
+pub(super) mod faults;
 mod group_commit;
 pub(super) mod metrics;
 mod notices;
@@ -39,6 +40,8 @@ pub(super) struct ClusterState {
     commits: dataservers::Commits,
     introducing: dataservers::BeingIntroduced,
     survey: Arc<survey::Survey>,
+    faults: Mutex<faults::FaultState>,
+    redirected: Mutex<faults::Redirected>,
     announcements: Mutex<notices::Announcements>,
     scrub_reports: admin::scrub::ScrubReports,
     balancing: workers::balancing::Shared,

@@ -4,6 +4,7 @@ use super::caller::Peer;
 use crate::serve::ShardService;
 use quarry_common::Result;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, Members, Settings};
+use quarry_common::wire::meta::faults::FaultsOp;
 use quarry_common::wire::meta::{Caller, MetaserverStatus};
 use quarry_metaserver_raft::GroupMember;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ impl ShardService {
                 | AdminOp::Join(_)
                 | AdminOp::ReadEncryption(_)
                 | AdminOp::Workers(_)
+                | AdminOp::Faults(FaultsOp::Follower(_))
         ) {
             peer.user()?;
         }

@@ -8,7 +8,7 @@ use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId, Version};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::clients::{ClientsOp, ClientsReply, SessionInfo};
-use quarry_common::wire::meta::{Caller, Lock};
+use quarry_common::wire::meta::{Caller, Lock, Read, ReadReply, View};
 use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::format::held_lock::HeldBy;
 use quarry_metaserver_state::format::keys::{self, SessionKey};
@@ -18,6 +18,7 @@ use quarry_metaserver_store::{Family, KvRead, blocking, read_all};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The limit on sessions or connections in a page. Each takes less than 1 KiB without its files.
 const PAGE_CLIENTS_MAX: usize = 1_000;
@@ -85,6 +86,24 @@ impl ShardService {
                 self.check_admin(peer)?;
                 self.evict(session).await?;
                 Ok(ClientsReply::Evicted)
+            }
+            ClientsOp::IsHolderSilent(inode, wanted) => {
+                let read = Read::Blocker {
+                    view: View::Live,
+                    inode,
+                    session: SessionId::NONE,
+                    lock: wanted,
+                };
+                let caller = self.caller(peer, act_as, &[])?;
+                Ok(ClientsReply::IsHolderSilent(
+                    match self.read_state(&*self.kv.view(), peer, &caller, &read)? {
+                        ReadReply::Blocker(Some(held)) => Some(
+                            !lock(&self.handlers.client_liveness)
+                                .is_heard(held.session, Instant::now()),
+                        ),
+                        _ => None,
+                    },
+                ))
             }
             ClientsOp::Holder(inode, lock) => {
                 let (caller, session) = (self.caller(peer, act_as, &[])?, SessionId::NONE);

@@ -103,7 +103,12 @@ impl ShardService {
                     | AdminOp::Dashboard(DashboardOp::Link)
             )
         ) {
-            self.check_leading()?;
+            if let Err(redirect) = self.check_leading() {
+                if let (MetaBody::Heartbeat(_), Some(cluster)) = (&request.body, self.cluster()) {
+                    cluster.handle_redirected(peer.dataserver()?);
+                }
+                return Err(redirect);
+            }
             self.check_follows(peer, &request.body)?;
             if self.lacks_user(peer)? {
                 Box::pin(self.catch_up()).await?;

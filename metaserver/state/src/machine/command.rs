@@ -266,6 +266,9 @@ pub enum Action {
     /// Several `Register` commands, in one epoch.
     #[doc(hidden)]
     RegisterAll(Vec<(ServerId, Registration, [u8; 32])>),
+    /// Changes the host labels of dataservers, unless the topology is newer than this epoch. → `Nothing`
+    #[doc(hidden)]
+    SetHosts(Epoch, Vec<(ServerId, String)>),
 }
 
 impl Action {
@@ -293,6 +296,7 @@ impl Action {
             Action::Balance(_) => FeatureLevel::V2,
             Action::PurgeDeleted(_) | Action::RegisterAll(_) => FeatureLevel::V4,
             Action::Pools(_) => FeatureLevel::V3,
+            Action::SetHosts(..) => FeatureLevel::V5,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Protection(_) => FeatureLevel::V3,
             Action::Scrub(_) => FeatureLevel::V2,

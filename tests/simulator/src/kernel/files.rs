@@ -278,6 +278,9 @@ impl Kernel {
         if file.flags & O_ACCMODE == O_RDONLY {
             return errno(EBADF);
         }
+        if let Some(error) = self.host().write_error {
+            return errno(error);
+        }
         if file.flags & O_APPEND != 0 {
             file.position.set(inode.contents.len());
         }

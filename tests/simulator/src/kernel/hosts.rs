@@ -16,6 +16,7 @@ pub struct HostState {
     pub has_power: bool,
     pub paused_until: u64,
     pub wall_offset: i64,
+    pub write_error: Option<i32>,
     pub sync_time: RangeInclusive<u64>,
     drift_ppm: i64,
 }
@@ -40,6 +41,7 @@ impl Kernel {
             has_power: true,
             paused_until: 0,
             wall_offset: 0,
+            write_error: None,
             sync_time: 100_000..=2_000_000,
             drift_ppm,
         };

@@ -2,7 +2,7 @@
 
 use super::descriptors::{Object, Watch};
 use super::threads::Event;
-use super::{Answer, Call, Kernel, Stop, errno};
+use super::{Answer, Call, Kernel, SECOND, Stop, errno};
 use crate::Links;
 use libc::*;
 use rand::Rng;
@@ -16,6 +16,9 @@ const HEADERS_LEN: usize = 28;
 
 /// The datagrams that fit into a socket's receive buffer.
 const QUEUE_LEN: usize = 4_096;
+
+/// A slow link drops the datagrams that would wait longer than this.
+const QUEUE_TIME_MAX: u64 = SECOND / 5;
 
 pub fn address_of(host: usize) -> Ipv4Addr {
     (FIRST_ADDRESS.to_bits() + host as u32).into()
@@ -44,6 +47,8 @@ pub struct Network {
     pub links: Links,
     /// Until when the first host cannot reach the second.
     pub cuts: BTreeMap<(usize, usize), u64>,
+    /// The loss and the bytes per second of single links.
+    pub degraded: BTreeMap<(usize, usize), (f64, Option<u64>)>,
     /// The arrival of the last datagram that was in order.
     arrivals: BTreeMap<(usize, usize), u64>,
     ports: BTreeMap<(usize, u16), Weak<Socket>>,
@@ -241,13 +246,15 @@ impl Kernel {
         let Network {
             links,
             cuts,
+            degraded,
             arrivals,
             ..
         } = &mut self.network;
+        let (loss, rate) = degraded.get(&datagram.hosts).copied().unwrap_or_default();
         if cuts
             .get(&datagram.hosts)
             .is_some_and(|until| *until > self.now)
-            || self.random.random_bool(links.loss)
+            || self.random.random_bool(links.loss.max(loss))
         {
             return;
         }
@@ -260,6 +267,12 @@ impl Kernel {
         } else {
             let last = arrivals.entry(datagram.hosts).or_default();
             at = at.max(*last);
+            if let Some(rate) = rate {
+                if at > self.now + QUEUE_TIME_MAX {
+                    return;
+                }
+                at += datagram.bytes.as_ref().map_or(0, Vec::len) as u64 * SECOND / rate;
+            }
             *last = at;
         }
         self.threads.add_event(at, Event::Arrival(datagram));

@@ -24,6 +24,7 @@ pub fn chunk_files(server: Server) -> Vec<PathBuf> {
     list(&server.dir().join("chunks"))
         .iter()
         .flat_map(|folder| list(folder))
+        .filter(|path| path.extension().is_none())
         .collect()
 }
 

@@ -8,10 +8,11 @@ mod history;
 mod leaders;
 mod leases;
 mod linearizability;
-mod links;
+
 mod merging;
 mod networks;
 mod scrub;
+mod single_faults;
 
 use crate::cluster::Shape;
 use crate::world::{World, eventually, scripted};

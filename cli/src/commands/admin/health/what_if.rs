@@ -23,7 +23,7 @@ pub struct WhatIf {
     /// A disk; repeat the flag or separate ids by commas
     #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = id::disk)]
     disk: Vec<DiskId>,
-    /// A dataserver with all its disks
+    /// A dataserver with all its disks, and the metaserver on its machine
     #[arg(long, visible_alias = "dataserver", value_name = "ID", value_delimiter = ',', value_parser = id::dataserver)]
     server: Vec<ServerId>,
     /// All dataservers with this rack label
@@ -50,9 +50,10 @@ impl WhatIf {
         let disks = self.disk.iter().copied().map(Device::Disk);
         let devices = disks.chain(self.server.iter().copied().map(Device::Server));
         let racks = self.rack.iter().map(|rack| clean(rack));
-        let (devices, racks) = (devices.collect(), racks.collect());
+        let (devices, racks) = (devices.collect(), Vec::from_iter(racks));
         let work = async |client: &Client| {
-            let impact = client.what_if(devices, racks).await?;
+            let impact = client.what_if(devices, racks.clone()).await?;
+            let quorum = client.quorum_loss(self.server.clone(), racks).await?;
             if context.json {
                 context.print("{\n  \"files\": [")?;
             }
@@ -61,9 +62,10 @@ impl WhatIf {
                 false => Some(print_files(context, client, &impact).await?),
             };
             if !context.json {
-                return context.print(&summary(&impact, counts.as_ref()));
+                return context.print(&summary(&impact, counts.as_ref(), quorum));
             }
-            let rest = serde_json::to_string_pretty(&summary_json(&impact, counts.as_ref()))?;
+            let rest =
+                serde_json::to_string_pretty(&summary_json(&impact, counts.as_ref(), quorum))?;
             context.print(&format!("\n  ],{}\n", rest.trim_start_matches('{')))
         };
         context.with_client(work).await
@@ -111,7 +113,7 @@ fn print_file(context: &Context, file: &FileUse, state: &str, is_first: bool) ->
     context.print_bytes(&[state.as_bytes(), &name[..], remark.as_bytes(), &b"\n"[..]].concat())
 }
 
-fn summary(impact: &Impact, counts: Option<&Counts>) -> String {
+fn summary(impact: &Impact, counts: Option<&Counts>, quorum_loss: Option<String>) -> String {
     let ids: Vec<String> = impact.disks.iter().map(DiskId::to_string).collect();
     let mut text = match ids.len() {
         0 => "no disk would be lost:\n".to_owned(),
@@ -141,9 +143,10 @@ fn summary(impact: &Impact, counts: Option<&Counts>) -> String {
             files.unwrap_or_default()
         ));
     }
-    let writes = match impact.writable {
-        true => "continue",
-        false => "stop: too few disks would remain",
+    let writes = match (quorum_loss, impact.writable) {
+        (Some(reason), _) => format!("stop, and so do reads: {reason}"),
+        (None, true) => "continue".to_owned(),
+        (None, false) => "stop: too few disks would remain".to_owned(),
     };
     let mut rebuild = match &impact.obstacle {
         Some(obstacle) => format!("does not fit: {obstacle}"),
@@ -159,7 +162,7 @@ fn summary(impact: &Impact, counts: Option<&Counts>) -> String {
     text + &format!("  writes       {writes}\n  rebuild      {rebuild}\n")
 }
 
-fn summary_json(impact: &Impact, counts: Option<&Counts>) -> Value {
+fn summary_json(impact: &Impact, counts: Option<&Counts>, quorum_loss: Option<String>) -> Value {
     json!({
         "disks": impact.disks,
         "degraded_files": counts.map(|counts| counts.degraded),
@@ -167,6 +170,7 @@ fn summary_json(impact: &Impact, counts: Option<&Counts>) -> Value {
         "degraded_groups": impact.count(Impact::DEGRADED),
         "unavailable_groups": impact.count(Impact::UNAVAILABLE),
         "writable": impact.writable,
+        "quorum_loss": quorum_loss,
         "rebuild": {
             "fits": impact.obstacle.is_none(),
             "bytes": impact.rebuild_bytes,

@@ -6,6 +6,7 @@ use anyhow::Result;
 use quarry_admin::subsystems::drains::{maintenance_json, maintenance_text};
 use quarry_client::Client;
 use quarry_common::ids::ServerId;
+use quarry_common::note;
 use serde_json::json;
 
 /// Arguments of `quarry dataserver maintenance`.
@@ -40,8 +41,15 @@ impl Maintenance {
     /// The cluster refuses it.
     pub async fn run(self, context: &Context) -> Result<()> {
         let (server, seconds) = (self.server, self.length.unwrap_or(0));
-        let set =
-            async |client: &Client| Ok(client.set_maintenance(server, seconds, self.force).await?);
+        let set = async |client: &Client| {
+            let list = client.set_maintenance(server, seconds, self.force).await?;
+            if seconds > 0
+                && let Some(reason) = client.quorum_loss(vec![server], Vec::new()).await?
+            {
+                note!("quarry: warning: a reboot stops the cluster, because {reason}");
+            }
+            Ok(list)
+        };
         let list = context.with_client(set).await?;
         let window = list
             .maintenance

@@ -153,6 +153,11 @@ impl Remove {
         let left = context.with_client(ask).await?;
         let left = left.into_iter().filter(|metaserver| metaserver.votes);
         let left: Vec<_> = left.map(|there| (there.id, there.address)).collect();
+        if left.len() < 3 {
+            note!(
+                "quarry: warning: the cluster tolerates no loss of a metaserver until it has three ('quarry metaserver add')"
+            );
+        }
         context.print(&format!(
             "update any dataserver.toml that lists none of the remaining metaservers (clients warn if their file needs an update):\n  \
              metaservers = {}\n",

@@ -1,5 +1,7 @@
 //! Messages about the servers, their upgrade and the recovery of the metadata.
 
+#[doc(hidden)]
+pub mod faults;
 pub(super) mod leader;
 #[doc(hidden)]
 pub mod protection;

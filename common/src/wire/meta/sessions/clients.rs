@@ -20,6 +20,8 @@ pub enum ClientsOp {
     Evict(SessionId),
     /// Who holds a lock that conflicts with this one. For those who may lock the file. → `Holder`
     Holder(InodeId, Lock),
+    /// Whether that holder may be dead, in which case the lock ends with its lease. → `IsHolderSilent`
+    IsHolderSilent(InodeId, Lock),
 }
 
 /// The reply to a [`ClientsOp`].
@@ -33,6 +35,8 @@ pub enum ClientsReply {
     Evicted,
     /// A phrase for an error message, such as "locked by process 7 on web-3", unless the lock is free.
     Holder(Option<String>),
+    /// `None` if the lock is free.
+    IsHolderSilent(Option<bool>),
 }
 
 /// The client at the other end of a connection.

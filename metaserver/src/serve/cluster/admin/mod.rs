@@ -72,6 +72,9 @@ impl ClusterService {
             AdminOp::Backups => Box::pin(self.backup_status())
                 .await
                 .map(AdminReply::Backups),
+            AdminOp::Faults(op) => Box::pin(self.faults_op(peer, op))
+                .await
+                .map(AdminReply::Faults),
             AdminOp::Space => self.space().await.map(AdminReply::Space),
             AdminOp::Usage => self.usage().await.map(AdminReply::Usage),
             AdminOp::Servers => {

@@ -25,6 +25,7 @@ impl ClusterService {
     /// Starts the tasks that only the leader of shard 0 runs.
     pub(in crate::serve) fn spawn_workers(&self, part: &Stop) {
         part.spawn_cancellable("placement", place(Arc::clone(&self.shard)));
+        part.spawn_cancellable("probes", super::faults::probe(self.clone()));
         part.spawn_cancellable("drain", complete_removals(self.clone()));
         part.spawn_cancellable("pool removal", remove_pools(self.clone()));
         part.spawn_cancellable("keys", rotate_keys(self.clone()));

@@ -3,7 +3,7 @@
 use super::balancing::Balancer;
 use super::detection::{CHECK_EVERY, detect_failures};
 use crate::controller::{
-    DiskLiveness, Placement, Planner, ROWS_PER_COMMAND, named, pools, scan_interval,
+    DiskLiveness, Placement, Planner, ROWS_PER_COMMAND, named, order, pools, scan_interval,
 };
 use crate::serve::ShardService;
 use crate::serve::cluster::ClusterService;
@@ -22,6 +22,9 @@ use tokio::task::JoinSet;
 /// The pause after a failed round.
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// Groups are reordered once the map has not changed for this long, because that interrupts their writes.
+const REORDER_AFTER: Duration = Duration::from_secs(60);
+
 /// Detects failures, marks disks out and in, and places groups whenever the map or a disk's liveness changes, forever.
 pub async fn place(service: Arc<ShardService>) {
     let Some(service) = service.cluster() else {
@@ -36,6 +39,7 @@ pub async fn place(service: Arc<ShardService>) {
         balancer: Balancer::start(&service),
         planned: None,
         scanned: None,
+        reorder_at: None,
     };
     let worker = service
         .workers
@@ -58,6 +62,8 @@ struct Controller<'a> {
     planned: Option<Epoch>,
     /// The topology and the time of the last pass over all disks.
     scanned: Option<(Epoch, Instant)>,
+    /// When to check the order of the members in the planned map.
+    reorder_at: Option<Instant>,
 }
 
 impl Controller<'_> {
@@ -117,11 +123,22 @@ impl Controller<'_> {
     fn plan(&mut self) -> Option<Placement> {
         let map = self.service.map();
         if self.planned == Some(map.epoch) {
-            return None;
+            self.reorder_at.take_if(|at| *at <= Instant::now())?;
+            return blocking(|| order::spread(&map));
         }
+        self.reorder_at = Some(Instant::now() + REORDER_AFTER);
         let not_up = self.service.health().not_up_for_placement(&map);
         let liveness = |disk| not_up.get(&disk).copied().unwrap_or(DiskLiveness::Up);
-        let placement = blocking(|| self.planner.plan(&map, &liveness));
+        let mut placement = blocking(|| self.planner.plan(&map, &liveness));
+        if let Some(Placement { pool, rows, .. }) = &mut placement
+            && map
+                .pool(*pool)
+                .is_ok_and(|pool| !pool.in_use && pool.redundancy.scheme().is_none())
+        {
+            for (pg, members) in rows {
+                *members = order::in_order(*pg, members);
+            }
+        }
         self.planned = placement.is_none().then_some(map.epoch);
         placement
     }

@@ -65,7 +65,10 @@ impl ClusterService {
             RetirementOp::List => None,
             RetirementOp::WhatIf { devices, racks } => {
                 let sizes = self.group_sizes().await?;
-                let impact = blocking(|| self.what_if(&current.map, devices, racks, &sizes))?;
+                let mut impact = blocking(|| self.what_if(&current.map, devices, racks, &sizes))?;
+                let mut servers = Vec::from_iter(current.map.topology.servers.keys().copied());
+                servers.retain(|id| devices.contains(&Device::Server(*id)));
+                impact.writable &= self.quorum_loss(&servers, racks).await?.is_none();
                 return Ok(RetirementReply::Impact(impact));
             }
             // A retry can arrive after the removal.
@@ -87,9 +90,21 @@ impl ClusterService {
                 server,
                 seconds,
                 force,
-            } => Some(blocking(|| {
-                self.plan_maintenance(&current, *server, *seconds, *force)
-            })?),
+            } => {
+                let step = blocking(|| self.plan_maintenance(&current, *server, *seconds, *force))?;
+                if *seconds > 0
+                    && !force
+                    && let Some(loss) = self.quorum_loss(&[*server], &[]).await?
+                    && loss.is_avoidable
+                {
+                    let text = format!(
+                        "{}: bring the other metaservers back first, or repeat with --force if the machine stays on",
+                        loss.text
+                    );
+                    return Err(Error::new(Code::Busy, text));
+                }
+                Some(step)
+            }
         };
         if let Some(step) = step {
             self.change_plans(&current, step).await?;
@@ -238,9 +253,16 @@ impl ClusterService {
             .collect()
     }
 
+    /// [`ClusterService::open_windows`] of the current plans.
+    pub(in crate::serve::cluster) fn maintenance_windows(
+        &self,
+    ) -> Result<BTreeMap<ServerId, Duration>> {
+        Ok(self.open_windows(&retirement::plans(&*self.kv)?))
+    }
+
     /// Tells the failure detector which dataservers are in maintenance. Called before it marks any disk out.
     pub(super) fn follow_maintenance(&self) -> Result<()> {
-        let windows = self.open_windows(&retirement::plans(&*self.kv)?);
+        let windows = self.maintenance_windows()?;
         self.health().set_maintenance(windows);
         Ok(())
     }

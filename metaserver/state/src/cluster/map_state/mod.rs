@@ -199,6 +199,28 @@ pub fn set_metaservers(txn: &mut Txn<'_>, metaservers: Vec<(ServerId, String)>) 
     Ok(Reply::Nothing)
 }
 
+/// Applies `SetHosts`.
+pub(crate) fn set_hosts(
+    txn: &mut Txn<'_>,
+    seen: Epoch,
+    labels: Vec<(ServerId, String)>,
+) -> OpResult<Reply> {
+    check_begun(txn)?;
+    let before = topology(txn)?;
+    let mut after = Topology::clone(&*before);
+    for (id, label) in labels {
+        after
+            .servers
+            .entry(id)
+            .and_modify(|server| server.host = label);
+    }
+    pool_changes::follow_labels(&before, &mut after);
+    if before.changed_at <= seen && after != *before {
+        change_topology(txn, after)?;
+    }
+    Ok(Reply::Nothing)
+}
+
 /// `NumberMetaserver`: beyond every number that a metaserver has or had, since certificates of old ones are still valid.
 pub fn number_metaserver(txn: &mut Txn<'_>) -> OpResult<Reply> {
     check_begun(txn)?;

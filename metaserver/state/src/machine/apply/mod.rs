@@ -386,6 +386,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
             Ok(Reply::Nothing)
         }
         Action::Bootstrap(begin) => map_state::bootstrap::bootstrap(txn, begin),
+        Action::SetHosts(seen, labels) => map_state::set_hosts(txn, seen, labels),
         Action::SetMetaservers(metaservers) => map_state::set_metaservers(txn, metaservers),
         Action::Register {
             server,

@@ -66,7 +66,7 @@ fn files_in(dir: &Path, part: &str) -> Result<Vec<PathBuf>> {
             let path = entry?.path();
             if path.is_dir() {
                 waiting.push(path);
-            } else if path.iter().any(|name| name == part) {
+            } else if path.iter().any(|name| name == part) && path.extension().is_none() {
                 found.push(path);
             }
         }

@@ -1,0 +1,129 @@
+//! Reports failed and stalled transfers to the leader, and follows what its probes have found.
+
+use super::link::{SharedLink, servers_of};
+use super::{DataLink, Target, peer_of};
+use quarry_common::error::{Code, Error};
+use quarry_common::ids::DiskId;
+use quarry_common::sync::lock;
+use quarry_common::task;
+use quarry_common::wire::data::DataRequest;
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::faults::{FaultsOp, FaultsReply, Trouble};
+use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// A write is reported after this many checks without an acknowledgement.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const STALLED_AFTER_CHECKS: u32 = 3;
+
+/// The least interval between reports of one kind: every second check.
+const REPORT_EVERY: Duration = Duration::from_millis(900);
+
+/// The timeout of a report and of a ping. A later report is useless.
+pub(super) const REPORT_WITHIN: Duration = Duration::from_secs(2);
+
+/// A dataserver that did not answer is pinged a few times at this interval, because transfers now avoid it.
+const RECHECK_EVERY: Duration = Duration::from_secs(5);
+const RECHECKS: usize = 4;
+
+impl SharedLink {
+    /// Reports trouble with these disks in the background, unless such a report has just been sent. The reply also
+    /// announces a new map.
+    fn report(self: &Arc<Self>, trouble: Trouble, disks: Vec<DiskId>) {
+        let (link, now) = (Arc::clone(self), Instant::now());
+        if !self
+            .health
+            .is_report_due((trouble, None), REPORT_EVERY, now)
+        {
+            return;
+        }
+        task::spawn(async move {
+            let body = MetaBody::Admin(AdminOp::Faults(FaultsOp::Report(trouble, disks)));
+            match link.meta.call(None, body, now + REPORT_WITHIN).await {
+                Ok(MetaReply::Admin(AdminReply::Faults(FaultsReply::Avoid(parts)))) => {
+                    lock(&link.routes).handle_advice(&parts, Instant::now())
+                }
+                other => tracing::debug!("cannot report trouble with dataservers: {other:?}"),
+            }
+        });
+    }
+}
+
+impl DataLink {
+    /// Reports trouble with these disks. A transport that keeps the order of the map predates such reports.
+    pub(super) fn report(&self, trouble: Trouble, disks: Vec<DiskId>) {
+        if self.transport.chooses_heads() && !disks.is_empty() {
+            self.shared.report(trouble, disks);
+        }
+    }
+
+    /// Reports that this client cannot reach the server of a disk, now and while that lasts.
+    pub(super) fn report_unreachable(&self, disk: DiskId) {
+        let Some(peer) = peer_of(&self.map.get(), disk)
+            .ok()
+            .filter(|_| self.transport.chooses_heads())
+        else {
+            return;
+        };
+        let key = (Trouble::Unreachable, Some(peer.server));
+        if !self
+            .health
+            .is_report_due(key, RECHECK_EVERY * RECHECKS as u32, Instant::now())
+        {
+            return;
+        }
+        self.report(Trouble::Unreachable, vec![disk]);
+        let (link, transport) = (
+            Arc::downgrade(&self.shared),
+            Arc::downgrade(&self.transport),
+        );
+        task::spawn(async move {
+            for _ in 0..RECHECKS {
+                sleep(RECHECK_EVERY).await;
+                transport
+                    .upgrade()?
+                    .data(&peer, &DataRequest::Ping, REPORT_WITHIN)
+                    .await
+                    .err()?;
+                link.upgrade()?.report(Trouble::Unreachable, vec![disk]);
+            }
+            Some(())
+        });
+    }
+
+    /// Completes when a stalled write should start again elsewhere, because its group has other members by now or the
+    /// leader has blamed a part of its pipeline. `progress` counts the acknowledged bytes, unless the writer is idle.
+    pub(super) async fn superseded(
+        &self,
+        target: &Target,
+        progress: impl Fn() -> Option<u64>,
+    ) -> Error {
+        let (began, mut last, mut checks) = (Instant::now(), progress(), 0);
+        loop {
+            sleep(CHECK_EVERY).await;
+            let before = std::mem::replace(&mut last, progress());
+            checks = if last.is_some() && last == before {
+                checks + 1
+            } else {
+                0
+            };
+            if checks < STALLED_AFTER_CHECKS {
+                continue;
+            }
+            let map = self.map.get();
+            let row = map.locate(target.chunk.pool, target.chunk.chunk);
+            if row.is_ok_and(|(_, row)| row.epoch > target.pg_epoch)
+                || lock(&self.routes)
+                    .is_blamed_since(&servers_of(&map, target.members.iter().copied()), began)
+            {
+                return Error::new(
+                    Code::OldMap,
+                    "the leader has found a fault in the write pipeline",
+                );
+            }
+            self.report(Trouble::Stalled, target.members.clone());
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Keeps the failures that only their reporters can see, for the verdict. They never change the placement.
+
+use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::faults::{Fault, FaultKind};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The limit on the complaints that are kept.
+const COMPLAINTS_MAX: usize = 1_024;
+
+/// The machines that one message names.
+const NAMED_MAX: usize = 3;
+
+/// A failure, without its reporter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Complaint {
+    /// A client's writes keep failing, last at this dataserver.
+    WritesFail(ServerId),
+    /// A client cannot reach this dataserver.
+    Dataserver(ServerId),
+    /// One follower cannot reach another.
+    Metaserver(ServerId, ServerId),
+}
+
+impl Complaint {
+    /// For how long it must be repeated before it is shown, and how long it outlasts its last report.
+    fn times(self) -> [Duration; 2] {
+        match self {
+            Complaint::WritesFail(_) => [0, 20],
+            // A client avoids the link for a minute.
+            Complaint::Dataserver(_) => [4, 90],
+            Complaint::Metaserver(..) => [8, 12],
+        }
+        .map(Duration::from_secs)
+    }
+}
+
+/// The first and the last report of each complaint from each machine.
+#[derive(Debug, Default)]
+pub(crate) struct Complaints(BTreeMap<(Complaint, String), (Instant, Instant)>);
+
+impl Complaints {
+    pub fn add(&mut self, complaint: Complaint, machine: String, now: Instant) {
+        let key = (complaint, machine);
+        if self.0.len() < COMPLAINTS_MAX || self.0.contains_key(&key) {
+            self.0.entry(key).or_insert((now, now)).1 = now;
+        }
+    }
+
+    /// Drops the old complaints, and those about dataservers with a known fault.
+    pub fn retain(&mut self, is_sound: impl Fn(ServerId) -> bool, now: Instant) {
+        self.0.retain(|(complaint, _), (_, last)| {
+            now < *last + complaint.times()[1]
+                && match complaint {
+                    Complaint::WritesFail(id) | Complaint::Dataserver(id) => is_sound(*id),
+                    Complaint::Metaserver(..) => true,
+                }
+        });
+    }
+
+    /// Describes the complaints that have lasted. Only an admin `sees_machines` of other users.
+    pub fn faults(&self, sees_machines: bool) -> Vec<Fault> {
+        let mut lasting = BTreeMap::<Complaint, Vec<&str>>::new();
+        for ((complaint, machine), (first, last)) in &self.0 {
+            if *last >= *first + complaint.times()[0] {
+                lasting.entry(*complaint).or_default().push(machine);
+            }
+        }
+        let describe = |(complaint, machines): (Complaint, Vec<&str>)| {
+            let clients = match machines.len() {
+                _ if !sees_machines => "some clients".to_owned(),
+                ..=NAMED_MAX => format!("clients on {}", machines.join(", ")),
+                count => format!(
+                    "clients on {} and {} more",
+                    machines[..NAMED_MAX].join(", "),
+                    count - NAMED_MAX
+                ),
+            };
+            let (kind, text) = match complaint {
+                Complaint::WritesFail(id) => (
+                    FaultKind::WritesFail,
+                    format!(
+                        "the writes of {clients} keep failing at dataserver {id}: run 'quarry doctor' on their machines"
+                    ),
+                ),
+                Complaint::Dataserver(id) => (
+                    if machines.len() == 1 {
+                        FaultKind::ClientLink
+                    } else {
+                        FaultKind::BrokenLink
+                    },
+                    format!(
+                        "{clients} cannot reach dataserver {id}: run 'quarry doctor' on their machines"
+                    ),
+                ),
+                Complaint::Metaserver(from, to) => (
+                    FaultKind::BrokenLink,
+                    format!(
+                        "metaserver {from} cannot reach metaserver {to}, so they could not elect a leader: check the firewalls and routes between them"
+                    ),
+                ),
+            };
+            Fault { kind, text }
+        };
+        lasting.into_iter().map(describe).collect()
+    }
+}

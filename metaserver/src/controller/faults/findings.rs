@@ -1,0 +1,220 @@
+//! Confirms the diagnoses that repeat, and decides which disks leave write duty.
+
+use super::diagnosis::{Examination, Symptom};
+use quarry_common::ids::{DiskId, ServerId};
+use quarry_common::map::rules::Rules;
+use quarry_common::map::{ClusterMap, Disk, DiskState, Topology};
+use quarry_common::wire::meta::faults::{Component, Fault, FaultKind};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// The interval between examinations of a part, except for the second one of a failure.
+const AGAIN_AFTER: Duration = Duration::from_secs(2);
+
+/// A confirmed finding ends after this many examinations in a row without it.
+const CLEARED_AFTER: u32 = 3;
+
+/// At most one in this many dataservers is evicted as a whole. More point to the network between them.
+const EVICTED_SHARE: usize = 5;
+
+/// How long a symptom must last. Slowness is less urgent, and noise can imitate it.
+fn confirmed_after(symptom: Symptom) -> Duration {
+    match symptom {
+        Symptom::Fails => Duration::from_millis(500),
+        Symptom::Slow => Duration::from_secs(10),
+    }
+}
+
+#[derive(Debug)]
+struct Finding {
+    cause: String,
+    since: Instant,
+    due_at: Instant,
+    is_confirmed: bool,
+    is_evicted: bool,
+    passes: u32,
+}
+
+/// The parts that the latest examinations have blamed.
+#[derive(Debug, Default)]
+pub(crate) struct Findings(BTreeMap<(Component, Symptom), Finding>);
+
+impl Findings {
+    /// Records an examination.
+    pub fn handle(&mut self, examination: &Examination, began: Instant, now: Instant) {
+        let Some(diagnosis) = examination.diagnose() else {
+            self.0.retain(|_, finding| finding.is_confirmed);
+            return;
+        };
+        self.0.retain(|key @ (part, symptom), finding| {
+            if began < finding.since
+                || diagnosis.contains_key(key)
+                || !part
+                    .servers()
+                    .iter()
+                    .all(|id| examination.servers.contains_key(id))
+            {
+                return true;
+            }
+            (finding.passes, finding.due_at) = (finding.passes + 1, now + AGAIN_AFTER);
+            if finding.passes == CLEARED_AFTER {
+                tracing::info!(?symptom, "probes no longer blame {part}");
+            }
+            finding.is_confirmed && finding.passes < CLEARED_AFTER
+        });
+        for (key @ (part, symptom), cause) in &diagnosis {
+            let new = Finding {
+                cause: String::new(),
+                since: now,
+                due_at: now,
+                is_confirmed: false,
+                is_evicted: false,
+                passes: 0,
+            };
+            let finding = self.0.entry(*key).or_insert(new);
+            let confirmed_at = finding.since + confirmed_after(*symptom);
+            if began >= confirmed_at && !std::mem::replace(&mut finding.is_confirmed, true) {
+                tracing::warn!(?symptom, "probes blame {part}: {cause}");
+            }
+            (finding.cause, finding.passes, finding.due_at) = (cause.clone(), 0, now + AGAIN_AFTER);
+            if !finding.is_confirmed {
+                finding.due_at = finding.due_at.min(confirmed_at);
+            }
+        }
+    }
+
+    /// Drops the findings about other servers. Heartbeats explain those that are down.
+    pub fn retain(&mut self, is_up: impl Fn(ServerId) -> bool) {
+        self.0
+            .retain(|(part, _), _| part.servers().into_iter().all(&is_up));
+    }
+
+    /// The parts to examine again, the longest overdue first.
+    pub(super) fn due(&self, now: Instant) -> Vec<Component> {
+        let mut all = Vec::from_iter(self.0.iter().filter(|(_, finding)| finding.due_at <= now));
+        all.sort_by_key(|(_, finding)| finding.due_at);
+        all.into_iter().map(|((part, _), _)| *part).collect()
+    }
+
+    /// Whether the dataserver as a whole has a symptom, confirmed or not.
+    pub fn suspects(&self, server: ServerId) -> bool {
+        [Symptom::Slow, Symptom::Fails].iter().any(|symptom| {
+            self.0
+                .contains_key(&(Component::Dataserver(server), *symptom))
+        })
+    }
+
+    /// The parts that writers should avoid. That costs no redundancy, so it needs no confirmation.
+    pub fn avoided(&self) -> impl Iterator<Item = Component> {
+        self.0.keys().map(|(part, _)| *part)
+    }
+
+    /// Chooses the disks that leave write duty, each with the reason.
+    pub fn evictions(
+        &mut self,
+        map: &ClusterMap,
+        serves: impl Fn(DiskId) -> bool,
+    ) -> BTreeMap<DiskId, String> {
+        let (mut evicted, mut servers_left) = (
+            BTreeMap::new(),
+            (map.topology.servers.len() / EVICTED_SHARE).max(1),
+        );
+        let mut failing =
+            Vec::from_iter(self.0.iter_mut().filter(|((_, symptom), finding)| {
+                *symptom == Symptom::Fails && finding.is_confirmed
+            }));
+        failing.sort_by_key(|(_, finding)| finding.since);
+        for ((part, _), finding) in failing {
+            finding.is_evicted = false;
+            let (disks, cause, servers) = match *part {
+                Component::Disk(_, disk) => (vec![disk], finding.cause.clone(), 0),
+                Component::Dataserver(id) => (
+                    map.disks_of(id).map(|(disk, _)| disk).collect(),
+                    format!("{part} fails its probes"),
+                    1,
+                ),
+                Component::Link(..) | Component::LeaderLink(_) => continue,
+            };
+            if servers <= servers_left
+                && can_spare(&map.topology, &disks, |disk| {
+                    serves(disk) && !evicted.contains_key(&disk)
+                })
+            {
+                (finding.is_evicted, servers_left) = (true, servers_left - servers);
+                evicted.extend(disks.into_iter().map(|disk| (disk, cause.clone())));
+            }
+        }
+        evicted
+    }
+
+    /// The confirmed findings. The disks' reports show an evicted disk.
+    pub fn faults(&self, topology: &Topology) -> Vec<Fault> {
+        let has = |part, symptom| {
+            self.0
+                .get(&(part, symptom))
+                .is_some_and(|finding| finding.is_confirmed)
+        };
+        let mut faults = Vec::new();
+        for (&(part, symptom), finding) in self.0.iter().filter(|(_, finding)| finding.is_confirmed)
+        {
+            let (kind, state, remedy) = match (part, symptom, finding.is_evicted) {
+                (_, Symptom::Slow, _) if has(part, Symptom::Fails) => continue,
+                (Component::Disk(..), _, true) => continue,
+                (_, Symptom::Slow, _) => (
+                    FaultKind::SlowLink,
+                    "is slow or loses packets",
+                    "writes avoid it where they can; check the cables, interfaces and switch ports",
+                ),
+                (Component::Link(..) | Component::LeaderLink(_), ..) => (
+                    FaultKind::BrokenLink,
+                    "is broken",
+                    "check the firewalls and routes between them",
+                ),
+                (_, _, true) => (
+                    FaultKind::Evicted,
+                    "fails its probes",
+                    "it gets no writes until it passes them; check its firewall, network and log",
+                ),
+                (_, _, false) => (
+                    FaultKind::WritesFail,
+                    "fails its probes",
+                    "writes to it fail, and too few others are left to replace it; check its log and network",
+                ),
+            };
+            let servers = part
+                .servers()
+                .into_iter()
+                .filter_map(|id| topology.servers.get(&id));
+            let hosts = Vec::from_iter(servers.map(|server| server.host.as_str())).join(" to ");
+            faults.push(Fault {
+                kind,
+                text: format!("{part} ({hosts}) {state} ({}): {remedy}", finding.cause),
+            });
+        }
+        faults
+    }
+}
+
+/// Whether every replicated pool keeps `min_members` disks without these, on as many hosts as it has for them now.
+fn can_spare(topology: &Topology, disks: &[DiskId], serves: impl Fn(DiskId) -> bool) -> bool {
+    let remains = |id: DiskId, disk: &Disk| {
+        disk.state != DiskState::Out && serves(id) && !disks.contains(&id)
+    };
+    topology
+        .pools
+        .values()
+        .filter(|pool| pool.redundancy.scheme().is_none())
+        .all(|pool| {
+            let (rules, needed) = (Rules::of(pool), pool.redundancy.min_members());
+            let before = rules.positions(topology, |id, disk| {
+                remains(id, disk) || disks.contains(&id)
+            });
+            let left = topology
+                .disks
+                .iter()
+                .filter(|(id, disk)| rules.allows(**id) && remains(**id, disk));
+            !disks.iter().any(|disk| rules.allows(*disk))
+                || (left.count() >= needed
+                    && rules.positions(topology, remains) >= needed.min(before))
+        })
+}

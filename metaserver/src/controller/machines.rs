@@ -1,0 +1,338 @@
+//! Works out which servers share a machine, for the host labels and for the quorums of the metadata.
+
+use quarry_common::ids::ServerId;
+use quarry_common::machine::MachineId;
+use quarry_common::map::Topology;
+use quarry_common::wire::meta::faults::{Fault, FaultKind};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// Separates the host name from the address in a label that the leader has chosen. No host name contains it.
+const SEPARATOR: char = '@';
+
+/// The identities of the servers that are running.
+#[derive(Debug, Default)]
+pub(crate) struct Machines {
+    /// With the host name of each that has no configured label.
+    pub dataservers: BTreeMap<ServerId, (MachineId, Option<String>)>,
+    pub metaservers: BTreeMap<ServerId, MachineId>,
+}
+
+fn host_of(address: &str) -> &str {
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
+}
+
+/// `metaserver 1`, or `metaservers 1, 2`.
+pub(crate) fn listed(role: &str, ids: &[ServerId]) -> String {
+    let plural = if ids.len() == 1 { "" } else { "s" };
+    format!(
+        "{role}{plural} {}",
+        Vec::from_iter(ids.iter().map(ServerId::to_string)).join(", ")
+    )
+}
+
+/// The label that the leader has given a dataserver, if it still applies after a restart with the host name `name`.
+pub(crate) fn kept_label(topology: &Topology, server: ServerId, name: &str) -> Option<String> {
+    let label = &topology.servers.get(&server)?.host;
+    // A container gets a new host name whenever it is created.
+    let is_shared = || {
+        topology
+            .servers
+            .values()
+            .filter(|other| other.host == *label)
+            .count()
+            > 1
+    };
+    (label.split_once(SEPARATOR)?.0 == name || is_shared()).then(|| label.clone())
+}
+
+impl Machines {
+    fn ids(&self) -> impl Iterator<Item = MachineId> {
+        self.dataservers
+            .values()
+            .map(|(id, _)| *id)
+            .chain(self.metaservers.values().copied())
+    }
+
+    fn has_several_kernels(&self) -> bool {
+        BTreeSet::from_iter(self.ids().map(|id| id.kernel)).len() > 1
+    }
+
+    /// Returns the function that maps identities to machines. A cluster on a single kernel is a trial, in which
+    /// containers stand for machines.
+    fn machine(&self) -> impl Fn(MachineId) -> u64 {
+        let is_real = self.has_several_kernels();
+        move |id| if is_real { id.kernel } else { id.network }
+    }
+
+    fn count(&self) -> usize {
+        BTreeSet::from_iter(self.ids().map(self.machine())).len()
+    }
+
+    /// The dataservers of each machine.
+    fn dataservers_by_machine(&self, topology: &Topology) -> Vec<Vec<ServerId>> {
+        let (mut all, machine) = (BTreeMap::<u64, Vec<ServerId>>::new(), self.machine());
+        for (server, (id, _)) in self
+            .dataservers
+            .iter()
+            .filter(|(id, _)| topology.servers.contains_key(id))
+        {
+            all.entry(machine(*id)).or_default().push(*server);
+        }
+        all.into_values().collect()
+    }
+
+    /// The changes after which the dataservers without a configured label share one exactly if they share a machine.
+    pub fn new_labels(&self, topology: &Topology) -> Vec<(ServerId, String)> {
+        let label = |id: &ServerId| topology.servers[id].host.as_str();
+        let mut machines = self.dataservers_by_machine(topology);
+        // With fewer machines, a pool would lose positions.
+        let may_merge = self.has_several_kernels()
+            && topology
+                .pools
+                .values()
+                .all(|pool| pool.redundancy.members() <= machines.len());
+        machines.retain(|servers| servers.iter().all(|id| self.dataservers[id].1.is_some()));
+        // A dataserver that is down or has a configured label may be on the same machine as one with its label.
+        let known: BTreeSet<&ServerId> = machines.iter().flatten().collect();
+        let fixed: BTreeSet<&str> = topology
+            .servers
+            .keys()
+            .filter(|id| !known.contains(id))
+            .map(label)
+            .collect();
+        let has_all = topology
+            .servers
+            .keys()
+            .all(|id| self.dataservers.contains_key(id));
+        let mut machines_with = BTreeMap::<&str, usize>::new();
+        for label in machines
+            .iter()
+            .flat_map(|servers| BTreeSet::from_iter(servers.iter().map(label)))
+        {
+            *machines_with.entry(label).or_default() += 1;
+        }
+        let mut changes = Vec::new();
+        for servers in machines
+            .iter()
+            .filter(|_| has_all || self.has_several_kernels())
+        {
+            let labels: BTreeSet<&str> = servers.iter().map(label).collect();
+            let is_wrong = match labels.len() {
+                1 => machines_with[label(&servers[0])] > 1,
+                _ => may_merge,
+            };
+            if is_wrong
+                && labels.is_disjoint(&fixed)
+                && let Some(name) = &self.dataservers[&servers[0]].1
+            {
+                let new = format!(
+                    "{name}{SEPARATOR}{}",
+                    host_of(&topology.servers[&servers[0]].address)
+                );
+                changes.extend(
+                    servers
+                        .iter()
+                        .filter(|id| label(id) != new)
+                        .map(|id| (*id, new.clone())),
+                );
+            }
+        }
+        changes
+    }
+
+    /// The metaservers on the machine of a dataserver. The addresses decide where an identity is unknown.
+    pub fn metaservers_beside(&self, topology: &Topology, dataserver: ServerId) -> Vec<ServerId> {
+        let Some(host) = topology
+            .servers
+            .get(&dataserver)
+            .map(|server| host_of(&server.address))
+        else {
+            return Vec::new();
+        };
+        // The dataservers of a development cluster stand for hosts of their own.
+        if host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()) {
+            return Vec::new();
+        }
+        let machine = self.machine();
+        let is_beside =
+            |id: &ServerId| match (self.metaservers.get(id), self.dataservers.get(&dataserver)) {
+                (Some(one), Some((other, _))) => machine(*one) == machine(*other),
+                _ => host_of(&topology.metaservers[id]) == host,
+            };
+        topology
+            .metaservers
+            .keys()
+            .copied()
+            .filter(is_beside)
+            .collect()
+    }
+
+    /// The ways in which the loss of one machine would cost more than it should. `shards` has the voters of each shard.
+    pub fn faults(&self, topology: &Topology, shards: &[Vec<ServerId>]) -> Vec<Fault> {
+        let mut faults = Vec::from_iter(
+            shards
+                .iter()
+                .enumerate()
+                .find_map(|(shard, voters)| self.fragility(shard, voters)),
+        );
+        for servers in self.dataservers_by_machine(topology) {
+            let labels = BTreeSet::from_iter(servers.iter().map(|id| &topology.servers[id].host));
+            if labels.len() > 1 && self.has_several_kernels() {
+                let text = format!(
+                    "{} share a machine but count as different hosts, so replicas can share it too: give them the same 'host' setting",
+                    listed("dataserver", &servers)
+                );
+                faults.push(Fault {
+                    kind: FaultKind::SharedMachine,
+                    text,
+                });
+            }
+        }
+        faults
+    }
+
+    fn fragility(&self, shard: usize, voters: &[ServerId]) -> Option<Fault> {
+        let kind = match self.count() {
+            0 | 1 => return None,
+            2 => FaultKind::TooFewMachines,
+            _ => FaultKind::FragileMetadata,
+        };
+        let machine = self.machine();
+        let of = |id: &ServerId| self.metaservers.get(id).copied().map(&machine).ok_or(*id);
+        let beside =
+            |one| Vec::from_iter(voters.iter().copied().filter(|other| of(other) == of(one)));
+        let lost = voters
+            .iter()
+            .map(beside)
+            .find(|lost| 2 * lost.len() >= voters.len())?;
+        let (what, remedy) = match shard {
+            0 => (
+                "the metadata".to_owned(),
+                "run metaservers on three machines ('quarry metaserver add')",
+            ),
+            _ => (
+                format!("shard {shard}"),
+                "place it on three machines ('quarry shard move')",
+            ),
+        };
+        let named = listed("metaserver", &lost);
+        let text = match lost.len() == voters.len() {
+            true => format!(
+                "only {named} can serve {what}, so the loss of one machine would end it: {remedy}"
+            ),
+            false => format!(
+                "the loss of one machine, that of {named}, would leave {what} without a quorum: {remedy}"
+            ),
+        };
+        Some(Fault { kind, text })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::controller::counts::tests::cluster;
+
+    /// Dataservers by their kernel and host name, each in its own network namespace. `=` marks a configured label.
+    fn site(servers: &[(u64, &str)]) -> (Machines, Topology) {
+        let (mut machines, mut topology) =
+            (Machines::default(), cluster(servers.len() as u32).topology);
+        for ((id, server), &(kernel, name)) in topology.servers.iter_mut().zip(servers) {
+            (server.host, server.address) = (name.replace('=', ""), format!("10.0.0.{id}:7420"));
+            let machine = MachineId {
+                kernel,
+                network: id.0.into(),
+            };
+            machines.dataservers.insert(
+                *id,
+                (machine, (server.host == name).then(|| name.to_owned())),
+            );
+        }
+        (machines, topology)
+    }
+
+    /// The final labels, and whether the verdict warns of them.
+    fn labels(servers: &[(u64, &str)]) -> (String, bool) {
+        let (machines, mut topology) = site(servers);
+        let changes = machines.new_labels(&topology);
+        for (id, label) in &changes {
+            topology.servers.get_mut(id).unwrap().host.clone_from(label);
+        }
+        assert_eq!(machines.new_labels(&topology), []);
+        for (id, label) in changes {
+            assert_eq!(
+                kept_label(&topology, id, servers[id.0 as usize - 1].1),
+                Some(label)
+            );
+        }
+        let all = Vec::from_iter(
+            topology
+                .servers
+                .values()
+                .map(|server| server.host.replace("10.0.0.", "")),
+        );
+        (all.join(" "), !machines.faults(&topology, &[]).is_empty())
+    }
+
+    #[test]
+    fn clones_get_labels_of_their_own_and_containers_share_one() {
+        assert_eq!(
+            labels(&[(1, "vm"), (2, "vm"), (2, "vm"), (3, "c")]),
+            ("vm@1 vm@2 vm@2 c".into(), false)
+        );
+        assert_eq!(
+            labels(&[(1, "a"), (1, "b"), (2, "c"), (3, "d")]),
+            ("a@1 a@1 c d".into(), false)
+        );
+    }
+
+    #[test]
+    fn labels_stay_if_they_are_configured_or_a_pool_needs_them() {
+        assert_eq!(
+            labels(&[(1, "=x"), (2, "=x"), (3, "x")]),
+            ("x x x".into(), false)
+        );
+        assert_eq!(
+            labels(&[(1, "=a"), (1, "=b"), (2, "c"), (3, "d")]),
+            ("a b c d".into(), true)
+        );
+        assert_eq!(
+            labels(&[(1, "a"), (1, "b"), (2, "c")]),
+            ("a b c".into(), true)
+        );
+        assert_eq!(
+            labels(&[(1, "a"), (1, "b"), (1, "c")]),
+            ("a b c".into(), false)
+        );
+    }
+
+    #[test]
+    fn metadata_is_fragile_if_one_machine_has_half_of_the_voters() {
+        for (kernels, is_fragile) in [
+            (&[1][..], true),
+            (&[1, 2], true),
+            (&[1, 1, 2], true),
+            (&[1, 2, 3], false),
+        ] {
+            let (mut machines, mut topology) = site(&[(1, "a"), (2, "b"), (3, "c")]);
+            for (id, &kernel) in (1..).map(ServerId).zip(kernels) {
+                machines
+                    .metaservers
+                    .insert(id, MachineId { kernel, network: 0 });
+                topology.metaservers.insert(id, format!("pod-{id}:7410"));
+            }
+            let faults =
+                machines.faults(&topology, &[topology.metaservers.keys().copied().collect()]);
+            assert_eq!(faults.len(), usize::from(is_fragile), "{kernels:?}");
+            let beside = machines.metaservers_beside(&topology, ServerId(1));
+            assert_eq!(
+                beside.len(),
+                kernels.iter().filter(|kernel| **kernel == 1).count()
+            );
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The followers' reports of what the leader cannot see: their links to each other, and dataservers that reach only them.
+
+use crate::controller::faults::Complaint;
+use crate::serve::ShardService;
+use crate::serve::cluster::ClusterService;
+use crate::serve::requests::caller::Peer;
+use quarry_common::identity::{PeerName, Role};
+use quarry_common::ids::ServerId;
+use quarry_common::machine::MachineId;
+use quarry_common::net::MetaCall;
+use quarry_common::sync::lock;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::faults::{FaultsOp, FollowerReport};
+use quarry_common::wire::meta::{AdminOp, MetaBody};
+use quarry_common::{Code, Error, Result};
+use quarry_metaserver_raft::Leader;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A follower reports at the first interval while dataservers are stranded, and otherwise at the second.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const REPORT_EVERY: Duration = Duration::from_secs(5);
+
+/// A dataserver is stranded if a follower has heard it within this time, and the leader has not.
+const STRANDED_AFTER: Duration = Duration::from_secs(3);
+
+/// A leader whose wall clock is further from the cluster's time may take the certificates of new clients for invalid.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3_600);
+
+/// The first and the last of each dataserver's recent heartbeats that this follower has redirected.
+pub(in crate::serve::cluster) type Redirected = BTreeMap<ServerId, (Instant, Instant)>;
+
+/// Reports to the leader whenever another metaserver leads, forever.
+pub(crate) async fn report_as_follower(service: Arc<ShardService>) {
+    let Some(service) = service.cluster() else {
+        return;
+    };
+    let (mut reported_to, mut reported_at) = (None, Instant::now());
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        let leader = service
+            .consensus
+            .leader()
+            .filter(|_| !service.consensus.is_leader());
+        if leader != reported_to {
+            lock(&service.state.redirected).clear();
+        }
+        let stranded = service.stranded();
+        if leader == reported_to && stranded.is_empty() && reported_at.elapsed() < REPORT_EVERY {
+            continue;
+        }
+        if let Some(leader) = &leader
+            && let Err(error) = service.send_follower_report(leader, stranded).await
+        {
+            tracing::debug!(%error, "cannot report to the leader");
+        }
+        (reported_to, reported_at) = (leader, Instant::now());
+    }
+}
+
+impl ClusterService {
+    /// Records a heartbeat that has reached a follower.
+    pub(in crate::serve) fn handle_redirected(&self, server: ServerId) {
+        let now = Instant::now();
+        lock(&self.state.redirected)
+            .entry(server)
+            .or_insert((now, now))
+            .1 = now;
+    }
+
+    fn stranded(&self) -> Vec<ServerId> {
+        let mut redirected = lock(&self.state.redirected);
+        redirected.retain(|_, (_, last)| last.elapsed() < STRANDED_AFTER);
+        let repeated = redirected
+            .iter()
+            .filter(|(_, (first, last))| *last >= *first + CHECK_EVERY);
+        repeated.map(|(id, _)| *id).collect()
+    }
+
+    /// The voters that do not answer this metaserver.
+    async fn silent_voters(&self) -> Result<Vec<ServerId>> {
+        let members = self.metaservers().await?.into_iter();
+        Ok(members
+            .filter(|member| member.votes && member.standing.is_none())
+            .map(|member| member.id)
+            .collect())
+    }
+
+    async fn send_follower_report(&self, leader: &Leader, stranded: Vec<ServerId>) -> Result<()> {
+        let report = FollowerReport {
+            machine: MachineId::current(),
+            clock: Nanos::now(),
+            silent: self.silent_voters().await?,
+            stranded,
+        };
+        let name = PeerName::metaserver(self.identity.name().cluster, leader.id);
+        let peer = self.dial.get(&name, &leader.address).await?;
+        let call = MetaCall::of(MetaBody::Admin(AdminOp::Faults(FaultsOp::Follower(report))));
+        call.send(&peer, STRANDED_AFTER).await?.result.map(drop)
+    }
+
+    /// Takes a follower's report, and hands over to it if this leader is the faulty part.
+    pub(super) async fn handle_follower(&self, peer: &Peer, report: FollowerReport) -> Result<()> {
+        if peer.name.role != Role::Metaserver {
+            return Err(Error::new(
+                Code::WrongRole,
+                format!("{} is not a metaserver", peer.name),
+            ));
+        }
+        let (follower, map, now) = (peer.name.server_id()?, self.map(), Instant::now());
+        self.faults()
+            .machines
+            .metaservers
+            .insert(follower, report.machine);
+        let is_heard = |id: &&ServerId| self.health().silence(**id, now) < STRANDED_AFTER;
+        let stranded = report.stranded.iter().filter(|id| !is_heard(id)).count();
+        if stranded > map.topology.servers.keys().filter(is_heard).count() {
+            tracing::warn!(
+                "{stranded} dataservers reach metaserver {follower}, but not this leader: handing over; check this machine's firewall"
+            );
+            return self.consensus.transfer_leader(follower).await;
+        }
+        let time = self.clock.now();
+        let is_wrong = |clock: Nanos| clock.since(time).max(time.since(clock)) > CLOCK_OFFSET_MAX;
+        if is_wrong(Nanos::now()) && !is_wrong(report.clock) {
+            tracing::warn!("this machine's clock is wrong: handing over to metaserver {follower}");
+            return self.consensus.transfer_leader(follower).await;
+        }
+        if !report.silent.is_empty() {
+            let down = self.silent_voters().await?;
+            for other in report.silent.into_iter().filter(|id| !down.contains(id)) {
+                self.faults().complaints.add(
+                    Complaint::Metaserver(follower, other),
+                    String::new(),
+                    now,
+                );
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Handles partial failures: runs the probes, takes the reports of clients and followers, and answers for the verdict.
+
+mod followers;
+mod prober;
+mod quorums;
+
+pub(super) use followers::Redirected;
+pub(crate) use followers::report_as_follower;
+pub(super) use prober::probe;
+
+use super::ClusterService;
+use crate::controller::faults::{Complaint, Complaints, Findings, Schedule, Symptom};
+use crate::controller::machines::Machines;
+use crate::serve::requests::caller::Peer;
+use quarry_common::Result;
+use quarry_common::ids::{DiskId, ServerId};
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::faults::{Component, Fault, FaultsOp, FaultsReply, Trouble};
+use std::sync::MutexGuard;
+use std::time::{Duration, Instant};
+
+/// The limit on the faults or parts in a reply.
+const LISTED_MAX: usize = 32;
+
+/// A client's failure at a disk that came up within this time may stem from its outage.
+const SETTLED_AFTER: Duration = Duration::from_secs(12);
+
+/// The leader's soft state about partial failures. Its lock is taken before that of the health.
+#[derive(Default)]
+pub(super) struct FaultState {
+    schedule: Schedule,
+    findings: Findings,
+    complaints: Complaints,
+    machines: Machines,
+}
+
+impl ClusterService {
+    fn faults(&self) -> MutexGuard<'_, FaultState> {
+        lock(&self.state.faults)
+    }
+
+    pub(super) async fn faults_op(&self, peer: &Peer, op: FaultsOp) -> Result<FaultsReply> {
+        match op {
+            FaultsOp::Report(trouble, disks) => {
+                self.handle_trouble(peer, trouble, &disks);
+                Ok(FaultsReply::Avoid(
+                    self.faults().findings.avoided().take(LISTED_MAX).collect(),
+                ))
+            }
+            FaultsOp::Follower(report) => self
+                .handle_follower(peer, report)
+                .await
+                .map(|()| FaultsReply::Noted),
+            FaultsOp::Status => self.list_faults(peer).map(FaultsReply::Status),
+            FaultsOp::QuorumLoss(servers, racks) => {
+                let loss = self.quorum_loss(&servers, &racks).await?;
+                Ok(FaultsReply::QuorumLoss(loss.map(|loss| loss.text)))
+            }
+        }
+    }
+
+    /// Drops what was found about the previous process of a dataserver.
+    pub(super) fn forget_faults(&self, server: ServerId) {
+        let mut faults = self.faults();
+        faults.schedule.forget(server);
+        faults.machines.dataservers.remove(&server);
+        faults.findings.retain(|id| id != server);
+        faults.complaints.retain(|id| id != server, Instant::now());
+        self.evict_disks(&mut faults);
+    }
+
+    /// Has a dataserver examined that a client of any release could not reach.
+    pub(super) fn doubt_server(&self, server: ServerId) {
+        self.faults()
+            .schedule
+            .handle_doubt(Component::Dataserver(server), Symptom::Fails);
+    }
+
+    fn handle_trouble(&self, peer: &Peer, trouble: Trouble, disks: &[DiskId]) {
+        let (map, now, mut faults) = (self.map(), Instant::now(), self.faults());
+        let servers: Vec<ServerId> = disks
+            .iter()
+            .filter_map(|disk| Some(map.topology.disks.get(disk)?.server))
+            .collect();
+        faults.schedule.handle_hint(&servers, now);
+        let complaint = match (trouble, servers.last()) {
+            (Trouble::Unreachable, Some(server)) => Complaint::Dataserver(*server),
+            (Trouble::KeepsFailing, Some(server)) => Complaint::WritesFail(*server),
+            _ => return,
+        };
+        if disks
+            .iter()
+            .all(|disk| self.health().up_for(*disk, now) >= SETTLED_AFTER)
+        {
+            faults.complaints.add(
+                complaint,
+                peer.connection.remote_address().ip().to_string(),
+                now,
+            );
+        }
+    }
+
+    fn list_faults(&self, peer: &Peer) -> Result<Vec<Fault>> {
+        let (map, shards, is_admin) = (
+            self.map(),
+            self.voters_of_shards()?,
+            self.check_admin(peer).is_ok(),
+        );
+        let faults = self.faults();
+        let mut all = faults.findings.faults(&map.topology);
+        all.extend(faults.complaints.faults(is_admin));
+        all.extend(faults.machines.faults(&map.topology, &shards));
+        all.sort_by_key(|fault| fault.kind);
+        all.truncate(LISTED_MAX);
+        Ok(all)
+    }
+}
