@@ -10,7 +10,10 @@ use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// A link works in at most one direction if not even an acknowledgement arrives for this long.
+const ONE_WAY_AFTER: Duration = Duration::from_millis(1_500);
 
 /// A client for the metaservers that stays with the last leader it found. Clones share their state.
 #[derive(Clone)]
@@ -19,6 +22,8 @@ pub struct Metaservers {
     cluster: ClusterId,
     tracker: Arc<Mutex<LeaderTracker>>,
     follower: Arc<Follower>,
+    /// The bytes received from each metaserver, and when the first request after them was sent.
+    received: Arc<Mutex<BTreeMap<ServerId, (u64, Instant)>>>,
 }
 
 impl Metaservers {
@@ -34,6 +39,7 @@ impl Metaservers {
             cluster,
             tracker: Arc::default(),
             follower: Arc::default(),
+            received: Arc::default(),
         };
         let mut latest = BTreeMap::new();
         for (id, address) in addresses {
@@ -112,6 +118,26 @@ impl Metaservers {
         Err(failed.unwrap_or_else(|| Error::new(Code::Unreachable, "no metaserver is known")))
     }
 
+    /// Refuses to send on a link that carries nothing back. Heartbeats would keep this server up although it gets no lease
+    /// and refuses writes.
+    fn check_heard(&self, from: &ServerAddress, bytes: u64) -> Result<()> {
+        let mut received = lock(&self.received);
+        match received
+            .get(&from.server)
+            .filter(|(before, _)| *before == bytes)
+        {
+            Some((_, at)) if at.elapsed() > ONE_WAY_AFTER => {
+                return Err(Error::new(
+                    Code::Unreachable,
+                    format!("no answer from {}", from.address),
+                ));
+            }
+            Some(_) => {}
+            None => drop(received.insert(from.server, (bytes, Instant::now()))),
+        }
+        Ok(())
+    }
+
     /// Sends the request to one metaserver. An error means that no reply arrived.
     async fn ask(
         &self,
@@ -123,6 +149,7 @@ impl Metaservers {
         let address = &to.address;
         let asking = async {
             let peer = self.dial.get(&name, address).await?;
+            self.check_heard(to, peer.connection.stats().udp_rx.bytes)?;
             self.follower.send(request, &peer, wait).await
         };
         let late = |_| {

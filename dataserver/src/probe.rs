@@ -27,6 +27,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The round trips that slow start needs for the payload.
 const ROUND_TRIPS: u32 = 5;
 
+/// A link that loses a tenth of its packets takes at least a retransmission timeout, unless the probe was lucky.
+const LOSSY_TIME_MIN: Duration = Duration::from_millis(25);
+
 /// Beyond this many connections to other dataservers, those end that were not used for a minute or two.
 const CONNECTIONS_KEPT: usize = 32;
 const UNUSED_AFTER: Duration = Duration::from_secs(60);
@@ -170,12 +173,15 @@ async fn send_payload(peer: &Peer) -> ProbeOutcome {
             let moved =
                 after.udp_tx.bytes + after.udp_rx.bytes - before.udp_tx.bytes - before.udp_rx.bytes;
             let payloads = (moved / PAYLOAD_LEN as u64).max(1) as u32;
-            ProbeOutcome::Took(
-                began
-                    .elapsed()
-                    .saturating_sub(ROUND_TRIPS * after.path.min_rtt)
-                    / payloads,
-            )
+            let mut took = began
+                .elapsed()
+                .saturating_sub(ROUND_TRIPS * after.path.min_rtt);
+            if 10 * (after.path.lost_packets - before.path.lost_packets)
+                > after.path.sent_packets - before.path.sent_packets
+            {
+                took = took.max(LOSSY_TIME_MIN);
+            }
+            ProbeOutcome::Took(took / payloads)
         }
     }
 }

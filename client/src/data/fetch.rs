@@ -296,6 +296,7 @@ impl DataLink {
                 Some(answer) => {
                     // Avoid the slow disk, or it would delay every read. It may be alive, so do not report it.
                     self.health.handle_failure(source.disk, IoKind::Read, Instant::now());
+                    self.recheck(source.disk);
                     Some(answer)
                 }
                 None => settle(source.disk, first.await),

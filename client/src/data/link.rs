@@ -210,6 +210,7 @@ impl DataLink {
             return;
         };
         if is_silence(error) && self.health.handle_silence(peer.server, now) {
+            self.recheck(disk);
             let meta = Arc::clone(&self.meta);
             task::spawn(async move {
                 let body = MetaBody::Suspect(peer.server);
@@ -231,7 +232,7 @@ impl DataLink {
             lock(&self.routes).handle_failure((from.and_then(server), to), Instant::now());
         }
         match from {
-            None if is_silence(error) => self.report_unreachable(to),
+            None if is_silence(error) => self.report(Trouble::Unreachable, vec![to]),
             _ if error.code == Code::OldMap => {}
             _ => self.report(Trouble::Failed, from.into_iter().chain([to]).collect()),
         }

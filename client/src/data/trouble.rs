@@ -59,8 +59,8 @@ impl DataLink {
         }
     }
 
-    /// Reports that this client cannot reach the server of a disk, now and while that lasts.
-    pub(super) fn report_unreachable(&self, disk: DiskId) {
+    /// Pings the server of a disk in the background, and reports it for as long as it does not answer this client.
+    pub(super) fn recheck(&self, disk: DiskId) {
         let Some(peer) = peer_of(&self.map.get(), disk)
             .ok()
             .filter(|_| self.transport.chooses_heads())
@@ -74,7 +74,7 @@ impl DataLink {
         {
             return;
         }
-        self.report(Trouble::Unreachable, vec![disk]);
+
         let (link, transport) = (
             Arc::downgrade(&self.shared),
             Arc::downgrade(&self.transport),

@@ -348,6 +348,9 @@ impl MetaLink {
             (Some(Peer { server, address }), ShardId::FIRST, _) => format!(
                 "cannot reach the leader, metaserver {server} at {address}, although its followers respond"
             ),
+            (Some(Peer { server, address }), shard, _) => format!(
+                "cannot reach the leader of shard {shard}, metaserver {server} at {address}, although its followers respond"
+            ),
             (_, ShardId::FIRST, true) => format!("waiting for a metaserver leader ({error})"),
             (_, ShardId::FIRST, false) => format!("waiting for a metaserver to respond ({error})"),
             (_, shard, _) => format!("waiting for the leader of shard {shard} ({error})"),

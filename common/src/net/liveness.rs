@@ -18,6 +18,7 @@ use super::connect::probe::{Listener, who_listens};
 use super::connection::Connection;
 use crate::error::{Code, Error, Result};
 use crate::net::SyncFuture;
+use crate::sync::lock;
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
@@ -40,6 +41,12 @@ const PROBE_EVERY: Duration = Duration::from_millis(80);
 /// A peer counts as dead after this long without a response to pings or probes. At 33 % packet loss, all four pings go
 /// unanswered about once in 50 times, and all seven probes about once in 100.
 const GONE_AFTER: Duration = Duration::from_millis(800);
+
+/// A starved peer is silent for longer. Abandoning its work would add to its load, so that timeout grows up to this
+/// limit: with the round trip, and for a while after each false alarm.
+const GONE_AFTER_MAX: Duration = Duration::from_secs(6);
+const GONE_AFTER_ROUND_TRIPS: u32 = 6;
+const FALSE_ALARM_COUNTS_FOR: Duration = Duration::from_secs(20);
 
 /// The limit on a connection's silence while probes are still answered. The replies may come from another process, or
 /// only this connection's path may be blocked.
@@ -96,6 +103,16 @@ pub(super) struct Asking {
     answered_at: Mutex<Option<Instant>>,
     /// When traffic last confirmed a long round-trip estimate.
     confirmed_at: Mutex<Option<Instant>>,
+    /// The last time that the peer was taken for dead.
+    alarm: Mutex<Option<Alarm>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Alarm {
+    at: Instant,
+    after: Duration,
+    /// The acknowledgements until then. A further one proves the alarm false.
+    acknowledgements: u64,
 }
 
 impl Asking {
@@ -118,7 +135,8 @@ impl Peer {
     /// immediately.
     ///
     /// # Errors
-    /// Those of `work`. `Disconnected` if the peer has not responded at all for 800 ms, its connection has been silent
+    /// Those of `work`. `Disconnected` if the peer has not responded at all for 800 ms (more under load),
+    /// its connection has been silent
     /// for 3 s, or the round-trip estimate is inflated. `Unreachable` if nothing listens at its address. The request
     /// that `work` sent **may have taken effect**.
     pub async fn while_alive<T>(
@@ -134,6 +152,20 @@ impl Peer {
         }
     }
 
+    /// The silence after which the peer counts as dead, given the traffic so far.
+    fn gone_after(&self, heard: Heard) -> Duration {
+        let is_false = |alarm: &Alarm| {
+            alarm.acknowledgements < heard.acknowledgements
+                && alarm.at.elapsed() < FALSE_ALARM_COUNTS_FOR
+        };
+        let learned = lock(&self.asking.alarm)
+            .filter(is_false)
+            .map_or(GONE_AFTER, |alarm| 3 * alarm.after);
+        learned
+            .max(GONE_AFTER_ROUND_TRIPS * self.round_trip())
+            .min(GONE_AFTER_MAX)
+    }
+
     /// Completes when the peer counts as dead.
     async fn silence(&self, ping: &Bytes) -> Error {
         let mut heard_at = Instant::now();
@@ -146,13 +178,14 @@ impl Peer {
                 heard_at = Instant::now();
                 continue;
             }
-            if heard_at.elapsed() >= SILENT_AFTER {
-                return self.gave_no_sign(SILENT_AFTER);
+            let gone_after = self.gone_after(before);
+            if heard_at.elapsed() >= SILENT_AFTER.max(gone_after) {
+                return self.gave_no_sign(SILENT_AFTER.max(gone_after));
             }
             let came = async {
                 while !lives() {
-                    if since.elapsed() >= GONE_AFTER {
-                        return Some(self.gave_no_sign(GONE_AFTER));
+                    if since.elapsed() >= gone_after {
+                        return Some(self.gave_no_sign(gone_after));
                     }
                     sleep(LOOK_EVERY).await;
                 }
@@ -162,7 +195,7 @@ impl Peer {
                 let _for_all = self.asking.for_life.lock().await;
                 match lives() {
                     true => None,
-                    false => self.ask(ping).await,
+                    false => self.ask(ping, gone_after).await,
                 }
             };
             let gone = tokio::select! {
@@ -181,7 +214,7 @@ impl Peer {
     /// Pings and probes the peer. Returns an error if its port is closed, and `None` once the ping completes or a QUIC
     /// server answers a probe.
     #[inline(never)]
-    fn ask<'a>(&'a self, ping: &'a Bytes) -> SyncFuture<'a, Option<Error>> {
+    fn ask<'a>(&'a self, ping: &'a Bytes, wait: Duration) -> SyncFuture<'a, Option<Error>> {
         Box::pin(async move {
             let probed = async {
                 sleep(PROBE_AFTER).await;
@@ -197,13 +230,18 @@ impl Peer {
             };
             tokio::select! {
                 // The result is irrelevant: any reply is traffic, and the stream's user notices a closed stream itself.
-                _ = self.requests.call(ping.clone(), GONE_AFTER) => None,
+                _ = self.requests.call(ping.clone(), wait) => None,
                 gone = probed => gone,
             }
         })
     }
 
     fn gave_no_sign(&self, after: Duration) -> Error {
+        *lock(&self.asking.alarm) = Some(Alarm {
+            at: Instant::now(),
+            after,
+            acknowledgements: Heard::of(&self.connection).acknowledgements,
+        });
         let text = format!(
             "{} at {} has not responded for {} ms",
             self.connection.peer(),

@@ -25,7 +25,7 @@ pub use admission::Admission;
 pub use connect::dial::Dial;
 pub use connect::path_mtu::PathMtu;
 pub use connect::peers::{Peer, Peers};
-pub use connect::probe::nobody_there;
+pub use connect::probe::{answers_new_port, nobody_there};
 pub use connection::{Connection, StreamType};
 pub use endpoint::{CONNECT_TIMEOUT, Endpoint};
 pub use process_limits::ProcessLimits;

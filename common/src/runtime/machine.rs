@@ -22,10 +22,13 @@ pub struct MachineId {
 impl MachineId {
     /// The machine of this process. Without `/proc`, the host name is all that is known.
     pub fn current() -> MachineId {
-        let boot =
-            std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host_name().into());
+        // Read once: later the process may be out of file descriptors.
+        static BOOT: OnceLock<Vec<u8>> = OnceLock::new();
+        let read = || {
+            std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host_name().into())
+        };
         MachineId {
-            kernel: xxh3_64(&boot),
+            kernel: xxh3_64(BOOT.get_or_init(read)),
             network: std::fs::metadata("/proc/self/ns/net").map_or(0, |namespace| namespace.ino()),
         }
     }

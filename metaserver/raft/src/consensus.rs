@@ -77,6 +77,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// The leader, if it is known. A removed metaserver returns one of the remaining voters instead.
     fn leader(&self) -> Option<Leader>;
 
+    /// Whether [`Consensus::leader`] has been silent for an election timeout.
+    fn is_leader_silent(&self) -> bool {
+        false
+    }
+
     /// Why no leader can be elected, and the remedy, if this metaserver hears of none and knows the reason.
     fn election_obstacle(&self) -> Option<String> {
         None

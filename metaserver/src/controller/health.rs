@@ -5,6 +5,7 @@ mod planned;
 mod settling;
 mod speed;
 mod status;
+mod strain;
 mod timeouts;
 
 pub(crate) use timeouts::named;
@@ -88,6 +89,7 @@ pub struct Health {
     evicted: BTreeMap<DiskId, String>,
     planned: Planned,
     speeds: Speeds,
+    strain: strain::Strain,
 }
 
 #[derive(Debug)]
@@ -207,6 +209,7 @@ impl Health {
             evicted: BTreeMap::new(),
             planned: Planned::default(),
             speeds: Speeds::default(),
+            strain: strain::Strain::default(),
         }
     }
 

@@ -176,7 +176,9 @@ impl ShardService {
         let leader = self.consensus.leader();
         let own = self.identity.name().server_id()?;
         Err(not_leader(
-            leader.filter(|leader| leader.id != own).as_ref(),
+            leader
+                .filter(|leader| leader.id != own && !self.consensus.is_leader_silent())
+                .as_ref(),
         ))
     }
 

@@ -56,7 +56,7 @@ pub(in crate::net) fn who_listens(
     every: Duration,
 ) -> SyncFuture<'static, Listener> {
     Box::pin(async move {
-        match ask(address, every).await {
+        match async { ask(socket_to(address).await?, every).await }.await {
             Ok(listener) => listener,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 let text = "nothing is listening at this address: is the server running?";
@@ -79,13 +79,27 @@ pub async fn nobody_there(address: SocketAddr) -> Error {
     }
 }
 
-/// A new socket that is connected to `address`, and therefore receives ICMP errors.
-pub(in crate::net) async fn socket_to(address: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = match address {
+/// Whether the server answers a new port in time, as it must for a new client. A firewall may admit only known flows.
+#[doc(hidden)]
+pub async fn answers_new_port(address: SocketAddr, within: Duration) -> bool {
+    let asking = async {
+        let socket = UdpSocket::bind((any_like(address), 0)).await?;
+        socket.connect(address).await?;
+        ask(socket, within / 8).await
+    };
+    matches!(timeout(within, asking).await, Ok(Ok(Listener::Quic)))
+}
+
+fn any_like(address: SocketAddr) -> IpAddr {
+    match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = bind_for(address, any)?;
+    }
+}
+
+/// A new socket that is connected to `address`, and therefore receives ICMP errors.
+pub(in crate::net) async fn socket_to(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = bind_for(address, any_like(address))?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     socket.connect(address).await?;
@@ -105,8 +119,7 @@ fn bind_for(address: SocketAddr, any: IpAddr) -> io::Result<std::net::UdpSocket>
     Ok(socket)
 }
 
-async fn ask(address: SocketAddr, every: Duration) -> io::Result<Listener> {
-    let socket = socket_to(address).await?;
+async fn ask(socket: UdpSocket, every: Duration) -> io::Result<Listener> {
     let question = Question::new();
     let mut answer = [0; QUESTION_LEN];
     loop {

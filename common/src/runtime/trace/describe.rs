@@ -43,6 +43,9 @@ fn of_meta(body: &MetaBody) -> Request {
         MetaBody::RenewSession(_) => control("renew_session"),
         MetaBody::CloseSession(_) => control("close_session"),
         MetaBody::Map { .. } | MetaBody::MapDiff(_) => control("map"),
+        MetaBody::Admin(crate::wire::meta::AdminOp::Faults(_)) => {
+            Request::new("faults", Class::Wait)
+        }
         MetaBody::Admin(_) => control("admin"),
         MetaBody::Register(_) | MetaBody::Introduce { .. } => control("register"),
         MetaBody::Heartbeat(_) => control("heartbeat"),

@@ -177,7 +177,7 @@ impl ElectionTimer {
     }
 
     /// Whether no leader has been heard for an election timeout.
-    pub(super) fn is_leader_silent(&self) -> bool {
+    pub(crate) fn is_leader_silent(&self) -> bool {
         let silence = self.contact().silence();
         silence.is_none_or(|silence| silence > self.election_timeout())
     }

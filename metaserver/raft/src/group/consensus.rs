@@ -52,6 +52,10 @@ impl Consensus for Raft {
         })
     }
 
+    fn is_leader_silent(&self) -> bool {
+        self.left_to().is_empty() && self.timer.is_leader_silent()
+    }
+
     fn election_obstacle(&self) -> Option<String> {
         self.timer.obstacle().or_else(|| self.unfit_members())
     }

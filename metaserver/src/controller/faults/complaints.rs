@@ -58,6 +58,14 @@ impl Complaints {
         });
     }
 
+    /// Whether either metaserver has lately failed to reach the other.
+    pub fn separate(&self, one: ServerId, other: ServerId) -> bool {
+        [(one, other), (other, one)].into_iter().any(|(from, to)| {
+            self.0
+                .contains_key(&(Complaint::Metaserver(from, to), String::new()))
+        })
+    }
+
     /// Describes the complaints that have lasted. Only an admin `sees_machines` of other users.
     pub fn faults(&self, sees_machines: bool) -> Vec<Fault> {
         let mut lasting = BTreeMap::<Complaint, Vec<&str>>::new();

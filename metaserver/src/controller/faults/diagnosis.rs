@@ -22,6 +22,9 @@ const LOAD_FACTOR_MAX: f64 = 50.0;
 /// If most servers reply later than this, timeouts show a lack of CPU and not a fault.
 const STRAINED_AFTER: Duration = Duration::from_millis(300);
 
+/// The same if there have been other signs of that.
+const PROMPT_WITHIN: Duration = Duration::from_millis(5);
+
 /// How badly a part works. One that fails also counts as slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Symptom {
@@ -42,12 +45,14 @@ pub(crate) struct Examination {
     pub links: Links,
     /// Whether these are all dataservers that are up.
     pub is_whole_cluster: bool,
+    /// Whether heartbeats or pings show that the machines are short of CPU.
+    pub is_strained: bool,
 }
 
 /// The symptom that a single link probe suggests.
 pub(crate) fn symptom_of_link(outcome: &ProbeOutcome) -> Option<Symptom> {
     match outcome {
-        ProbeOutcome::Took(time) if *time < LINK_WAIT / 2 => {
+        ProbeOutcome::Took(time) if *time < LINK_WAIT / 4 => {
             (*time >= SLOW_MIN).then_some(Symptom::Slow)
         }
         ProbeOutcome::Unknown => None,
@@ -87,8 +92,9 @@ impl Examination {
 
     /// `None` if the results prove nothing.
     pub(super) fn diagnose(&self) -> Option<Diagnosis> {
-        if quantile(self.servers.values().flatten().map(|(_, delay)| *delay), 2)
-            > Some(STRAINED_AFTER)
+        let delay = quantile(self.servers.values().flatten().map(|(_, delay)| *delay), 2);
+        if delay > Some(STRAINED_AFTER)
+            || (self.is_strained && delay.is_none_or(|delay| delay > PROMPT_WITHIN))
         {
             return None;
         }

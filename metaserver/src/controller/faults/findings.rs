@@ -11,6 +11,9 @@ use std::time::{Duration, Instant};
 /// The interval between examinations of a part, except for the second one of a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
+/// The same for a part that is known to be slow, whose bandwidth the probes must not take.
+const STILL_SLOW_AFTER: Duration = Duration::from_secs(8);
+
 /// A confirmed finding ends after this many examinations in a row without it.
 const CLEARED_AFTER: u32 = 3;
 
@@ -79,6 +82,8 @@ impl Findings {
             (finding.cause, finding.passes, finding.due_at) = (cause.clone(), 0, now + AGAIN_AFTER);
             if !finding.is_confirmed {
                 finding.due_at = finding.due_at.min(confirmed_at);
+            } else if *symptom == Symptom::Slow {
+                finding.due_at = now + STILL_SLOW_AFTER;
             }
         }
     }
@@ -105,8 +110,15 @@ impl Findings {
     }
 
     /// The parts that writers should avoid. That costs no redundancy, so it needs no confirmation.
-    pub fn avoided(&self) -> impl Iterator<Item = Component> {
-        self.0.keys().map(|(part, _)| *part)
+    pub fn avoided(&self, topology: &Topology) -> impl Iterator<Item = Component> {
+        let has_spare = topology
+            .pools
+            .values()
+            .any(|pool| pool.redundancy.members() < topology.servers.len());
+        self.0
+            .keys()
+            .map(|(part, _)| *part)
+            .filter(move |part| has_spare || matches!(part, Component::Link(..)))
     }
 
     /// Chooses the disks that leave write duty, each with the reason.

@@ -21,7 +21,7 @@ impl Health {
         let is_up = |id: &ServerId| {
             self.has_heard(*id)
                 && !self.gone.contains(id)
-                && self.silence(*id, now) < self.timeouts.down_after
+                && self.silence(*id, now) < self.down_after(now)
         };
         map.topology.servers.keys().copied().filter(is_up).collect()
     }

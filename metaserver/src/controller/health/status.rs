@@ -101,7 +101,7 @@ impl Health {
     /// The liveness of a dataserver.
     fn answers(&self, server: ServerId, disks: &[DiskStatus], now: Instant) -> Liveness {
         let is_gone =
-            self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
+            self.gone.contains(&server) || self.silence(server, now) >= self.down_after(now);
         let was_down = |disk: &DiskStatus| disk.serves == Liveness::Down;
         match (is_gone, self.heard.contains_key(&server)) {
             (true, _) => Liveness::Down,

@@ -583,3 +583,19 @@ fn the_timeout_of_a_new_server_starts_with_its_registration() {
     (0..6).for_each(|_| leader.second(1..=3));
     assert_eq!(leader.lives(), [Up, Up, Up, Down]);
 }
+
+#[test]
+fn late_heartbeats_of_several_servers_prolong_the_timeout_for_a_while() {
+    for (late, expected) in [(1..=1, Down), (1..=2, Up)] {
+        let mut leader = Leader::new(3);
+        leader.second(1..=3);
+        leader.now += secs(2);
+        for server in late {
+            leader.health.time_heartbeat(ServerId(server), leader.now);
+        }
+        (0..6).for_each(|_| leader.second(1..=2));
+        assert_eq!(leader.lives(), [Up, Up, expected]);
+        (0..8).for_each(|_| leader.second(1..=2));
+        assert_eq!(leader.lives(), [Up, Up, Down]);
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! The disks are visited only after a change, or when a timeout can have expired. Regular heartbeats are neither.
 
-use super::Health;
+use super::{Health, SUSPECT_AFTER};
 use crate::controller::liveness::{DiskLiveness, Event};
 use quarry_common::ids::DiskId;
 use quarry_common::map::ClusterMap;
@@ -38,15 +38,22 @@ impl Health {
             .retain(|disk, _| topology.disks.contains_key(disk));
         let mut quiet_for = self.timeouts.down_after;
         for (id, disk) in &topology.disks {
-            let left = self
-                .timeouts
-                .down_after
-                .saturating_sub(self.silence(disk.server, now));
-            if left.is_zero() {
+            let silence = self.silence(disk.server, now);
+            if silence >= self.down_after(now) {
+                // It stays down when strain prolongs the timeout.
+                self.gone.insert(disk.server);
                 self.handle(*id, Event::Silent, now);
                 continue;
             }
-            quiet_for = quiet_for.min(left);
+            match self.timeouts.down_after.checked_sub(silence) {
+                Some(left) => quiet_for = quiet_for.min(left),
+                None if self.gone.contains(&disk.server) => {}
+                // A ping still shows a closed port.
+                None => {
+                    self.handle_suspect(map, disk.server);
+                    quiet_for = quiet_for.min(SUSPECT_AFTER);
+                }
+            }
             if self.has_heard(disk.server) && self.report(disk.server, *id).is_none() {
                 self.handle(*id, Event::Failed, now);
             }

@@ -246,6 +246,7 @@ impl ClusterService {
     ) -> Result<MetaReply> {
         let server = peer.dataserver()?;
         let disks = heartbeat.disks;
+        self.health().time_heartbeat(server, Instant::now());
         self.health()
             .handle_heartbeat(&self.map(), server, disks, Instant::now());
         // The reply renews the write lease, so it needs a quorum.

@@ -60,6 +60,8 @@ pub struct FollowerReport {
     pub silent: Vec<ServerId>,
     /// The dataservers that keep sending their heartbeats to it, although it names the leader.
     pub stranded: Vec<ServerId>,
+    /// Whether the leader has answered a probe from a new port.
+    pub is_leader_open: bool,
 }
 
 /// A part of the cluster that probes can tell from the others.

@@ -1,4 +1,4 @@
-//! The followers' reports of what the leader cannot see: their links to each other, and dataservers that reach only them.
+//! The followers' reports of what the leader cannot see: their links to each other, and peers that cannot reach it.
 
 use crate::controller::faults::Complaint;
 use crate::serve::ShardService;
@@ -7,7 +7,7 @@ use crate::serve::requests::caller::Peer;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::machine::MachineId;
-use quarry_common::net::MetaCall;
+use quarry_common::net::{MetaCall, answers_new_port};
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::faults::{FaultsOp, FollowerReport};
@@ -27,6 +27,9 @@ const STRANDED_AFTER: Duration = Duration::from_secs(3);
 
 /// A leader whose wall clock is further from the cluster's time may take the certificates of new clients for invalid.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(3_600);
+
+/// The timeout of a probe from a new port.
+const NEW_PORT_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The first and the last of each dataserver's recent heartbeats that this follower has redirected.
 pub(in crate::serve::cluster) type Redirected = BTreeMap<ServerId, (Instant, Instant)>;
@@ -88,16 +91,26 @@ impl ClusterService {
     }
 
     async fn send_follower_report(&self, leader: &Leader, stranded: Vec<ServerId>) -> Result<()> {
+        let name = PeerName::metaserver(self.identity.name().cluster, leader.id);
+        let peer = self.dial.get(&name, &leader.address).await?;
         let report = FollowerReport {
+            is_leader_open: answers_new_port(peer.connection.remote_address(), NEW_PORT_WAIT).await,
             machine: MachineId::current(),
             clock: Nanos::now(),
             silent: self.silent_voters().await?,
             stranded,
         };
-        let name = PeerName::metaserver(self.identity.name().cluster, leader.id);
-        let peer = self.dial.get(&name, &leader.address).await?;
+
         let call = MetaCall::of(MetaBody::Admin(AdminOp::Faults(FaultsOp::Follower(report))));
         call.send(&peer, STRANDED_AFTER).await?.result.map(drop)
+    }
+
+    /// Records a follower's probe from a new port, and returns whether the latest probes of a majority have failed.
+    fn is_closed_to_most(&self, follower: ServerId, is_open: bool) -> bool {
+        let (voters, closed_to) = (self.voters().len(), &mut self.faults().closed_to);
+        closed_to.retain(|(id, at)| *id != follower && at.elapsed() < 2 * REPORT_EVERY);
+        closed_to.extend((!is_open).then(|| (follower, Instant::now())));
+        2 * closed_to.len() > voters
     }
 
     /// Takes a follower's report, and hands over to it if this leader is the faulty part.
@@ -115,9 +128,18 @@ impl ClusterService {
             .insert(follower, report.machine);
         let is_heard = |id: &&ServerId| self.health().silence(**id, now) < STRANDED_AFTER;
         let stranded = report.stranded.iter().filter(|id| !is_heard(id)).count();
-        if stranded > map.topology.servers.keys().filter(is_heard).count() {
+        let is_strained = self.health().is_strained(now);
+        if !is_strained && stranded > map.topology.servers.keys().filter(is_heard).count() {
             tracing::warn!(
                 "{stranded} dataservers reach metaserver {follower}, but not this leader: handing over; check this machine's firewall"
+            );
+            return self.consensus.transfer_leader(follower).await;
+        }
+        if self.is_closed_to_most(follower, report.is_leader_open || is_strained)
+            && answers_new_port(peer.connection.remote_address(), NEW_PORT_WAIT / 4).await
+        {
+            tracing::warn!(
+                "new clients cannot reach this leader: handing over to metaserver {follower}; check this machine's firewall and MTU"
             );
             return self.consensus.transfer_leader(follower).await;
         }
@@ -127,7 +149,7 @@ impl ClusterService {
             tracing::warn!("this machine's clock is wrong: handing over to metaserver {follower}");
             return self.consensus.transfer_leader(follower).await;
         }
-        if !report.silent.is_empty() {
+        if !is_strained && !report.silent.is_empty() {
             let down = self.silent_voters().await?;
             for other in report.silent.into_iter().filter(|id| !down.contains(id)) {
                 self.faults().complaints.add(

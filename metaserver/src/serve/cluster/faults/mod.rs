@@ -32,6 +32,8 @@ pub(super) struct FaultState {
     findings: Findings,
     complaints: Complaints,
     machines: Machines,
+    /// The followers whose latest probe from a new port has failed.
+    closed_to: Vec<(ServerId, Instant)>,
 }
 
 impl ClusterService {
@@ -44,7 +46,11 @@ impl ClusterService {
             FaultsOp::Report(trouble, disks) => {
                 self.handle_trouble(peer, trouble, &disks);
                 Ok(FaultsReply::Avoid(
-                    self.faults().findings.avoided().take(LISTED_MAX).collect(),
+                    self.faults()
+                        .findings
+                        .avoided(&self.map().topology)
+                        .take(LISTED_MAX)
+                        .collect(),
                 ))
             }
             FaultsOp::Follower(report) => self
@@ -88,9 +94,11 @@ impl ClusterService {
             (Trouble::KeepsFailing, Some(server)) => Complaint::WritesFail(*server),
             _ => return,
         };
-        if disks
-            .iter()
-            .all(|disk| self.health().up_for(*disk, now) >= SETTLED_AFTER)
+        let is_strained = self.health().is_strained(now);
+        if !is_strained
+            && disks
+                .iter()
+                .all(|disk| self.health().up_for(*disk, now) >= SETTLED_AFTER)
         {
             faults.complaints.add(
                 complaint,

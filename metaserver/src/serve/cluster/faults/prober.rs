@@ -142,6 +142,7 @@ impl ClusterService {
                 .filter(|(id, reply)| reply.is_ok() || health.silence(*id, now) < now - began)
                 .collect(),
             links: pairs.into_iter().zip(links).collect(),
+            is_strained: health.is_strained(now),
             is_whole_cluster: health.servers_up(&map, now).len() == panel.len(),
         }
     }

@@ -57,10 +57,16 @@ impl ClusterService {
                 .map(|member| member.id),
         );
         let loss = |(shard, voters): (usize, &Vec<ServerId>)| {
-            let (lost, mut others): (Vec<ServerId>, Vec<ServerId>) =
+            let (lost, others): (Vec<ServerId>, Vec<ServerId>) =
                 voters.iter().partition(|id| lost.contains(id));
-            others.retain(|id| absent.contains(id));
-            if lost.is_empty() || 2 * (lost.len() + others.len()) < voters.len() {
+            let (others, left): (Vec<ServerId>, Vec<ServerId>) =
+                others.iter().partition(|id| absent.contains(id));
+            let votes_for = |one: &ServerId| {
+                left.iter()
+                    .filter(|other| !self.faults().complaints.separate(*one, **other))
+                    .count()
+            };
+            if lost.is_empty() || left.iter().any(|one| 2 * votes_for(one) > voters.len()) {
                 return None;
             }
             let group = if shard == 0 {
@@ -72,7 +78,12 @@ impl ClusterService {
                 "{group} would have no quorum without {} on the same machine",
                 listed("metaserver", &lost)
             );
-            if !others.is_empty() {
+            if 2 * left.len() > voters.len() {
+                text += &format!(
+                    ", because {} cannot reach each other",
+                    listed("metaserver", &left)
+                );
+            } else if !others.is_empty() {
                 text += &format!(
                     ", with {} down or in maintenance",
                     listed("metaserver", &others)

@@ -1,7 +1,7 @@
 //! The failure detector's task. It waits neither for the planner nor for the log, so they cannot delay it.
 
 use crate::serve::cluster::ClusterService;
-use quarry_common::codec;
+use crate::shards::link::join_all;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::data::DataRequest;
@@ -18,6 +18,13 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// second.
 const PING_WITHIN: Duration = Duration::from_millis(500);
 
+/// The other dataservers that are pinged beside a suspect, and the delay from which their answers show strain.
+const CONTROLS: usize = 2;
+const PING_LATE_BY: Duration = Duration::from_millis(100);
+
+/// A check that is this late shows strain too.
+const CHECK_LATE_BY: Duration = Duration::from_millis(150);
+
 /// Applies the timeouts, pings suspects, and wakes the placement loop when a disk's liveness has changed, forever.
 pub(super) async fn detect_failures(service: ClusterService) {
     let mut pings = JoinSet::new();
@@ -33,6 +40,9 @@ pub(super) async fn detect_failures(service: ClusterService) {
         let now = Instant::now();
         let late = (now - checked_at).saturating_sub(CHECK_EVERY);
         checked_at = now;
+        if late > CHECK_LATE_BY {
+            health.handle_strain(now);
+        }
         if late > STALLED_AFTER {
             health.handle_standstill(late, now);
         }
@@ -42,7 +52,7 @@ pub(super) async fn detect_failures(service: ClusterService) {
         health.apply_timeouts(&map, now);
         for server in health.due_pings(now) {
             let service = service.clone();
-            pings.spawn(async move { (server, ping(&service, server).await) });
+            pings.spawn(async move { (server, may_be_alive(&service, server).await) });
         }
         if health.has_changed() {
             service.map_changed.notify_one();
@@ -50,17 +60,61 @@ pub(super) async fn detect_failures(service: ClusterService) {
     }
 }
 
-/// Whether a dataserver answers, even with an error.
-async fn ping(service: &ClusterService, server: ServerId) -> bool {
-    let map = service.map();
-    let Some(known) = map.topology.servers.get(&server) else {
-        return false;
+/// Whether a suspect may be alive. Its silence counts only if other dataservers answer promptly at the same time.
+async fn may_be_alive(service: &ClusterService, suspect: ServerId) -> bool {
+    let (map, now) = (service.map(), Instant::now());
+    let mut others = Vec::from_iter(
+        map.topology
+            .servers
+            .keys()
+            .copied()
+            .filter(|id| *id != suspect),
+    );
+    others.sort_by_cached_key(|id| service.health().silence(*id, now));
+    let controls = Vec::from_iter(others.iter().take(CONTROLS).map(|id| ping(service, *id)));
+    let (own, controls) = tokio::join!(ping(service, suspect), join_all(controls));
+    let (mut health, now) = (service.health(), Instant::now());
+    if controls.contains(&Ping::Late) {
+        health.handle_strain(now);
+    }
+    match own {
+        Ping::Prompt | Ping::Late => true,
+        Ping::Refused => false,
+        Ping::Silent => {
+            health.is_strained(now)
+                || controls.iter().filter(|one| **one == Ping::Silent).count() > controls.len() / 2
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Ping {
+    Prompt,
+    Late,
+    Silent,
+    /// The port is closed, or the process has closed the connection.
+    Refused,
+}
+
+async fn ping(service: &ClusterService, server: ServerId) -> Ping {
+    let Some(known) = service.map().topology.servers.get(&server).cloned() else {
+        return Ping::Refused;
     };
-    let name = PeerName::dataserver(map.topology.cluster, server);
+    let name = PeerName::dataserver(service.identity.name().cluster, server);
     let ask = async {
         let peer = service.dial.get(&name, &known.address).await?;
-        let payload = codec::encode(&DataRequest::Ping);
-        peer.requests.call(payload.into(), PING_WITHIN).await
+        let due = Instant::now() + peer.connection.stats().path.min_rtt + PING_LATE_BY;
+        let asked = peer.requests.call(DataRequest::ping(), 2 * PING_WITHIN);
+        peer.while_alive(DataRequest::ping(), asked)
+            .await
+            .map(|_| Instant::now() < due)
     };
-    matches!(tokio::time::timeout(PING_WITHIN, ask).await, Ok(Ok(_)))
+    let deadline = Instant::now() + PING_WITHIN;
+    match tokio::time::timeout_at(deadline.into(), ask).await {
+        Ok(Ok(true)) => Ping::Prompt,
+        Ok(Ok(false)) => Ping::Late,
+        // A starved leader can find several timeouts expired at once.
+        Ok(Err(_)) if Instant::now() < deadline => Ping::Refused,
+        _ => Ping::Silent,
+    }
 }

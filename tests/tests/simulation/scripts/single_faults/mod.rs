@@ -166,7 +166,7 @@ fn run_rows(seeds: impl Iterator<Item = usize>) {
     assert_eq!(failed, 0);
 }
 
-/// One row of each kind, alternately on three hosts and on five.
+/// One row of every third kind, alternately on three hosts and on five.
 #[test]
 fn work_continues_and_the_verdict_names_the_fault() {
     quarry_simulator::run(|seed| {
@@ -185,7 +185,7 @@ fn work_continues_and_the_verdict_names_the_fault() {
         rows.iter()
             .position(|row| (row.0, row.1) == ([5, 3][kind % 2], kind))
     };
-    run_rows((0..).map_while(first_of));
+    run_rows((0..).step_by(3).map_while(first_of));
 }
 
 #[test]
