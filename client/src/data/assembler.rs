@@ -1,8 +1,6 @@
-//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into [stripes](super::stripes),
-//! keeps several ranges in flight, and collects their extents in order. It can also pack short, scattered writes into
-//! shared chunks.
+//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB, keeps several ranges in flight,
+//! and collects their extents in order. It can also pack short, scattered writes into shared chunks.
 
-use super::stripes::{Candidate, STRIPE_LEN_MIN, Stripes};
 use super::writer::{Flush, RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use crate::transport::SyncFuture;
@@ -17,7 +15,6 @@ use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// Limits on ranges that are complete but not yet durable. The byte limit bounds the data held for resending.
 const ENDED_MAX: usize = 32;
@@ -41,7 +38,6 @@ pub struct Assembler {
     shard: ShardId,
     current: Option<Current>,
     pack: Pack,
-    stripes: Stripes,
     /// The longest range that is stored inline.
     inline_max: usize,
     /// The file offset at which the last range before a commit ended.
@@ -54,7 +50,6 @@ pub struct Assembler {
 /// The range that currently accepts data.
 struct Current {
     base: u64,
-    began: Instant,
     len: u64,
     /// The bytes that earlier commits have taken.
     taken: u64,
@@ -215,7 +210,6 @@ impl Assembler {
             shard,
             current: None,
             pack: Pack::default(),
-            stripes: Stripes::default(),
             inline_max: INLINE_LEN_MAX,
             committed_end: None,
             ended: VecDeque::new(),
@@ -240,7 +234,6 @@ impl Assembler {
             let (from, end) = (current.base + current.taken, current.base + current.len);
             let is_sequential = self.committed_end.replace(end) == Some(from);
             let grows = (expects_more || is_sequential)
-                && !all.stripes.is_active()
                 && end - from > SMALL_CHUNK_LEN_MAX as u64
                 && window_of(from) == window_of(end);
             if let Some(writer) = current.writer.as_ref().filter(|_| grows) {
@@ -276,24 +269,18 @@ impl Assembler {
                 ));
             }
             while !bytes.is_empty() {
+                let stride = u64::from(CHUNK_LEN_MAX);
                 let continues = self
                     .current
                     .as_ref()
                     .is_some_and(|current| current.base + current.len == offset);
-                let is_stripe = continues
-                    && offset.is_multiple_of(STRIPE_LEN_MIN)
-                    && self.cut_stripe().is_some();
-                if !continues || is_stripe || offset.is_multiple_of(CHUNK_LEN_MAX.into()) {
+                if !continues || offset.is_multiple_of(stride) {
                     self.end_range().await?;
                 }
-                if is_stripe {
-                    self.stripes.wait_for_room(&self.link).await;
-                }
-                let room = STRIPE_LEN_MIN - offset % STRIPE_LEN_MIN;
+                let room = stride - offset % stride;
                 let piece = bytes.split_to(room.min(bytes.len() as u64) as usize);
                 let current = self.current.get_or_insert_with(|| Current {
                     base: offset,
-                    began: Instant::now(),
                     len: 0,
                     taken: 0,
                     inline: Vec::new(),
@@ -306,22 +293,6 @@ impl Assembler {
             }
             Ok(())
         })
-    }
-
-    /// Makes the current range a stripe, if it should end here.
-    fn cut_stripe(&mut self) -> Option<()> {
-        let current = self.current.as_ref()?;
-        let writer = current.writer.as_ref()?;
-        let (held, unsent) = writer.backlog();
-        let range = Candidate {
-            end: current.base + current.len,
-            len: current.len - current.taken,
-            held,
-            unsent,
-            age: current.began.elapsed(),
-        };
-        writer.set_stripe(self.stripes.cut(&self.link, &range)?);
-        Some(())
     }
 
     /// Like [`Assembler::write`], but lets a short write share a chunk with others. Its extent is collected out of
@@ -418,22 +389,6 @@ impl Assembler {
         let count = self.ended.len();
         self.settle(count.saturating_sub(1), u64::MAX).await?;
         Ok(count > 0)
-    }
-
-    /// Whether stripes are in flight.
-    pub(super) fn is_striping(&self) -> bool {
-        self.stripes.is_active()
-    }
-
-    /// Sends the current pack, and collects the oldest ranges as far as they are durable.
-    pub(super) async fn settle_ready(&mut self) -> Result<()> {
-        self.end_pack().await?;
-        let pending = self
-            .ended
-            .iter()
-            .skip_while(|ended| ended.flush.is_ready())
-            .count();
-        self.settle(pending, u64::MAX).await
     }
 
     /// Takes the ranges that are already durable.

@@ -220,7 +220,6 @@ impl Window {
                     chunk_crc: *chunk_crc,
                     capability: Arc::new(capability.clone()),
                     is_batched: false,
-                    ticket: None,
                 })
             }
         })

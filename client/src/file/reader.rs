@@ -89,26 +89,6 @@ impl Reader {
         }
     }
 
-    /// Returns a reader with the same extents, which does not keep the file open.
-    pub(super) fn for_background(&self) -> Reader {
-        Reader {
-            name: self.name.clone(),
-            window: self.window.clone(),
-            ..Reader::unpinned(self.context.clone(), self.prefetcher.clone(), self.inode)
-        }
-    }
-
-    /// Returns how far the file can be read ahead from `offset`: to the end of the cached extents, and into one more unit,
-    /// which fetches the next ones.
-    pub(super) fn extents_end(&self, offset: u64) -> Option<u64> {
-        let cache = self.cache();
-        let mut last = cache.find(offset)?;
-        while let Some(next) = cache.find(last.range().end) {
-            last = next;
-        }
-        Some(last.size.min(last.range().end.saturating_add(1))).filter(|end| *end > offset)
-    }
-
     /// Starts with extents that arrived with the file's attributes. They expire like any others.
     pub(crate) fn with_extents(self, window: Option<Window>) -> Reader {
         if let Some(window) = window {

@@ -7,7 +7,6 @@ use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::reader::{Loaded, Reader};
 use super::source::Piece;
 use crate::data::fragments::scheme_of;
-use crate::data::load::reads::Ticket;
 use bytes::Bytes;
 use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
@@ -27,9 +26,6 @@ const CODED_UNIT_LEN_MAX: u32 = (WINDOW_LEN * 3 / 4) as u32;
 
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
-
-/// A read of this length uses all replicas of its chunks. A shorter one is not worth more connections.
-pub(super) const LONG_LEN_MIN: u64 = 2 * WINDOW_LEN;
 
 /// Zeros for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -75,10 +71,9 @@ pub struct SequentialReader {
     reader: Arc<Reader>,
     /// The range that has not been requested yet.
     rest: Range<u64>,
-    start: u64,
     in_flight: VecDeque<(u64, ReadAhead)>,
     in_flight_len: u64,
-    window: Box<ReadWindow>,
+    window: ReadWindow,
     here: VecDeque<Bytes>,
 }
 
@@ -87,11 +82,10 @@ impl SequentialReader {
     pub fn new(reader: Arc<Reader>, range: Range<u64>) -> SequentialReader {
         SequentialReader {
             reader,
-            start: range.start,
             rest: range,
             in_flight: VecDeque::new(),
             in_flight_len: 0,
-            window: Box::new(ReadWindow::new(Instant::now())),
+            window: ReadWindow::new(Instant::now()),
             here: VecDeque::new(),
         }
     }
@@ -123,9 +117,6 @@ impl SequentialReader {
                             let scheme = scheme_of(&map, range.pool);
                             range.len = range.len.min(unit_len(scheme, range.offset));
                             range.is_batched = !self.in_flight.is_empty();
-                            let is_long =
-                                self.rest.end.min(window.size) - self.start >= LONG_LEN_MIN;
-                            range.ticket = is_long.then(Ticket::next);
                             (u64::from(range.len), 1, Unit::One(Segment::Chunk(range)))
                         };
                         let in_flight = if len == left && self.in_flight.is_empty() {
@@ -159,7 +150,6 @@ impl SequentialReader {
             let Some((cost, in_flight)) = self.in_flight.pop_front() else {
                 return Ok(None);
             };
-            let asked_at = Instant::now();
             let loaded = match in_flight {
                 ReadAhead::Here(loaded) => loaded,
                 ReadAhead::Last(offset, unit) => unit.load(self.reader.clone(), offset).await?,
@@ -168,9 +158,11 @@ impl SequentialReader {
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
             };
             self.in_flight_len -= cost;
-            let (budget, now) = (&self.reader.context.shared.budget, Instant::now());
-            self.window
-                .handle_consumed(cost, now - asked_at, now, budget);
+            let shared = &self.reader.context.shared;
+            self.window.handle_consumed(cost, Instant::now(), |len| {
+                let is_distant = shared.data.transport.endpoint()?.is_distant_client();
+                is_distant.then(|| shared.budget.try_read_ahead(len))?
+            });
             match loaded {
                 Loaded::Zeros(len) => return Ok(Some(Piece::Zeros(len))),
                 Loaded::Data(pieces) => self.here = pieces.into(),

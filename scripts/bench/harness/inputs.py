@@ -41,14 +41,13 @@ class Inputs:
     size: Size
     scratch: Path
 
-    def stream(self, mib: int | None = None) -> Path:
+    def stream(self) -> Path:
         """A file of random bytes."""
-        mib = mib or self.size.stream_mib
-        path = self.scratch / f"stream-{mib}"
+        path = self.scratch / "stream"
         if not path.exists():
             generator = random.Random(0)
             with path.open("wb") as file:
-                file.writelines(generator.randbytes(MIB) for _ in range(mib))
+                file.writelines(generator.randbytes(MIB) for _ in range(self.size.stream_mib))
             run(["sync", path])
         return path
 

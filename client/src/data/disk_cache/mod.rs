@@ -569,7 +569,6 @@ mod tests {
             chunk_crc: Crc::of(all),
             capability: Arc::new(Capability::none(pool, chunk)),
             is_batched: false,
-            ticket: None,
         }
     }
 

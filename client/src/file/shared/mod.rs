@@ -26,7 +26,6 @@ use self::deferred_attrs::DeferredAttrs;
 use self::dirty::Dirty;
 use self::origin::Origin;
 use self::write_back::WriteBack;
-use super::read_ahead::ReadAhead;
 use super::reader::Reader;
 use crate::context::RequestContext;
 use crate::data::budget::MemoryBudget;
@@ -74,7 +73,6 @@ pub struct SharedFile {
     /// The file's name in errors.
     name: String,
     reader: Arc<Reader>,
-    read_ahead: ReadAhead,
     state: Mutex<State>,
     /// Serializes sending and committing.
     write_back: tokio::sync::Mutex<WriteBack>,
@@ -105,10 +103,6 @@ struct State {
     deferred: DeferredAttrs,
     /// The modification time that the metaserver last reported.
     mtime_seen: Nanos,
-    /// The newest data version that the metaserver has reported.
-    version_seen: Version,
-    /// Whether a newer one was reported during the last commit. Another client may have overwritten that commit's data.
-    is_commit_overtaken: bool,
     /// The access that the metaserver has confirmed, as access(2) bits.
     granted: u8,
     /// Whether a lock was ever acquired through this file.
@@ -150,7 +144,6 @@ impl SharedFile {
             inode: reader.inode,
             name: reader.name.clone(),
             reader: Arc::new(reader),
-            read_ahead: ReadAhead::default(),
             state: Mutex::default(),
             write_back: tokio::sync::Mutex::new(WriteBack::new(writer)),
             committing: tokio::sync::RwLock::default(),
@@ -220,12 +213,7 @@ impl SharedFile {
     pub(crate) fn handle_seen(&self, attr: &Attr) {
         // A caller that sees another client's change must also read that client's data.
         self.reader.forget_others(attr.data_version);
-        let mut state = self.state();
-        state.mtime_seen = attr.mtime;
-        if attr.data_version > state.version_seen {
-            state.version_seen = attr.data_version;
-            state.is_commit_overtaken = self.committing.try_read().is_err();
-        }
+        self.state().mtime_seen = attr.mtime;
     }
 
     /// Returns a data version for use by a page cache above this file, such as the kernel's: that cache holds no data
@@ -259,11 +247,6 @@ impl SharedFile {
     }
 
     async fn read_placed(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
-        if self.state().is_commit_overtaken {
-            // Otherwise a page cache would keep the buffered bytes as those of the newer version.
-            let _no_commit = self.committing.read().await;
-            self.state().is_commit_overtaken = false;
-        }
         let mut no_commit = None;
         loop {
             match self.read_merged(offset, len).await? {
@@ -285,7 +268,7 @@ impl SharedFile {
         if pieces.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() == len {
             return Ok((pieces.into_iter().map(|(_, bytes)| bytes).collect(), false));
         }
-        let committed = self.read_ahead.read(&self.reader, offset, len).await?;
+        let committed = self.reader.read_at(offset, len).await?;
         let here = end.min(range.end).saturating_sub(offset) as usize;
         if pieces.is_empty() && here <= committed.len() {
             return Ok((vec![committed], false));
@@ -417,7 +400,7 @@ impl SharedFile {
                 }
                 let mut write_back = file.write_back.lock().await;
                 let done = match is_due {
-                    true => file.commit_due(&mut write_back).await,
+                    true => file.commit_all(&mut write_back).await,
                     false => file.send_bulk(&mut write_back).await,
                 };
                 if let Err(error) = done

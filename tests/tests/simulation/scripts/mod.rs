@@ -11,7 +11,6 @@ mod linearizability;
 
 mod merging;
 mod networks;
-mod scale_out;
 mod scrub;
 mod single_faults;
 
