@@ -65,7 +65,7 @@ impl ClusterService {
         }
     }
 
-    /// Drops what was found about the previous process of a dataserver.
+    /// Clears the probe results and complaints of a dataserver that has restarted.
     pub(super) fn forget_faults(&self, server: ServerId) {
         let mut faults = self.faults();
         faults.schedule.forget(server);
