@@ -103,6 +103,10 @@ struct State {
     deferred: DeferredAttrs,
     /// The modification time that the metaserver last reported.
     mtime_seen: Nanos,
+    /// The newest data version that the metaserver has reported.
+    version_seen: Version,
+    /// Whether a newer one was reported during the last commit. Another client may have overwritten that commit's data.
+    is_commit_overtaken: bool,
     /// The access that the metaserver has confirmed, as access(2) bits.
     granted: u8,
     /// Whether a lock was ever acquired through this file.
@@ -213,7 +217,12 @@ impl SharedFile {
     pub(crate) fn handle_seen(&self, attr: &Attr) {
         // A caller that sees another client's change must also read that client's data.
         self.reader.forget_others(attr.data_version);
-        self.state().mtime_seen = attr.mtime;
+        let mut state = self.state();
+        state.mtime_seen = attr.mtime;
+        if attr.data_version > state.version_seen {
+            state.version_seen = attr.data_version;
+            state.is_commit_overtaken = self.committing.try_read().is_err();
+        }
     }
 
     /// Returns a data version for use by a page cache above this file, such as the kernel's: that cache holds no data
@@ -247,6 +256,11 @@ impl SharedFile {
     }
 
     async fn read_placed(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
+        if self.state().is_commit_overtaken {
+            // Otherwise a page cache would keep the buffered bytes as those of the newer version.
+            let _no_commit = self.committing.read().await;
+            self.state().is_commit_overtaken = false;
+        }
         let mut no_commit = None;
         loop {
             match self.read_merged(offset, len).await? {

@@ -35,6 +35,7 @@ impl SharedFile {
     pub(super) fn handle_changed_in(&self, session: Option<SessionId>, attr: &Attr) {
         let mut state = self.state();
         state.mtime_seen = attr.mtime;
+        state.version_seen = state.version_seen.max(attr.data_version);
         if let Some(origin) = &mut state.origin
             && session == Some(origin.session)
         {

@@ -228,6 +228,7 @@ impl SharedFile {
         self.change(|state| {
             let ranges = some.iter().map(Written::range);
             ranges.for_each(|range| state.dirty.handle_committed(&range));
+            state.is_commit_overtaken = false;
         });
     }
 

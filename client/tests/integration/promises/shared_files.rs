@@ -474,3 +474,28 @@ async fn a_time_that_is_set_travels_with_the_bytes_before_it() {
         assert_eq!(file.attr().await.unwrap().mtime, Nanos(time));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_read_shows_an_overwrite_that_was_seen_before_the_reply_to_the_own_commit() {
+    let fake = Fake::new(3);
+    let (one, other) = (fake.client().await, fake.client().await);
+    let options = || quarry_client::OpenOptions {
+        read: true,
+        write: true,
+        create: true,
+        ..Default::default()
+    };
+    let mut handle = one.open(b"/file", options()).await.unwrap();
+    let mut theirs = other.open(b"/file", options()).await.unwrap();
+    let ours = handle.shared().await.unwrap();
+    ours.write_at(0, "old".into()).await.unwrap();
+    fake.state().faults.answer_late = Duration::from_millis(300);
+    let overwriting = Box::pin(async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        theirs.write_at(0, "newer".into()).await.unwrap();
+        theirs.sync().await.unwrap();
+        assert_eq!(ours.attr().await.unwrap().size, 5);
+        assert_eq!(ours.read_at(0, 5).await.unwrap().concat(), b"newer");
+    });
+    tokio::join!(ours.sync(), overwriting).0.unwrap();
+}
