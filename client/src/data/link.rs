@@ -4,6 +4,7 @@
 use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
+use crate::data::retry_window::RetryWindow;
 use crate::data::routes::Routes;
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::{SendTurn, SendTurns};
@@ -61,6 +62,7 @@ pub struct DataLink {
     pub(super) shared: Arc<SharedLink>,
     /// The user for whom a gateway or a multi-user mount acts.
     user: Option<Uid>,
+    pub(super) retries: RetryWindow,
     /// Names that user to the dataservers.
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) batches: Batches,
@@ -161,6 +163,7 @@ impl DataLink {
         DataLink {
             shared: Arc::new(shared),
             user: None,
+            retries: RetryWindow::default(),
             batches: Batches::new(Arc::clone(&transport)),
             transport,
             users: Mutex::default(),
@@ -181,6 +184,7 @@ impl DataLink {
         let link = Arc::new(DataLink {
             shared: Arc::clone(&self.shared),
             user: Some(uid),
+            retries: RetryWindow::default(),
             batches: self.batches.with_own_lanes(Arc::clone(&transport)),
             transport,
             users: Mutex::default(),

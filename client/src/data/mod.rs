@@ -11,6 +11,7 @@ mod health;
 pub mod incremental;
 mod link;
 pub mod refusals;
+mod retry_window;
 mod routes;
 mod same_host;
 mod send_turns;

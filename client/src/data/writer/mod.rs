@@ -334,6 +334,9 @@ impl Runner {
                     continue;
                 }
                 Plan::Small(bytes) => self.small(bytes, retry.deadline()).await,
+                Plan::Stream { capacity } if retry.was_refused => {
+                    Box::pin(self.stream_again(capacity, retry.deadline())).await
+                }
                 Plan::Stream { capacity } => self.stream(capacity, retry.deadline()).await,
             };
             let worked = done.as_ref().is_err_and(|failure| !failure.idle.is_zero());
@@ -408,6 +411,28 @@ impl Runner {
                 Err(failure)
             }
         }
+    }
+
+    /// Streams a refused chunk, which keeps a place in the retry window until data is acknowledged or it is idle.
+    async fn stream_again(&self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
+        let mut turn = tokio::time::timeout_at(deadline.into(), self.link.retries.enter())
+            .await
+            .ok();
+        let before = self.shared.core().acknowledged();
+        let mut stream = std::pin::pin!(self.stream(capacity, deadline));
+        while turn.is_some() {
+            let done = tokio::time::timeout(IDLE_POLL, &mut stream).await;
+            let core = self.shared.core();
+            if let Some(turn) =
+                turn.take_if(|_| core.acknowledged() > before || core.idle_after().is_some())
+            {
+                turn.succeed();
+            }
+            if let Ok(done) = done {
+                return done;
+            }
+        }
+        stream.await
     }
 
     /// Passes the acknowledged prefix of the open chunk to the flushes that wait for it.

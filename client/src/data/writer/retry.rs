@@ -35,6 +35,8 @@ pub(super) struct RetryPolicy {
     protocol_errors: u32,
     full_count: u32,
     full_since: Option<Instant>,
+    /// Whether a dataserver has been overloaded.
+    pub was_refused: bool,
     count: u32,
 }
 
@@ -47,6 +49,7 @@ impl RetryPolicy {
             protocol_errors: 0,
             full_count: 0,
             full_since: None,
+            was_refused: false,
             count: 0,
             link,
             shard,
@@ -92,6 +95,10 @@ impl RetryPolicy {
         }
         disk.inspect(|disk| self.link.handle_link_failure(reporter, *disk, &error));
         self.count += 1;
+        if error.code == Code::Overloaded {
+            self.was_refused = true;
+            self.link.retries.handle_refusal();
+        }
         tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
         let now = Instant::now();
         let (since, mut deadline) = *self
