@@ -18,6 +18,20 @@ pub fn stop_shard(site: &mut Site) -> Result<()> {
     site.cluster.kill("metaserver-3")
 }
 
+/// Drops long datagrams to one dataserver, so that its heartbeats work and its writes do not.
+pub fn drop_long_datagrams(site: &mut Site) -> Result<()> {
+    let port = site.dataservers[2].parse::<std::net::SocketAddr>()?.port();
+    ok(Command::new("nft").arg(format!(
+        "add table inet site; add chain inet site input {{ type filter hook input priority 0; }}; \
+         add rule inet site input udp dport {port} udp length > 1000 drop"
+    )))?;
+    feed(
+        &mut site.cluster.quarry(["put", "-", "/during"]),
+        &"x".repeat(300_000),
+    )
+    .map(drop)
+}
+
 /// Shrinks a tmpfs, and fills it except for `left` bytes.
 fn fill(disk: &Path, left: u64) -> Result<()> {
     let found = rustix::fs::statvfs(disk)?;

@@ -33,6 +33,8 @@ pub struct Site {
     pub cluster: Processes<'static>,
     /// The ports of the metrics.
     pub ports: Vec<u16>,
+    /// The addresses of the dataservers.
+    pub dataservers: Vec<String>,
     disks: Vec<Tmpfs>,
     pub scratch: tempfile::TempDir,
 }
@@ -48,6 +50,7 @@ impl Site {
         let mut site = Site {
             cluster,
             ports: Vec::new(),
+            dataservers: data.to_vec(),
             disks: Vec::new(),
             scratch,
         };
