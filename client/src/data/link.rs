@@ -160,11 +160,12 @@ impl DataLink {
             prefers_own_host: AtomicBool::new(false),
             host: options.host,
         };
+        let shared = Arc::new(shared);
         DataLink {
-            shared: Arc::new(shared),
             user: None,
             retries: RetryWindow::default(),
-            batches: Batches::new(Arc::clone(&transport)),
+            batches: Batches::new(Arc::clone(&transport), Arc::downgrade(&shared)),
+            shared,
             transport,
             users: Mutex::default(),
         }
@@ -438,7 +439,7 @@ pub(super) fn servers_of(map: &ClusterMap, disks: impl Iterator<Item = DiskId>) 
         .collect()
 }
 
-fn is_silence(error: &Error) -> bool {
+pub(super) fn is_silence(error: &Error) -> bool {
     matches!(
         error.code,
         Code::Unreachable | Code::OtherServer | Code::Disconnected

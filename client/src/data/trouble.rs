@@ -31,7 +31,7 @@ const RECHECKS: usize = 4;
 impl SharedLink {
     /// Reports trouble with these disks in the background, unless such a report has just been sent. The reply also
     /// announces a new map.
-    fn report(self: &Arc<Self>, trouble: Trouble, disks: Vec<DiskId>) {
+    pub(super) fn report(self: &Arc<Self>, trouble: Trouble, disks: Vec<DiskId>) {
         let (link, now) = (Arc::clone(self), Instant::now());
         if !self
             .health

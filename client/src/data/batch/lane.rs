@@ -2,6 +2,7 @@
 
 use super::queue::Queue;
 use super::readiness::{Readiness, Route};
+use crate::data::link::{SharedLink, is_silence};
 use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::DiskId;
@@ -12,7 +13,8 @@ use quarry_common::wire::Revision;
 use quarry_common::wire::data::batch::{Batch, BatchReply, NewChunk, StoredChunk, WantedChunk};
 use quarry_common::wire::data::slice::{Slice, WantedSlice};
 use quarry_common::wire::data::{DataReply, DataRequest};
-use std::sync::{Arc, Mutex};
+use quarry_common::wire::meta::faults::Trouble;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -139,6 +141,7 @@ impl<R: Batched> Submitted<R> {
 pub struct Lane {
     disk: DiskId,
     transport: Arc<dyn Transport>,
+    link: Weak<SharedLink>,
     readiness: Mutex<Readiness>,
     writes: Mutex<Queue<Waiting<NewChunk>>>,
     reads: Mutex<Queue<Waiting<WantedChunk>>>,
@@ -147,10 +150,11 @@ pub struct Lane {
 
 impl Lane {
     /// Creates the lane of a disk about which nothing is known.
-    pub fn new(disk: DiskId, transport: Arc<dyn Transport>) -> Lane {
+    pub fn new(disk: DiskId, transport: Arc<dyn Transport>, link: Weak<SharedLink>) -> Lane {
         Lane {
             disk,
             transport,
+            link,
             readiness: Mutex::new(Readiness::Unknown(0)),
             writes: Mutex::default(),
             reads: Mutex::default(),
@@ -180,7 +184,17 @@ impl Lane {
             .data(&server, &DataRequest::Ping, PING_TIMEOUT);
         match ping.await {
             Ok(_) => lock(&self.readiness).handle_pong(),
-            Err(error) => self.pause(&error),
+            Err(error) => {
+                self.pause(&error);
+                // No transfer fails because of it, so nothing else would tell the leader.
+                if let Some(link) = self
+                    .link
+                    .upgrade()
+                    .filter(|_| is_silence(&error) && self.transport.chooses_heads())
+                {
+                    link.report(Trouble::Unreachable, vec![self.disk]);
+                }
+            }
         }
     }
 

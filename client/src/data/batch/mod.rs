@@ -9,6 +9,7 @@ mod readiness;
 
 use self::lane::{Lane, Submitted};
 use crate::data::chunk_range::ChunkRange;
+use crate::data::link::SharedLink;
 use crate::data::{Target, peer_of};
 use crate::transport::{Peer, Transport};
 use bytes::Bytes;
@@ -23,7 +24,7 @@ use quarry_common::wire::data::batch::{NewChunk, StoredChunk, WantedChunk};
 use quarry_common::wire::data::slice::{SLICE_LEN_MAX, Slice, WantedSlice};
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -40,6 +41,7 @@ const EXCESS_LEN_MAX: u64 = 8 << 10;
 /// The lanes of one user of a client. Their number is bounded by the disks of the cluster.
 pub struct Batches {
     transport: Arc<dyn Transport>,
+    link: Weak<SharedLink>,
     lanes: Mutex<HashMap<DiskId, Arc<Lane>>>,
     long_chunks: Arc<Semaphore>,
 }
@@ -74,9 +76,10 @@ impl FanOut<'_> {
 
 impl Batches {
     /// Creates the batcher of a client.
-    pub fn new(transport: Arc<dyn Transport>) -> Batches {
+    pub fn new(transport: Arc<dyn Transport>, link: Weak<SharedLink>) -> Batches {
         Batches {
             transport,
+            link,
             lanes: Mutex::default(),
             long_chunks: Arc::new(Semaphore::new(LONG_LEN_IN_FLIGHT_MAX)),
         }
@@ -86,12 +89,18 @@ impl Batches {
     pub fn with_own_lanes(&self, transport: Arc<dyn Transport>) -> Batches {
         Batches {
             long_chunks: Arc::clone(&self.long_chunks),
-            ..Batches::new(transport)
+            ..Batches::new(transport, self.link.clone())
         }
     }
 
     fn lane(&self, disk: DiskId) -> Arc<Lane> {
-        let new = || Arc::new(Lane::new(disk, Arc::clone(&self.transport)));
+        let new = || {
+            Arc::new(Lane::new(
+                disk,
+                Arc::clone(&self.transport),
+                self.link.clone(),
+            ))
+        };
         Arc::clone(lock(&self.lanes).entry(disk).or_insert_with(new))
     }
 
