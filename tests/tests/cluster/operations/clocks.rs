@@ -56,6 +56,7 @@ impl Cluster {
         let addresses = Processes::free_addresses(servers.len())?;
         let count = servers.partition_point(|(server, _)| server.starts_with("metaserver"));
         let mut processes = Processes::open(&scratch.path().join("cluster"), Net::Here);
+        processes.keep_logs();
         processes.set_program(program);
         processes.create(&addresses[..count], &addresses[count..], &[])?;
         processes.set("QUARRY_DOOM_GRACE_SECONDS", "1");
@@ -283,8 +284,15 @@ mod long {
         for _ in 0..30 {
             assert_eq!(cluster.hours_ahead()?, 0);
             let leader = cluster.runtime.block_on(cluster.client.status())?.leader;
-            if leader.0 == 3 {
+            let log = fs::read_to_string(cluster.processes.folder("metaserver-3").join("log"))?;
+            // It leads only until the first report of a follower.
+            if log.contains("this machine's clock is wrong: handing over") {
+                assert_eq!(cluster.hours_ahead()?, 0);
                 return cluster.wait_for_warning("the clock of metaserver 3");
+            }
+            if leader.0 == 3 {
+                std::thread::sleep(Duration::from_secs(1));
+                continue;
             }
             let leader = format!("metaserver-{leader}");
             cluster.processes.kill(&leader)?;
