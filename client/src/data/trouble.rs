@@ -2,6 +2,7 @@
 
 use super::link::{SharedLink, servers_of};
 use super::{DataLink, Target, peer_of};
+use crate::transport::Transport;
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::DiskId;
 use quarry_common::sync::lock;
@@ -49,21 +50,12 @@ impl SharedLink {
             }
         });
     }
-}
-
-impl DataLink {
-    /// Reports trouble with these disks. A transport that keeps the order of the map predates such reports.
-    pub(super) fn report(&self, trouble: Trouble, disks: Vec<DiskId>) {
-        if self.transport.chooses_heads() && !disks.is_empty() {
-            self.shared.report(trouble, disks);
-        }
-    }
 
     /// Pings the server of a disk in the background, and reports it for as long as it does not answer this client.
-    pub(super) fn recheck(&self, disk: DiskId) {
+    pub(super) fn recheck(self: &Arc<Self>, transport: &Arc<dyn Transport>, disk: DiskId) {
         let Some(peer) = peer_of(&self.map.get(), disk)
             .ok()
-            .filter(|_| self.transport.chooses_heads())
+            .filter(|_| transport.chooses_heads())
         else {
             return;
         };
@@ -75,10 +67,7 @@ impl DataLink {
             return;
         }
 
-        let (link, transport) = (
-            Arc::downgrade(&self.shared),
-            Arc::downgrade(&self.transport),
-        );
+        let (link, transport) = (Arc::downgrade(self), Arc::downgrade(transport));
         task::spawn(async move {
             for _ in 0..RECHECKS {
                 sleep(RECHECK_EVERY).await;
@@ -91,6 +80,20 @@ impl DataLink {
             }
             Some(())
         });
+    }
+}
+
+impl DataLink {
+    /// Reports trouble with these disks. A transport that keeps the order of the map predates such reports.
+    pub(super) fn report(&self, trouble: Trouble, disks: Vec<DiskId>) {
+        if self.transport.chooses_heads() && !disks.is_empty() {
+            self.shared.report(trouble, disks);
+        }
+    }
+
+    /// See [`SharedLink::recheck`].
+    pub(super) fn recheck(&self, disk: DiskId) {
+        self.shared.recheck(&self.transport, disk);
     }
 
     /// Completes when a stalled write should start again elsewhere, because its group has other members by now or the

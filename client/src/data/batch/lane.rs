@@ -193,6 +193,7 @@ impl Lane {
                     .filter(|_| is_silence(&error) && self.transport.chooses_heads())
                 {
                     link.report(Trouble::Unreachable, vec![self.disk]);
+                    link.recheck(&self.transport, self.disk);
                 }
             }
         }
