@@ -46,15 +46,16 @@ impl Run {
             let data = reader.read_at(self.start, target.remaining()).await?;
             self.position += target.put(&data) as u64;
             self.end = self.position;
+            self.pieces = SequentialReader::new(reader.clone(), self.end..self.end);
             return Ok(());
         }
+        // At most as much is read ahead as the run has read, so a random read fetches nothing extra.
+        let (wanted, earned) = (target.remaining() as u64, self.position - self.start);
+        if self.end - self.position < wanted.max(earned / 2) {
+            self.end = self.position.saturating_add(wanted.max(earned));
+            self.pieces.extend_to(self.end);
+        }
         while target.remaining() > 0 {
-            if self.position == self.end {
-                // At most as much is read ahead as the run has read, so a random read fetches nothing extra.
-                let len = (target.remaining() as u64).max(self.position - self.start);
-                self.end = self.position.saturating_add(len);
-                self.pieces = SequentialReader::new(reader.clone(), self.position..self.end);
-            }
             let piece = match self.pending.take() {
                 Some(piece) => Some(piece),
                 None => self.pieces.next().await?,

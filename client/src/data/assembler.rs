@@ -1,6 +1,8 @@
-//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB, keeps several ranges in flight,
-//! and collects their extents in order. It can also pack short, scattered writes into shared chunks.
+//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into [stripes](super::stripes),
+//! keeps several ranges in flight, and collects their extents in order. It can also pack short, scattered writes into
+//! shared chunks.
 
+use super::stripes::{Candidate, STRIPE_LEN_MIN, Stripes};
 use super::writer::{Flush, RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use crate::transport::SyncFuture;
@@ -15,10 +17,14 @@ use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// Limits on ranges that are complete but not yet durable. The byte limit bounds the data held for resending.
 const ENDED_MAX: usize = 32;
 const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
+
+/// The limit on durable stripes that wait for an earlier one.
+const OVERTAKERS_MAX: usize = 96;
 
 /// The longest write that is packed. Merging leaves longer extents alone, so they keep chunks that an overwrite frees.
 pub const PACKED_LEN_MAX: u64 = (256 << 10) - 1;
@@ -38,6 +44,7 @@ pub struct Assembler {
     shard: ShardId,
     current: Option<Current>,
     pack: Pack,
+    stripes: Stripes,
     /// The longest range that is stored inline.
     inline_max: usize,
     /// The file offset at which the last range before a commit ended.
@@ -50,6 +57,7 @@ pub struct Assembler {
 /// The range that currently accepts data.
 struct Current {
     base: u64,
+    began: Instant,
     len: u64,
     /// The bytes that earlier commits have taken.
     taken: u64,
@@ -210,6 +218,7 @@ impl Assembler {
             shard,
             current: None,
             pack: Pack::default(),
+            stripes: Stripes::default(),
             inline_max: INLINE_LEN_MAX,
             committed_end: None,
             ended: VecDeque::new(),
@@ -234,6 +243,7 @@ impl Assembler {
             let (from, end) = (current.base + current.taken, current.base + current.len);
             let is_sequential = self.committed_end.replace(end) == Some(from);
             let grows = (expects_more || is_sequential)
+                && !all.stripes.is_active()
                 && end - from > SMALL_CHUNK_LEN_MAX as u64
                 && window_of(from) == window_of(end);
             if let Some(writer) = current.writer.as_ref().filter(|_| grows) {
@@ -269,18 +279,21 @@ impl Assembler {
                 ));
             }
             while !bytes.is_empty() {
-                let stride = u64::from(CHUNK_LEN_MAX);
                 let continues = self
                     .current
                     .as_ref()
                     .is_some_and(|current| current.base + current.len == offset);
-                if !continues || offset.is_multiple_of(stride) {
+                if continues && offset.is_multiple_of(STRIPE_LEN_MIN) {
+                    self.end_stripe().await?;
+                }
+                if !continues || offset.is_multiple_of(CHUNK_LEN_MAX.into()) {
                     self.end_range().await?;
                 }
-                let room = stride - offset % stride;
+                let room = STRIPE_LEN_MIN - offset % STRIPE_LEN_MIN;
                 let piece = bytes.split_to(room.min(bytes.len() as u64) as usize);
                 let current = self.current.get_or_insert_with(|| Current {
                     base: offset,
+                    began: Instant::now(),
                     len: 0,
                     taken: 0,
                     inline: Vec::new(),
@@ -293,6 +306,42 @@ impl Assembler {
             }
             Ok(())
         })
+    }
+
+    /// Ends the current range if it should be a stripe, and returns whether it has.
+    pub(crate) async fn end_stripe(&mut self) -> Result<bool> {
+        let is_stripe = self.cut_stripe().is_some();
+        if is_stripe {
+            self.end_range().await?;
+            self.stripes.wait_for_room(&self.link).await;
+        }
+        Ok(is_stripe)
+    }
+
+    /// Moves the ranges that have ended to a new assembler.
+    pub(crate) fn split_ended(&mut self) -> Assembler {
+        Assembler {
+            ended: std::mem::take(&mut self.ended),
+            ended_len: std::mem::take(&mut self.ended_len),
+            done: self.take_done(),
+            ..Assembler::new(self.link.clone(), self.shard)
+        }
+    }
+
+    /// Makes the current range a stripe, if it should end here.
+    fn cut_stripe(&mut self) -> Option<()> {
+        let current = self.current.as_ref()?;
+        let writer = current.writer.as_ref()?;
+        let (held, unsent) = writer.backlog();
+        let range = Candidate {
+            end: current.base + current.len,
+            len: current.len - current.taken,
+            held,
+            unsent,
+            age: current.began.elapsed(),
+        };
+        writer.set_stripe(self.stripes.cut(&self.link, &range)?);
+        Some(())
     }
 
     /// Like [`Assembler::write`], but lets a short write share a chunk with others. Its extent is collected out of
@@ -346,7 +395,17 @@ impl Assembler {
             return Ok(());
         };
         match current.writer.take() {
-            Some(writer) => self.push(current.take(writer.end())),
+            Some(writer) => {
+                // The rest after the last stripe must be able to leave a slow pipeline too.
+                if self.stripes.is_active()
+                    && !writer.is_stripe()
+                    && (STRIPE_LEN_MIN / 4..=STRIPE_LEN_MIN).contains(&current.len)
+                    && let Some(stripe) = self.stripes.add(&self.link, writer.backlog().0)
+                {
+                    writer.set_stripe(stripe);
+                }
+                self.push(current.take(writer.end()));
+            }
             None => {
                 // Keep the order of writes: earlier ranges may overlap this one.
                 self.settle(0, 0).await?;
@@ -354,7 +413,23 @@ impl Assembler {
                     .push(Written::Inline(current.base, current.inline));
             }
         }
-        self.settle(ENDED_MAX, ENDED_LEN_MAX).await
+        // Stripes that have overtaken a slower one hold no data.
+        let overtakers = if self.stripes.is_active() {
+            OVERTAKERS_MAX
+        } else {
+            0
+        };
+        let durable = self
+            .ended
+            .iter()
+            .skip_while(|ended| ended.flush.is_ready())
+            .filter(|ended| ended.flush.is_ready());
+        let (count, len) = durable
+            .take(overtakers)
+            .fold((ENDED_MAX, ENDED_LEN_MAX), |(count, len), ended| {
+                (count + 1, len + ended.written.end - ended.written.start)
+            });
+        self.settle(count, len).await
     }
 
     /// Waits for the oldest ranges until at most `count` ranges and `len` bytes are in flight.
@@ -389,6 +464,22 @@ impl Assembler {
         let count = self.ended.len();
         self.settle(count.saturating_sub(1), u64::MAX).await?;
         Ok(count > 0)
+    }
+
+    /// Whether stripes are in flight.
+    pub(crate) fn is_striping(&self) -> bool {
+        self.stripes.is_active()
+    }
+
+    /// Sends the current pack, and collects the oldest ranges as far as they are durable.
+    pub(crate) async fn settle_ready(&mut self) -> Result<()> {
+        self.end_pack().await?;
+        let pending = self
+            .ended
+            .iter()
+            .skip_while(|ended| ended.flush.is_ready())
+            .count();
+        self.settle(pending, u64::MAX).await
     }
 
     /// Takes the ranges that are already durable.

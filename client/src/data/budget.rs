@@ -13,8 +13,8 @@ const READS_LEAST: u64 = 4 << 20;
 
 /// A cooperative memory limit: three quarters for writes, one quarter for reads.
 ///
-/// Sequential readers may use another eighth to read further ahead. Nobody waits for that part, so an idle reader that
-/// holds it blocks no one.
+/// Sequential readers may use another eighth to read further ahead, and up to a half while writes leave that unused.
+/// Nobody waits for that part, so an idle reader that holds it blocks no one.
 #[derive(Debug)]
 pub struct MemoryBudget {
     written_max: u64,
@@ -46,7 +46,7 @@ impl MemoryBudget {
             fewer: Notify::new(),
             reads: Arc::new(Semaphore::new(reads_max as usize)),
             reads_max,
-            read_ahead: Arc::new(Semaphore::new(reads_max as usize / 2)),
+            read_ahead: Arc::new(Semaphore::new(reads_max as usize * 2)),
         }
     }
 
@@ -85,9 +85,21 @@ impl MemoryBudget {
         }
     }
 
+    /// The bytes that read-ahead may still reserve.
+    pub(crate) fn read_ahead_left(&self) -> u64 {
+        let quarter = u64::from(self.reads_max) * UNIT_LEN;
+        let unwritten = self
+            .written_max
+            .saturating_sub(self.written.load(Ordering::Relaxed));
+        let withheld = (quarter * 3 / 2).saturating_sub(unwritten);
+        (self.read_ahead.available_permits() as u64 * UNIT_LEN).saturating_sub(withheld)
+    }
+
     /// Reserves `len` bytes of additional read-ahead, if they are free.
     pub fn try_read_ahead(&self, len: u64) -> Option<MemoryPermit> {
-        let units = u32::try_from(len.div_ceil(UNIT_LEN)).ok()?;
+        let units = u32::try_from(len.div_ceil(UNIT_LEN))
+            .ok()
+            .filter(|_| len <= self.read_ahead_left())?;
         let units = self.read_ahead.clone().try_acquire_many_owned(units).ok()?;
         Some(MemoryPermit {
             _units: Some(units),

@@ -1,5 +1,6 @@
 //! The unit of a read from the dataservers.
 
+use super::load::reads::Ticket;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::token::Capability;
@@ -24,4 +25,6 @@ pub struct ChunkRange {
     pub capability: Arc<Capability>,
     /// Whether the range is one of several that its reader wants, so that it may wait for a batch.
     pub is_batched: bool,
+    /// Set if the range is a unit of a long read, which takes whichever replica has room first.
+    pub ticket: Option<Ticket>,
 }

@@ -3,6 +3,7 @@
 
 use super::disk_cache::whole_blocks;
 use super::fragments::scheme_of;
+use super::load::reads::{Turn, Unit};
 use super::same_host::ChunkFile;
 use crate::data::chunk_range::ChunkRange;
 use crate::data::health::IoKind;
@@ -29,6 +30,9 @@ use tokio::sync::Notify;
 /// [`with_stall_timeout`]).
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A unit of a long read is hedged this much later, because it queues behind another one.
+const UNIT_HEDGE_DELAY: Duration = Duration::from_millis(500);
+
 /// A replica counts as permanently bad after it was bad in this many rounds.
 pub(super) const ROUNDS_OF_BAD: u32 = 2;
 
@@ -42,6 +46,8 @@ struct Source {
     peer: Peer,
     /// Whether it is on this host.
     here: bool,
+    /// Whether it is a complete member without a recent failure.
+    is_sound: bool,
 }
 
 /// The result of the first step of an attempt.
@@ -127,6 +133,15 @@ impl DataLink {
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
             });
             let stall_timeout = stall_timeout_in(round);
+            let mut turn = match round == 0 && range.ticket.is_some() {
+                true => Box::pin(tokio::time::timeout_at(
+                    deadline.into(),
+                    self.take_turn(range, &mut sources),
+                ))
+                .await
+                .unwrap_or(None),
+                false => None,
+            };
             let mut untried = sources.into_iter();
             let mut failed: Vec<(DiskId, Error)> = Vec::new();
             while let Some(source) = untried.next() {
@@ -136,18 +151,44 @@ impl DataLink {
                     }
                     failed.push((disk, error));
                 };
-                let answered = self.race(
-                    range,
-                    &have,
-                    source,
-                    &mut untried,
-                    stall_timeout,
-                    handle_failure,
-                );
-                let Some((disk, answer)) = answered.await else {
-                    continue;
+                let (turn, asked) = (turn.take(), source.disk);
+                let attempt = async {
+                    let (disk, answer) = self
+                        .race(
+                            range,
+                            &have,
+                            source,
+                            &mut untried,
+                            stall_timeout,
+                            handle_failure,
+                        )
+                        .await?;
+                    Some((
+                        disk,
+                        self.drain(range, &mut have, answer, stall_timeout).await,
+                    ))
                 };
-                let done = self.drain(range, &mut have, answer, stall_timeout).await;
+                let ended = tokio::select! {
+                    biased;
+                    ended = attempt => Ok(ended),
+                    Some(faster) = async { Some(turn.as_ref()?.overtaken().await) } => Err(faster),
+                };
+                let (disk, done) = match ended {
+                    Ok(Some(ended)) => ended,
+                    Ok(None) => continue,
+                    Err(faster) => {
+                        tracing::debug!(disk = %asked, %faster, "continuing a slow read on another replica");
+                        self.recheck(asked);
+                        let mut all = self.sources(&self.map.get(), range).unwrap_or_default();
+                        all.retain(|source| failed.iter().all(|(disk, _)| *disk != source.disk));
+                        all.sort_by_key(|source| (source.disk != faster, source.disk == asked));
+                        untried = all.into_iter();
+                        continue;
+                    }
+                };
+                if let Some(turn) = turn.filter(|_| disk == asked && done.is_ok()) {
+                    turn.finish();
+                }
                 let done = done.and_then(|()| check_whole(range, &mut have));
                 match done {
                     Ok(()) => {
@@ -214,6 +255,28 @@ impl DataLink {
         Err(Error::new(Code::Io, text))
     }
 
+    /// Waits until a replica has room for a unit of a long read, and puts it first. A distant link needs all units in
+    /// flight at once.
+    async fn take_turn(&self, range: &ChunkRange, sources: &mut [Source]) -> Option<Turn<'_>> {
+        let ticket = range.ticket.filter(|_| !self.is_distant())?;
+        // Work that was placed beside its data stays off the network.
+        let has_local = sources.iter().any(|source| source.is_sound && source.here);
+        let replicas = sources
+            .iter()
+            .filter(|source| source.is_sound && source.here == has_local)
+            .map(|source| (source.disk, source.here))
+            .collect();
+        let unit = Unit {
+            chunk: range.chunk,
+            offset: range.offset,
+            len: range.len,
+            replicas,
+        };
+        let (disk, turn) = self.read_load.turn(ticket, unit).await?;
+        sources.sort_by_key(|source| source.disk != disk);
+        Some(turn)
+    }
+
     /// Records a read failure of a disk, unless the cause is an outdated cluster map or an expired capability.
     pub(super) fn note_failure(&self, disk: DiskId, error: &Error) {
         if !matches!(
@@ -266,7 +329,9 @@ impl DataLink {
         stall_timeout: Duration,
         mut handle_failure: impl FnMut(DiskId, Error),
     ) -> Option<(DiskId, Answer)> {
-        let late = tokio::time::sleep(self.health.hedge_after());
+        let late = tokio::time::sleep(
+            self.health.hedge_after() + range.ticket.map_or(Duration::ZERO, |_| UNIT_HEDGE_DELAY),
+        );
         let first = self.ask(range, have, &source, stall_timeout);
         tokio::pin!(first);
         let mut settle = |disk: DiskId, outcome: Result<Answer>| match outcome {
@@ -470,7 +535,15 @@ impl DataLink {
                 speed,
                 share,
             );
-            ranked.push((rank, Source { disk, peer, here }));
+            ranked.push((
+                rank,
+                Source {
+                    disk,
+                    peer,
+                    here,
+                    is_sound: !(rank.0 || rank.1 || rank.2),
+                },
+            ));
         }
         ranked.sort_by_key(|(rank, _)| *rank);
         Ok(ranked.into_iter().map(|(_, source)| source).collect())

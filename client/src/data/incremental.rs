@@ -84,6 +84,16 @@ impl IncrementalWriter {
         self.assembler.settle_oldest().await
     }
 
+    /// See [`Assembler::is_striping`].
+    pub fn is_striping(&self) -> bool {
+        self.assembler.is_striping()
+    }
+
+    /// See [`Assembler::settle_ready`].
+    pub async fn settle_ready(&mut self) -> Result<()> {
+        self.assembler.settle_ready().await
+    }
+
     /// Ends a step. See [`Assembler::split_off`] for `expects_more`.
     pub fn end_step(&mut self, expects_more: bool) -> Step {
         self.step_len = 0;

@@ -4,12 +4,15 @@
 use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
+use crate::data::load::reads::ReadLoad;
+use crate::data::load::writes::{COST_MAX, WriteLoad};
 use crate::data::retry_window::RetryWindow;
 use crate::data::routes::Routes;
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::{SendTurn, SendTurns};
 use crate::data::space_wait::SpaceWait;
 use crate::data::staging::StagingLimits;
+use crate::data::stripes::{self, STRIPE_LEN_MIN};
 use crate::data::trailer_cache::TrailerCache;
 use crate::data::trouble::REPORT_WITHIN;
 use crate::meta::MetaLink;
@@ -29,7 +32,7 @@ use quarry_common::wire::meta::faults::Trouble;
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -66,6 +69,7 @@ pub struct DataLink {
     /// Names that user to the dataservers.
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) batches: Batches,
+    pub(super) read_load: ReadLoad,
     /// The links that [`DataLink::of_user`] has derived from this one.
     users: Mutex<HashMap<Uid, Arc<DataLink>>>,
 }
@@ -86,6 +90,8 @@ pub struct SharedLink {
     pub(crate) health: Health,
     pub(super) routes: Mutex<Routes>,
     send_turns: SendTurns,
+    pub(super) write_load: WriteLoad,
+    pub(super) stripe_memory: Arc<Semaphore>,
     /// One permit per chunk that may stay open after a commit.
     pub(super) open_chunks: Semaphore,
     pub(crate) staging: StagingLimits,
@@ -148,6 +154,8 @@ impl DataLink {
             health: Health::default(),
             routes: Mutex::default(),
             send_turns: SendTurns::default(),
+            write_load: WriteLoad::default(),
+            stripe_memory: stripes::memory(),
             open_chunks: Semaphore::new(OPEN_CHUNKS_MAX),
             staging: StagingLimits::default(),
             space_wait: SpaceWait::default(),
@@ -168,6 +176,7 @@ impl DataLink {
             shared,
             transport,
             users: Mutex::default(),
+            read_load: ReadLoad::default(),
         }
     }
 
@@ -189,6 +198,7 @@ impl DataLink {
             batches: self.batches.with_own_lanes(Arc::clone(&transport)),
             transport,
             users: Mutex::default(),
+            read_load: ReadLoad::default(),
         });
         users.insert(uid, Arc::clone(&link));
         link
@@ -197,6 +207,16 @@ impl DataLink {
     /// The turn of a stream of up to `capacity` bytes to `head`. It is not held yet.
     pub(super) fn send_turn(&self, head: ServerId, capacity: u32) -> SendTurn {
         self.send_turns.of(head, capacity).on_behalf_of(self.user)
+    }
+
+    /// Whether the round trip to the cluster is too long for the usual windows.
+    pub(super) fn is_distant(&self) -> bool {
+        // The queue of a busy dataserver can make it seem distant.
+        self.meta.distant_link().is_some()
+            && self
+                .transport
+                .endpoint()
+                .is_some_and(|endpoint| endpoint.is_distant_client())
     }
 
     /// Records a successful write on all members of a pipeline.
@@ -337,11 +357,21 @@ impl DataLink {
             .or_else(|| map.topology.pools.keys().next().copied())
     }
 
-    /// Takes a chunk ID of `shard` whose placement group looks healthy, and returns where to write it.
+    /// Takes a chunk ID of `shard` whose placement group looks healthy, and returns where to write it. `capacity` is that
+    /// of a stream, and `None` for a small chunk. A long chunk prefers the disks that this client keeps least busy.
     ///
     /// # Errors
     /// `TooFewDisks` if the groups of all candidate IDs have too few members.
-    pub async fn target(&self, shard: ShardId, small: bool, deadline: Instant) -> Result<Target> {
+    pub async fn target(
+        &self,
+        shard: ShardId,
+        capacity: Option<u32>,
+        deadline: Instant,
+    ) -> Result<Target> {
+        let (small, is_long) = (
+            capacity.is_none(),
+            capacity >= Some(STRIPE_LEN_MIN as u32 / 2),
+        );
         let mut map = self.map.get();
         let pool = self.written_pool(&map).ok_or_else(|| {
             let text = "the cluster has no pool yet: start its dataservers";
@@ -349,14 +379,28 @@ impl DataLink {
         })?;
         let shard = self.shards.get(shard);
         let chunk = loop {
-            let score = |chunk| self.score(&map, pool, chunk, small);
+            // Computed when the ids have arrived, because other writers may choose in the meantime.
+            let costs = OnceLock::new();
+            let load = |map: &CachedMap, chunk| {
+                let Some((_, row)) = map.locate(pool, chunk).ok().filter(|_| is_long) else {
+                    return 0;
+                };
+                let costs = costs.get_or_init(|| self.write_load.costs(&map.topology));
+                row.chain()
+                    .filter_map(|disk| costs.get(&disk))
+                    .sum::<u32>()
+                    .min(COST_MAX - 1)
+            };
+            let score = |chunk| self.score(&map, pool, chunk, small) * COST_MAX + load(&map, chunk);
             let chunk = shard.sessions.take_chunk(pool, score, deadline).await?;
             if map.coverage > Coverage::Chunks {
                 break chunk;
             }
             map = self.map_with(pool, chunk.chunk, deadline).await?;
             // The id was taken without its row. A better choice needs all rows, which is too much to save a handshake.
-            if self.score(&map, pool, chunk.chunk, small) <= u32::from(small) {
+            if self.score(&map, pool, chunk.chunk, small) <= u32::from(small)
+                && load(&map, chunk.chunk) == 0
+            {
                 break chunk;
             }
             let any_epoch = Some(Epoch::ZERO);
@@ -376,6 +420,9 @@ impl DataLink {
             return Err(Error::new(Code::TooFewDisks, text));
         }
         let mut members: Vec<DiskId> = row.chain().collect();
+        if is_long {
+            self.write_load.handle_chosen(&map.topology, &members);
+        }
         let head = self.choose_head(&map, &members, small)?;
         members.rotate_left(head);
         let disk = *members
@@ -397,11 +444,14 @@ impl DataLink {
             return Ok(0);
         }
         let (mut ring, mut costs) = (Vec::new(), Vec::new());
-        for disk in members {
+        for (at, disk) in members.iter().enumerate() {
+            // The last member sends nothing, so it should be the one that sends most already.
+            let last = members[(at + members.len() - 1) % members.len()];
             let peer = peer_of(map, *disk)?;
             ring.push(peer.server);
             costs.push((
                 small && !self.transport.connected(&peer),
+                std::cmp::Reverse(self.write_load.forwarded(last)),
                 rand::random::<u32>(),
             ));
         }

@@ -14,6 +14,7 @@ use quarry_common::limits::{
     BLOCK_LEN, FILE_KEPT_FOR, FRAME_LEN_MAX, KEPT_FILES_MAX, SMALL_CHUNK_LEN_MAX,
 };
 use quarry_common::map::Server;
+use quarry_common::net::LinkProfile;
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::task;
 use quarry_common::wire::data::ticket::FileTicket;
@@ -22,7 +23,7 @@ use rustix::io::{ReadWriteFlags, preadv2};
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, IoSliceMut};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -312,8 +313,7 @@ fn read_cached(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
 /// Returns whether `host:port` is an address of this host.
 fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
-        // A socket can only be bound to a local address.
-        return UdpSocket::bind((address.ip(), 0)).is_ok();
+        return LinkProfile::of(address) == LinkProfile::Loopback;
     }
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let own = rustix::system::uname();

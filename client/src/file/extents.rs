@@ -220,6 +220,7 @@ impl Window {
                     chunk_crc: *chunk_crc,
                     capability: Arc::new(capability.clone()),
                     is_batched: false,
+                    ticket: None,
                 })
             }
         })

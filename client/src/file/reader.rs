@@ -4,15 +4,13 @@ use super::extent_cache::ExtentCache;
 use super::extents::{Segment, TTL, Window};
 use super::gather::{Failure, Gather};
 use super::prefetch::Prefetcher;
-use super::read_window::WINDOW_LEN;
 use super::sequential::{SequentialReader, UNIT_LEN};
-use super::source::Piece;
 use super::stride_prefetch::StridePrefetcher;
 use crate::context::RequestContext;
 use crate::data::chunk_range::ChunkRange;
 use crate::data::refusals::Refusals;
 use crate::meta::session::OpenInode;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::{self, BoxFuture};
@@ -87,6 +85,26 @@ impl Reader {
             strided: StridePrefetcher::default(),
             _held: None,
         }
+    }
+
+    /// Returns a reader with the same extents, which does not keep the file open.
+    pub(super) fn for_background(&self) -> Reader {
+        Reader {
+            name: self.name.clone(),
+            window: self.window.clone(),
+            ..Reader::unpinned(self.context.clone(), self.prefetcher.clone(), self.inode)
+        }
+    }
+
+    /// Returns how far the file can be read ahead from `offset`: to the end of the cached extents, and into one more unit,
+    /// which fetches the next ones.
+    pub(super) fn extents_end(&self, offset: u64) -> Option<u64> {
+        let cache = self.cache();
+        let mut last = cache.find(offset)?;
+        while let Some(next) = cache.find(last.range().end) {
+            last = next;
+        }
+        Some(last.size.min(last.range().end.saturating_add(1))).filter(|end| *end > offset)
     }
 
     /// Starts with extents that arrived with the file's attributes. They expire like any others.
@@ -422,15 +440,9 @@ impl Reader {
                 pieces => pieces.concat().into(),
             });
         }
-        let mut bytes = BytesMut::with_capacity(len.min(WINDOW_LEN as usize));
-        let mut sequence = SequentialReader::new(self.clone(), offset..end);
-        while let Some(piece) = sequence.next().await? {
-            match piece {
-                Piece::Data(data) => bytes.extend_from_slice(&data),
-                Piece::Zeros(count) => bytes.resize(bytes.len() + count as usize, 0),
-            }
-        }
-        Ok(bytes.freeze())
+        SequentialReader::new(self.clone(), offset..end)
+            .next_bytes(len)
+            .await
     }
 }
 

@@ -7,7 +7,8 @@ use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::reader::{Loaded, Reader};
 use super::source::Piece;
 use crate::data::fragments::scheme_of;
-use bytes::Bytes;
+use crate::data::load::reads::Ticket;
+use bytes::{Bytes, BytesMut};
 use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task::{self, BoxFuture};
@@ -26,6 +27,9 @@ const CODED_UNIT_LEN_MAX: u32 = (WINDOW_LEN * 3 / 4) as u32;
 
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
+
+/// A read of this length uses all replicas of its chunks. A shorter one is not worth more connections.
+pub(super) const LONG_LEN_MIN: u64 = 2 * WINDOW_LEN;
 
 /// Zeros for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -71,10 +75,11 @@ pub struct SequentialReader {
     reader: Arc<Reader>,
     /// The range that has not been requested yet.
     rest: Range<u64>,
+    start: u64,
     in_flight: VecDeque<(u64, ReadAhead)>,
     in_flight_len: u64,
-    window: ReadWindow,
-    here: VecDeque<Bytes>,
+    window: Box<ReadWindow>,
+    here: VecDeque<Piece>,
 }
 
 impl SequentialReader {
@@ -82,12 +87,19 @@ impl SequentialReader {
     pub fn new(reader: Arc<Reader>, range: Range<u64>) -> SequentialReader {
         SequentialReader {
             reader,
+            start: range.start,
             rest: range,
             in_flight: VecDeque::new(),
             in_flight_len: 0,
-            window: ReadWindow::new(Instant::now()),
+            window: Box::new(ReadWindow::new(Instant::now())),
             here: VecDeque::new(),
         }
+    }
+
+    /// Moves the end of the range further, and keeps the window that has been reached.
+    #[doc(hidden)]
+    pub fn extend_to(&mut self, end: u64) {
+        self.rest.end = self.rest.end.max(end);
     }
 
     #[inline(never)]
@@ -117,6 +129,9 @@ impl SequentialReader {
                             let scheme = scheme_of(&map, range.pool);
                             range.len = range.len.min(unit_len(scheme, range.offset));
                             range.is_batched = !self.in_flight.is_empty();
+                            let is_long = self.rest.end.min(window.size).saturating_sub(self.start)
+                                >= LONG_LEN_MIN;
+                            range.ticket = is_long.then(Ticket::next);
                             (u64::from(range.len), 1, Unit::One(Segment::Chunk(range)))
                         };
                         let in_flight = if len == left && self.in_flight.is_empty() {
@@ -143,13 +158,14 @@ impl SequentialReader {
     /// Same as [`Reader::read_at`].
     pub async fn next(&mut self) -> Result<Option<Piece>> {
         loop {
-            if let Some(bytes) = self.here.pop_front() {
-                return Ok(Some(Piece::Data(bytes)));
+            if let Some(piece) = self.here.pop_front() {
+                return Ok(Some(piece));
             }
             self.read_ahead().await?;
             let Some((cost, in_flight)) = self.in_flight.pop_front() else {
                 return Ok(None);
             };
+            let asked_at = Instant::now();
             let loaded = match in_flight {
                 ReadAhead::Here(loaded) => loaded,
                 ReadAhead::Last(offset, unit) => unit.load(self.reader.clone(), offset).await?,
@@ -158,16 +174,48 @@ impl SequentialReader {
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
             };
             self.in_flight_len -= cost;
-            let shared = &self.reader.context.shared;
-            self.window.handle_consumed(cost, Instant::now(), |len| {
-                let is_distant = shared.data.transport.endpoint()?.is_distant_client();
-                is_distant.then(|| shared.budget.try_read_ahead(len))?
-            });
+            let (budget, now) = (&self.reader.context.shared.budget, Instant::now());
+            self.window
+                .handle_consumed(cost, now - asked_at, now, budget);
             match loaded {
                 Loaded::Zeros(len) => return Ok(Some(Piece::Zeros(len))),
-                Loaded::Data(pieces) => self.here = pieces.into(),
+                Loaded::Data(pieces) => self.here.extend(pieces.into_iter().map(Piece::Data)),
             }
         }
+    }
+
+    /// Returns the next `len` bytes, with holes as zeros, or fewer at the end.
+    ///
+    /// # Errors
+    /// Same as [`SequentialReader::next`].
+    #[doc(hidden)]
+    pub async fn next_bytes(&mut self, len: usize) -> Result<Bytes> {
+        let mut bytes = BytesMut::new();
+        while bytes.len() < len
+            && let Some(piece) = self.next().await?
+        {
+            let missing = len - bytes.len();
+            match piece {
+                Piece::Data(mut data) => {
+                    if data.len() > missing {
+                        self.here.push_front(Piece::Data(data.split_off(missing)));
+                    }
+                    if data.len() == len {
+                        return Ok(data);
+                    }
+                    bytes.reserve(missing.min(WINDOW_LEN as usize));
+                    bytes.extend_from_slice(&data);
+                }
+                Piece::Zeros(count) => {
+                    let taken = count.min(missing as u64);
+                    if count > taken {
+                        self.here.push_front(Piece::Zeros(count - taken));
+                    }
+                    bytes.resize(bytes.len() + taken as usize, 0);
+                }
+            }
+        }
+        Ok(bytes.freeze())
     }
 
     /// Writes the rest of the range to `writer`, with holes as zeros, and returns the number of bytes written.

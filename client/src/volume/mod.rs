@@ -6,12 +6,10 @@
 mod allocation;
 mod clone;
 mod manage;
-mod read_ahead;
 
 pub use allocation::VolumeExtent;
 pub use manage::VOLUME_SECTOR_LEN;
 
-use self::read_ahead::ReadAhead;
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::file::SharedFile;
@@ -51,7 +49,6 @@ struct Device {
     is_frozen: bool,
     /// The writer's lock, unless the volume is read-only.
     lock: Option<WriterLock>,
-    read_ahead: Arc<ReadAhead>,
     /// Changes hold this for reading, so that none can follow the release of the lock.
     is_closed: RwLock<bool>,
     /// The number of writes that were accepted.
@@ -200,7 +197,6 @@ impl Volume {
                 }
             };
             Ok(Volume(Arc::new(Device {
-                read_ahead: ReadAhead::new(file.clone(), size),
                 file,
                 name,
                 size,
@@ -283,11 +279,8 @@ impl Volume {
     /// # Errors
     /// `Invalid` beyond the end of the volume; `Io` if no replica is readable; those of [`Volume::check`].
     pub async fn read(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
-        let range = self.range(offset, len as u64)?;
-        let pieces = match self.0.read_ahead.read(range).await {
-            Some(pieces) => pieces,
-            None => Box::pin(self.0.file.read_at(offset, len)).await?,
-        };
+        self.range(offset, len as u64)?;
+        let pieces = Box::pin(self.0.file.read_at(offset, len)).await?;
         // After a loss, the file shows older data than this volume has acknowledged.
         self.check()?;
         match pieces.iter().map(Bytes::len).sum::<usize>() == len {
@@ -302,9 +295,8 @@ impl Volume {
     /// `ReadOnly`; `Invalid` beyond the end of the volume; those of [`Volume::flush`].
     pub async fn write(&self, offset: u64, bytes: Bytes) -> Result<()> {
         let _open = self.begin_change().await?;
-        let range = self.range(offset, bytes.len() as u64)?;
+        self.range(offset, bytes.len() as u64)?;
         Box::pin(self.0.file.write_at(offset, bytes)).await?;
-        self.0.read_ahead.invalidate(&range);
         self.0.accepted.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
@@ -315,7 +307,7 @@ impl Volume {
     /// Same as [`Volume::write`], and those of a commit.
     pub async fn zero(&self, offset: u64, len: u64) -> Result<()> {
         let volume = self.clone();
-        // In a task, so that cancellation cannot separate the change from the invalidation.
+        // In a task, so that cancellation cannot interrupt the commit.
         let task = task::spawn(async move {
             let _open = volume.begin_change().await?;
             let range = volume.range(offset, len)?;
@@ -327,9 +319,7 @@ impl Volume {
             if len == 0 || volume.extents(offset, len, 1).await? == [hole] {
                 return Ok(());
             }
-            let punched = volume.0.file.trim(range.clone()).await;
-            volume.0.read_ahead.invalidate(&range);
-            punched
+            volume.0.file.trim(range).await
         });
         let ended = task.await;
         ended.map_err(|error| Error::bug("a volume task failed").with_source(error))?

@@ -35,9 +35,6 @@ use tokio::time::sleep;
 /// invalidation stream.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The kernel's readahead for sequential reads, in KiB: four maximum-size requests.
-const READ_AHEAD_KB: &str = "4096";
-
 /// The timeout for flushing unsynced writes when a mount ends.
 const LAST_SYNC: Duration = Duration::from_secs(60);
 
@@ -107,7 +104,6 @@ fn mount_with_boxed<'a>(
         let dispatcher = Dispatcher::new(session, state.pending.clone());
         let number = mounted_at(place).ok().flatten().map(|there| there.device);
         let identity = MountIdentity::of(&state, settings, number.unwrap_or_default());
-        read_ahead(&identity.device);
         let mut mounted = Mounted::new(state, dispatcher, identity, place, syncs);
         mounted.begin(settings, exporter).await;
         Ok(mounted)
@@ -352,15 +348,6 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
             }
             Err(error) => return Err(failed(format!("cannot remount: {error}"))),
         }
-    }
-}
-
-/// Raises the kernel's readahead so that it uses maximum-size requests. Only root may do this;
-/// reads are slower without it.
-fn read_ahead(device: &str) {
-    let setting = format!("/sys/class/bdi/{device}/read_ahead_kb");
-    if let Err(error) = std::fs::write(&setting, READ_AHEAD_KB) {
-        tracing::debug!("{setting}: {error}");
     }
 }
 

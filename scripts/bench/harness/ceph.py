@@ -1,4 +1,4 @@
-"""Starts CephFS with one monitor, one MDS and three BlueStore OSDs on files."""
+"""Starts CephFS with one monitor, one MDS and a BlueStore OSD on a file for each data server."""
 
 import mmap
 import os
@@ -15,8 +15,8 @@ KEYS = {
     "mon.": {"mon": "allow *"},
     "client.admin": dict.fromkeys(("mon", "osd", "mds"), "allow *"),
     "mds.a": {"mon": "allow profile mds", "osd": "allow *", "mds": "allow"},
-    **{f"osd.{number}": {"mon": "allow profile osd", "osd": "allow *"} for number in range(COPIES)},
 }
+OSD_KEY = {"mon": "allow profile osd", "osd": "allow *"}
 
 
 def write_zeros(path: Path, mib: int) -> None:
@@ -37,6 +37,7 @@ class CephFs(System):
     def __init__(self, program: Path, home: Path, network: Network, osd_mib: int) -> None:
         super().__init__(program, home, network)
         self.osd_mib = osd_mib
+        self.osds = {f"osd.{number}": host for number, host in enumerate(network.data)}
         self.fsid = str(uuid.uuid4())
         self.monitor = f"[v2:{network.metadata.address}:3300]"
 
@@ -71,20 +72,18 @@ class CephFs(System):
             "bluestore_debug_enforce_settings": "ssd",
         }
         lines = ["[global]", *(f"{key} = {value}" for key, value in settings.items())]
-        for role in ("mds", "osd"):
-            lines += [
-                f"[{role}]",
-                *(f"{side}_addr = {self.network.metadata.address}" for side in ("public", "cluster")),
-            ]
+        for name, host in {"mds": self.network.metadata, **self.osds}.items():
+            lines += [f"[{name}]", *(f"{side}_addr = {host.address}" for side in ("public", "cluster"))]
         (self.home / "ceph.conf").write_text("\n".join(lines) + "\n")
         lines = []
-        for name, capabilities in KEYS.items():
+        for name, capabilities in (KEYS | dict.fromkeys(self.osds, OSD_KEY)).items():
             lines += [f"[{name}]", f"key = {self.tool('ceph-authtool', '--gen-print-key').strip()}"]
             lines += [f'caps {service} = "{allowed}"' for service, allowed in capabilities.items()]
         (self.home / "keyring").write_text("\n".join(lines) + "\n")
 
     def daemon(self, role: str, name: str | int) -> None:
-        self.spawn(f"{role}.{name}", self.network.metadata, self.command(f"ceph-{role}", "--foreground", "--id", name))
+        host = self.osds.get(f"{role}.{name}", self.network.metadata)
+        self.spawn(f"{role}.{name}", host, self.command(f"ceph-{role}", "--foreground", "--id", name))
 
     def start_osd(self, number: int) -> None:
         identity, directory = str(uuid.uuid4()), self.home / f"osd.{number}"
@@ -102,8 +101,8 @@ class CephFs(System):
         self.daemon("mon", "a")
         self.daemon("mds", "a")
         with ThreadPoolExecutor() as threads:
-            list(threads.map(self.start_osd, range(COPIES)))
-        for pool, groups in (("metadata", 16), ("data", 32)):
+            list(threads.map(self.start_osd, range(len(self.osds))))
+        for pool, groups in (("metadata", 16), ("data", 32 if len(self.osds) == COPIES else 128)):
             self.tool("ceph", "osd", "pool", "create", pool, groups)
         self.tool("ceph", "fs", "new", "bench", "metadata", "data")
         self.servers[1].wait_until("an active MDS", lambda: "up:active" in self.tool("ceph", "mds", "stat"), pause=0.3)

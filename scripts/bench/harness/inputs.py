@@ -41,13 +41,14 @@ class Inputs:
     size: Size
     scratch: Path
 
-    def stream(self) -> Path:
+    def stream(self, mib: int | None = None) -> Path:
         """A file of random bytes."""
-        path = self.scratch / "stream"
+        mib = mib or self.size.stream_mib
+        path = self.scratch / f"stream-{mib}"
         if not path.exists():
             generator = random.Random(0)
             with path.open("wb") as file:
-                file.writelines(generator.randbytes(MIB) for _ in range(self.size.stream_mib))
+                file.writelines(generator.randbytes(MIB) for _ in range(mib))
             run(["sync", path])
         return path
 

@@ -97,10 +97,10 @@ def loopback(name: str) -> Iterator[Network]:
 
 
 @contextmanager
-def ethernet(name: str) -> Iterator[Network]:
+def ethernet(name: str, count: int = LINK_HOSTS) -> Iterator[Network]:
     """Gives every server and the client a namespace on one bridge, with MTU 1500."""
     with ExitStack() as stack:
-        switch, *hosts = [stack.enter_context(namespace(f"{name}-{n}", link_address(n))) for n in range(LINK_HOSTS)]
+        switch, *hosts = [stack.enter_context(namespace(f"{name}-{n}", link_address(n))) for n in range(count)]
         run("ip link add switch up type bridge".split(), switch)
         for host in hosts:
             port = host.namespace

@@ -1,7 +1,9 @@
 """The sections of bench/peers.sh: which work runs on which system."""
 
+from dataclasses import replace
 from functools import partial
 
+from . import scale_out
 from . import workloads as work
 from .ceph import CephFs
 from .inputs import Size
@@ -26,6 +28,7 @@ def sections(size: Size) -> dict[str, Section]:
 
     linked = Setup("quarry", ("quarry",), Quarry, ethernet)
     linked_hdfs = Setup("hdfs", ("hdfs",), Hdfs, ethernet)
+    narrow = [replace(setup, network=scale_out.narrow_links) for setup in (one, baseline, moosefs, cephfs)]
 
     return {
         "mount": Section(
@@ -96,6 +99,13 @@ def sections(size: Size) -> dict[str, Section]:
                 Step(["pgbench"], work.pgbench),
             ],
             keeps_systems=True,
+        ),
+        "scale-out": Section(
+            narrow,
+            [
+                Step(rows("wide", "put get"), scale_out.command_line, narrow[:2]),
+                Step(rows("wide", "write read mmap six-write six-read six-same"), scale_out.mounts),
+            ],
         ),
         "trees": Section([one, baseline, three], [Step(rows("tree", "put get cp"), work.trees)]),
         "privacy": Section(

@@ -1,4 +1,4 @@
-"""Starts and stops each file system, with three copies on three data servers."""
+"""Starts and stops each file system, with three copies."""
 
 import json
 import os
@@ -278,7 +278,7 @@ class MooseFs(System):
                 CSSERV_LISTEN_PORT=9422 + number,
             )
             self.spawn(config.parent.name, host, [self.program / "usr/sbin/mfschunkserver", "-f", "-c", config])
-        master.wait_for_line("chunkserver register end", COPIES)
+        master.wait_for_line("chunkserver register end", len(self.network.data))
         with self.mounted() as mountpoint:
             run([self.program / "usr/bin/mfssetgoal", COPIES, mountpoint], self.network.client)
 

@@ -162,4 +162,18 @@ TABLES = {
         ],
         "Each system's own library",
     ),
+    "scale-out": Table(
+        "MB/s",
+        [
+            Row("wide-put", "`put`", MEGABYTES),
+            Row("wide-get", "`get`", MEGABYTES),
+            Row("wide-write", "Write one file on a mount", MEGABYTES),
+            Row("wide-read", "Read it", MEGABYTES),
+            Row("wide-mmap", "Read it through `mmap`", MEGABYTES),
+            Row("wide-six-write", "Six clients write six files", MEGABYTES),
+            Row("wide-six-read", "They read those files", MEGABYTES),
+            Row("wide-six-same", "They all read the same part of a file", MEGABYTES),
+        ],
+        opponents=(),
+    ),
 }

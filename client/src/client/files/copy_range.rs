@@ -78,7 +78,8 @@ impl Client {
                 at = at.saturating_add(len);
                 if assembler.done_count() >= EXTENTS_AT_ONCE || committed.elapsed() >= COMMIT_EVERY
                 {
-                    while assembler.settle_oldest().await? {}
+                    assembler.settle_ready().await?;
+                    while !assembler.is_striping() && assembler.settle_oldest().await? {}
                     committed = Instant::now();
                     live.commit_invisible(to, &assembler.take_done(), None)
                         .await?;

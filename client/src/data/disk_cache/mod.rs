@@ -569,6 +569,7 @@ mod tests {
             chunk_crc: Crc::of(all),
             capability: Arc::new(Capability::none(pool, chunk)),
             is_batched: false,
+            ticket: None,
         }
     }
 

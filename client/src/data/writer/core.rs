@@ -128,6 +128,14 @@ impl Core {
         self.received - self.acknowledged
     }
 
+    /// Bytes that have not been sent in the current attempt.
+    pub fn unsent_len(&self) -> u64 {
+        self.received
+            - self.attempt.as_ref().map_or(self.acknowledged, |attempt| {
+                attempt.start + u64::from(attempt.sent)
+            })
+    }
+
     /// Bytes acknowledged so far; grows whenever there is progress.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged

@@ -10,6 +10,7 @@ mod small;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use self::retry::RetryPolicy;
+use crate::data::stripes::Stripe;
 use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
 use crate::transport::WriteStream;
@@ -32,6 +33,9 @@ use tokio::task::JoinHandle;
 /// Stall timeout of a stream that neither accepts nor acknowledges data; longer on slow links (see
 /// [`with_stall_timeout`]). It exceeds the time a dataserver needs to flush everything in flight to a slow disk.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same for the acknowledgement of a stripe. The buffers of a pipeline can hold all of it, so its progress is invisible.
+const STRIPE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often an idle stream checks whether an acknowledgement has become due. A chunk whose data is all
 /// acknowledged is sealed at that time.
@@ -103,6 +107,8 @@ struct Results {
     delivered: u64,
     waiting: VecDeque<(u64, oneshot::Sender<Result<Parts>>)>,
     failure: Option<Error>,
+    /// Held until the range is durable or has failed.
+    stripe: Option<Stripe>,
 }
 
 impl Results {
@@ -161,6 +167,11 @@ impl Drop for Transfer {
 }
 
 impl Flush {
+    /// Whether [`Flush::wait`] would return at once.
+    pub fn is_ready(&self) -> bool {
+        !self.parts.is_empty()
+    }
+
     /// Returns parts that cover at least the data between the previous flush and this one.
     ///
     /// # Errors
@@ -233,6 +244,22 @@ impl RangeWriter {
         self.request(Core::handle_flush)
     }
 
+    /// The bytes that are not acknowledged, and those of them that are not sent.
+    pub fn backlog(&self) -> (u64, u64) {
+        let core = self.0.shared.core();
+        (core.held_len(), core.unsent_len())
+    }
+
+    pub(super) fn is_stripe(&self) -> bool {
+        lock(&self.0.shared.results).stripe.is_some()
+    }
+
+    /// Makes the range a stripe. It must end next.
+    pub(super) fn set_stripe(&self, stripe: Stripe) {
+        let mut results = lock(&self.0.shared.results);
+        results.stripe = results.failure.is_none().then_some(stripe);
+    }
+
     /// Ends the range, and seals it in the background.
     pub fn end(self) -> Flush {
         self.request(Core::handle_end)
@@ -270,6 +297,7 @@ impl Drop for Runner {
         results
             .failure
             .get_or_insert_with(|| Error::new(Code::Stopping, "the chunk writer has stopped"));
+        results.stripe = None;
         results.deliver();
     }
 }
@@ -322,6 +350,8 @@ impl From<Error> for Failure {
 impl Runner {
     async fn run(&self) -> Result<()> {
         let mut retry = RetryPolicy::new(self.link.clone(), self.shard);
+        // A stripe leaves a slow pipeline only once, because all may be slow.
+        let mut may_move = true;
         loop {
             let plan = self.shared.core().plan();
             let before = self.shared.core().acknowledged();
@@ -337,7 +367,9 @@ impl Runner {
                 Plan::Stream { capacity } if retry.was_refused => {
                     Box::pin(self.stream_again(capacity, retry.deadline())).await
                 }
-                Plan::Stream { capacity } => self.stream(capacity, retry.deadline()).await,
+                Plan::Stream { capacity } => {
+                    self.stream(capacity, &mut may_move, retry.deadline()).await
+                }
             };
             let worked = done.as_ref().is_err_and(|failure| !failure.idle.is_zero());
             if worked || self.shared.core().acknowledged() > before {
@@ -362,19 +394,33 @@ impl Runner {
         Ok(())
     }
 
+    fn is_stripe(&self) -> bool {
+        lock(&self.shared.results).stripe.is_some()
+    }
+
     fn keep(&self, part: Part, target: &Target) {
         lock(&self.shared.results).add(WrittenPart::new(part, target));
     }
 
-    async fn stream(&self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
-        let target = self.link.target(self.shard, false, deadline).await?;
+    async fn stream(
+        &self,
+        capacity: u32,
+        may_move: &mut bool,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let target = self
+            .link
+            .target(self.shard, Some(capacity), deadline)
+            .await?;
+        let pipeline = self.link.write_load.begin(&target.members);
         let header = WriteChunk {
             target: target.wire(),
             capacity,
         };
         let opening = self.link.transport.write(&target.head, header);
-        let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
-        let stream = opened.unwrap_or_else(|_| Err(stalled("could not be opened")));
+        let moved = || self.link.transport.moved(&target.head);
+        let opened = with_stall_timeout(STALL_TIMEOUT, moved, opening).await;
+        let stream = opened.unwrap_or_else(|| Err(stalled("could not be opened")));
         let stream = stream.map_err(|error| Failure::of(Some(target.disk), error))?;
         self.shared.core().handle_opened();
         let stays_open = self.link.open_chunks.try_acquire();
@@ -385,14 +431,27 @@ impl Runner {
             let core = self.shared.core();
             core.idle_after().is_none().then(|| core.acknowledged())
         };
+
+        let overtaken =
+            pipeline.overtaken(|| self.is_stripe().then(|| self.shared.core().received()));
         let sent = tokio::select! {
             biased;
             sent = self.transfer(stream, &target, capacity) => sent,
             error = self.link.superseded(&target, progress) => Err(error.into()),
+            () = overtaken, if *may_move => {
+                *may_move = false;
+                tracing::debug!(members = ?target.members, "moving a stripe away from a slow pipeline");
+                let prefix = self.shared.core().give_up(false);
+                prefix.into_iter().for_each(|part| self.keep(part, &target));
+                return Ok(());
+            }
         };
         match sent {
             Ok(part) => {
                 self.link.handle_written(&target);
+                if self.is_stripe() {
+                    pipeline.finish_stripe(part.durable.len.into());
+                }
                 self.keep(part, &target);
                 Ok(())
             }
@@ -419,7 +478,8 @@ impl Runner {
             .await
             .ok();
         let before = self.shared.core().acknowledged();
-        let mut stream = std::pin::pin!(self.stream(capacity, deadline));
+        let mut may_move = false;
+        let mut stream = std::pin::pin!(self.stream(capacity, &mut may_move, deadline));
         while turn.is_some() {
             let done = tokio::time::timeout(IDLE_POLL, &mut stream).await;
             let core = self.shared.core();
@@ -492,6 +552,9 @@ impl Runner {
                 let awaited = self.shared.core().awaits_reply();
                 let next = replies.next();
                 let reply = match awaited {
+                    true if self.is_stripe() => {
+                        with_stall_timeout(STRIPE_TIMEOUT, moved, next).await
+                    }
                     true => with_stall_timeout(STALL_TIMEOUT, moved, next).await,
                     false => tokio::time::timeout(IDLE_POLL, next).await.ok(),
                 };

@@ -21,14 +21,14 @@ pub(super) async fn write(
     crc: Crc,
     deadline: Instant,
 ) -> Result<(Target, Vec<MemberMac>), Failure> {
-    let mut target = link.target(shard, true, deadline).await?;
+    let mut target = link.target(shard, None, deadline).await?;
     let fan_out = link.batches.fan_out(&link.map.get(), &target, &data, crc);
     if let Some(fan_out) = fan_out {
         match unless_superseded(link, &target, fan_out.macs()).await? {
             Ok(macs) => return Ok((target, macs)),
             // A member was rolled back to a release without batches. The others may have the chunk, so its id is spent.
             Err((_, error)) if error.code == Code::NotSupported => {
-                target = link.target(shard, true, deadline).await?;
+                target = link.target(shard, None, deadline).await?;
             }
             Err((disk, error)) => return Err(Failure::of(Some(disk), error)),
         }

@@ -26,6 +26,7 @@ use self::deferred_attrs::DeferredAttrs;
 use self::dirty::Dirty;
 use self::origin::Origin;
 use self::write_back::WriteBack;
+use super::read_ahead::ReadAhead;
 use super::reader::Reader;
 use crate::context::RequestContext;
 use crate::data::budget::MemoryBudget;
@@ -73,6 +74,7 @@ pub struct SharedFile {
     /// The file's name in errors.
     name: String,
     reader: Arc<Reader>,
+    read_ahead: ReadAhead,
     state: Mutex<State>,
     /// Serializes sending and committing.
     write_back: tokio::sync::Mutex<WriteBack>,
@@ -148,6 +150,7 @@ impl SharedFile {
             inode: reader.inode,
             name: reader.name.clone(),
             reader: Arc::new(reader),
+            read_ahead: ReadAhead::default(),
             state: Mutex::default(),
             write_back: tokio::sync::Mutex::new(WriteBack::new(writer)),
             committing: tokio::sync::RwLock::default(),
@@ -282,7 +285,7 @@ impl SharedFile {
         if pieces.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() == len {
             return Ok((pieces.into_iter().map(|(_, bytes)| bytes).collect(), false));
         }
-        let committed = self.reader.read_at(offset, len).await?;
+        let committed = self.read_ahead.read(&self.reader, offset, len).await?;
         let here = end.min(range.end).saturating_sub(offset) as usize;
         if pieces.is_empty() && here <= committed.len() {
             return Ok((vec![committed], false));
@@ -414,7 +417,7 @@ impl SharedFile {
                 }
                 let mut write_back = file.write_back.lock().await;
                 let done = match is_due {
-                    true => file.commit_all(&mut write_back).await,
+                    true => file.commit_due(&mut write_back).await,
                     false => file.send_bulk(&mut write_back).await,
                 };
                 if let Err(error) = done

@@ -136,6 +136,19 @@ impl SharedFile {
         Ok(())
     }
 
+    /// Commits the writes that have reached their age limit. While they keep several pipelines busy, each range is
+    /// committed once it is durable, because waiting for all would leave most disks idle.
+    pub(super) async fn commit_due(&self, write_back: &mut WriteBack) -> Result<()> {
+        let has_appends = !self.state().appended.is_empty();
+        if has_appends || !write_back.writer.is_striping() || !self.budget.has_space() {
+            return self.commit_all(write_back).await;
+        }
+        self.send(write_back, 1).await?;
+        write_back.writer.settle_ready().await?;
+        write_back.uncommitted.extend(write_back.writer.take_done());
+        self.commit_durable(write_back).await
+    }
+
     /// Commits all data in flight.
     pub(super) async fn commit_in_flight(&self, write_back: &mut WriteBack) -> Result<()> {
         let rest = write_back.writer.end_step(false).finish().await?;

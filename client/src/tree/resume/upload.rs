@@ -1,4 +1,4 @@
-//! Fills an unnamed file in steps, and saves each step in a part while the next one is sent.
+//! Fills an unnamed file in steps, and saves each step in a part while the next ones are sent.
 
 use super::cluster_part::{Part, Parts, empty};
 use super::prefix::{Prefix, Scanner};
@@ -11,9 +11,13 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Attr;
 use std::time::{Duration, Instant};
+use tokio::sync::{mpsc, watch};
 
-/// The most data in one step, which is one chunk. At most two steps are unsaved.
+/// The most data in one step, which is one chunk.
 const STEP_LEN: u64 = REPEATED_LEN_MAX / 2;
+
+/// A step also ends with a stripe at a multiple of this, so that most of the unsaved data can be in flight.
+const STRIPED_STEP_LEN: u64 = 8 << 20;
 
 /// A part's expiry is fixed, so a long upload replaces its part this often.
 const RENEW_EVERY: Duration = Duration::from_secs(60 * 60);
@@ -101,21 +105,32 @@ impl<'a> ResumableUpload<'a> {
 
     /// Writes the rest of the source durably, and returns the length of the file.
     pub async fn write(&mut self, mut source: BoxedSource<'_>) -> Result<u64> {
-        let (client, shard) = (self.client, self.unnamed.shard());
+        let mut assembler = self.client.assembler(self.unnamed.shard());
         let mut scanner = std::mem::take(&mut self.scanner);
-        let mut sent = client.assembler(shard);
-        let mut has_more = send_step(&mut scanner, &mut source, &mut sent).await?;
-        while has_more {
-            let (prefix, mut next) = (scanner.read, client.assembler(shard));
-            let save = async {
-                self.commit(&mut sent, prefix).await?;
-                self.save(prefix).await
-            };
-            let send = send_step(&mut scanner, &mut source, &mut next);
-            ((), has_more) = tokio::try_join!(Box::pin(save), send)?;
-            sent = next;
-        }
-        self.commit(&mut sent, scanner.read).await?;
+        let unsaved = &watch::Sender::new(0);
+        let (sent, mut steps) = mpsc::channel((REPEATED_LEN_MAX / STRIPED_STEP_LEN) as usize);
+        let send = async {
+            while let Some(len) =
+                send_step(&mut scanner, &mut source, &mut assembler, unsaved).await?
+            {
+                // If the receiver has failed, this future is dropped.
+                sent.send((assembler.split_ended(), scanner.read, len))
+                    .await
+                    .ok();
+            }
+            drop(sent);
+            assembler.end_range().await
+        };
+        let save = async {
+            while let Some((mut step, prefix, len)) = steps.recv().await {
+                self.commit(&mut step, prefix).await?;
+                self.save(prefix).await?;
+                unsaved.send_modify(|unsaved| *unsaved -= len);
+            }
+            Ok(())
+        };
+        tokio::try_join!(Box::pin(save), send)?;
+        self.commit(&mut assembler, scanner.read).await?;
         Ok(scanner.read.len)
     }
 
@@ -177,30 +192,42 @@ impl<'a> ResumableUpload<'a> {
     }
 }
 
-/// Sends one step, and returns whether more may follow. A step ends where a chunk does, unless it would be short.
+/// Sends one step, and returns its bytes unless the source has ended. A step ends where a chunk does, unless it would be
+/// short.
 async fn send_step(
     scanner: &mut Scanner,
     source: &mut BoxedSource<'_>,
     step: &mut Assembler,
-) -> Result<bool> {
+    unsaved: &watch::Sender<u64>,
+) -> Result<Option<u64>> {
     let mut sent = 0;
     loop {
         let at = scanner.read.len;
-        let is_complete = sent == STEP_LEN
+        let is_complete = (at.is_multiple_of(STRIPED_STEP_LEN) && step.end_stripe().await?)
+            || sent == STEP_LEN
             || (sent >= STEP_LEN / 2 && at.is_multiple_of(STEP_LEN))
             || step.done_count() >= EXTENTS_AT_ONCE;
         if is_complete {
             step.end_range().await?;
-            return Ok(true);
+            return Ok(Some(sent));
         }
-        let data_max = STEP_LEN - sent.max(at % STEP_LEN);
+        drop(
+            unsaved
+                .subscribe()
+                .wait_for(|len| *len < REPEATED_LEN_MAX)
+                .await,
+        );
+        let data_max = (STEP_LEN - sent)
+            .min(STRIPED_STEP_LEN - at % STRIPED_STEP_LEN)
+            .min(REPEATED_LEN_MAX - *unsaved.borrow());
         match scanner.next(source, data_max, u64::MAX).await? {
             Some(Piece::Data(bytes)) => {
                 sent += bytes.len() as u64;
+                unsaved.send_modify(|len| *len += bytes.len() as u64);
                 step.write(at, bytes).await?;
             }
             Some(Piece::Zeros(_)) => step.end_range().await?,
-            None => return Ok(false),
+            None => return Ok(None),
         }
     }
 }

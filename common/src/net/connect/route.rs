@@ -2,11 +2,26 @@
 
 use rustix::net::sockopt;
 use socket2::{Domain, Socket, Type};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Whether an address belongs to this machine: a socket can be bound to no other.
+/// Whether an address belongs to this machine. With `ip_nonlocal_bind` a socket can be bound to any, but IPv4 has no route
+/// from a foreign one, and IPv6 does not choose one as the source.
 pub(in crate::net) fn is_local(ip: IpAddr) -> bool {
-    ip.to_canonical().is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
+    let ip = ip.to_canonical();
+    let source = || {
+        let socket = UdpSocket::bind((
+            if ip.is_ipv4() {
+                ip
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            },
+            0,
+        ))?;
+        // This sends nothing.
+        socket.connect((ip, 9))?;
+        socket.local_addr()
+    };
+    ip.is_loopback() || ip.is_unspecified() || source().is_ok_and(|source| source.ip() == ip)
 }
 
 /// The MTU of the route to `peer`, as far as the kernel knows it. A later hop may have a smaller one.

@@ -8,23 +8,22 @@ use crate::blocks::{Access, opened_version};
 use crate::gateway::Gateway;
 use crate::proto::{BaseHeader, TransferStatus};
 use bytes::Bytes;
-use quarry_client::{Client, Reader};
-use quarry_common::task;
+use quarry_client::{Client, Reader, SequentialReader};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Snapshot, View};
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio_util::task::AbortOnDropHandle;
 
-/// The unit and the depth of read-ahead, as in the client library.
+/// The longest unit.
 const UNIT_LEN: usize = 1 << 20;
-const UNITS_MAX: usize = 4;
+
+/// The least read window of the client library, which takes a larger one from its own budget.
+const WINDOW_LEN: usize = quarry_common::net::BUFFER_LEN;
 
 /// Bytes that were read, and the memory that they take.
 pub(crate) struct Unit {
     pub data: Bytes,
-    _permit: Option<Permit>,
+    _permit: Option<Arc<Permit>>,
 }
 
 impl AsRef<[u8]> for Unit {
@@ -37,11 +36,10 @@ impl AsRef<[u8]> for Unit {
 pub(crate) struct Source {
     reader: Arc<Reader>,
     budget: Budget,
-    /// The range of the file that has not been requested yet.
+    /// The range of the file that has not been returned yet, and the bytes that have.
     rest: Range<u64>,
-    in_flight: VecDeque<AbortOnDropHandle<Result<Unit>>>,
-    /// Grows with each unit that is consumed: clients ask for the rest of a block even if they want a few bytes.
-    depth: usize,
+    returned: u64,
+    read_ahead: Option<(SequentialReader, Arc<Permit>)>,
 }
 
 impl Source {
@@ -90,70 +88,60 @@ impl Source {
             reader,
             budget: gateway.datanode.budget.clone(),
             rest: range,
-            in_flight: VecDeque::new(),
-            depth: 0,
+            returned: 0,
+            read_ahead: None,
         }
     }
 
     /// Returns the next unit, or `None` at the end of the range. It is an error if the file ends earlier.
     pub async fn next(&mut self) -> Result<Option<Unit>> {
-        while !self.rest.is_empty() && self.in_flight.len() < self.depth {
-            let len = self.next_len(UNIT_LEN);
-            match self.budget.for_read_ahead(len) {
-                Some(permit) => self.request(len, permit),
-                None => break,
-            }
+        if self.is_finished() {
+            return Ok(None);
         }
-        self.depth = UNITS_MAX.min(self.depth + 1);
-        match self.in_flight.pop_front() {
-            Some(unit) => Ok(Some(unit.await??)),
-            None if self.rest.is_empty() => Ok(None),
-            None => {
-                let (offset, len) = (self.rest.start, self.next_len(FREE_LEN));
-                self.rest.start += len as u64;
-                Box::pin(load(self.reader.clone(), offset, len, None))
-                    .await
-                    .map(Some)
-            }
+        let offset = self.rest.start;
+        if self.returned > 0
+            && self.read_ahead.is_none()
+            && let Some(permit) = self.budget.for_read_ahead(self.next_len(WINDOW_LEN))
+        {
+            self.read_ahead = Some((
+                SequentialReader::new(self.reader.clone(), offset..offset),
+                Arc::new(permit),
+            ));
         }
+        let len = self.next_len(if self.read_ahead.is_some() {
+            UNIT_LEN
+        } else {
+            FREE_LEN
+        });
+        let (data, _permit) = match &mut self.read_ahead {
+            Some((pieces, permit)) => {
+                // Clients ask for the rest of a block even if they want a few bytes.
+                let earned = self.returned.next_multiple_of(UNIT_LEN as u64);
+                pieces.extend_to(self.rest.end.min(offset + earned));
+                (
+                    Box::pin(pieces.next_bytes(len)).await?,
+                    Some(permit.clone()),
+                )
+            }
+            None => (Box::pin(self.reader.read_at(offset, len)).await?, None),
+        };
+        if data.len() < len {
+            let text = "the file ends before the requested range: it may have been truncated";
+            return Err(Failure::new(TransferStatus::Error, text));
+        }
+        self.rest.start += len as u64;
+        self.returned += len as u64;
+        Ok(Some(Unit { data, _permit }))
     }
 
     /// Whether all units have been returned.
     pub fn is_finished(&self) -> bool {
-        self.rest.is_empty() && self.in_flight.is_empty()
+        self.rest.is_empty()
     }
 
     fn next_len(&self, most: usize) -> usize {
         (self.rest.end - self.rest.start).min(most as u64) as usize
     }
-
-    fn request(&mut self, len: usize, permit: Permit) {
-        let task = task::spawn(load(
-            self.reader.clone(),
-            self.rest.start,
-            len,
-            Some(permit),
-        ));
-        self.in_flight.push_back(AbortOnDropHandle::new(task));
-        self.rest.start += len as u64;
-    }
-}
-
-async fn load(
-    reader: Arc<Reader>,
-    offset: u64,
-    len: usize,
-    permit: Option<Permit>,
-) -> Result<Unit> {
-    let data = reader.read_at(offset, len).await?;
-    if data.len() < len {
-        let text = "the file ends before the requested range: it may have been truncated";
-        return Err(Failure::new(TransferStatus::Error, text));
-    }
-    Ok(Unit {
-        data,
-        _permit: permit,
-    })
 }
 
 fn in_view(client: Client, view: View) -> Client {

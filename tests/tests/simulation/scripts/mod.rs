@@ -11,6 +11,7 @@ mod linearizability;
 
 mod merging;
 mod networks;
+mod scale_out;
 mod scrub;
 mod single_faults;
 
