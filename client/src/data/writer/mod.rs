@@ -353,7 +353,7 @@ impl Runner {
         // A stripe leaves a slow pipeline only once, because all may be slow.
         let mut may_move = true;
         loop {
-            let plan = self.shared.core().plan();
+            let (plan, began) = (self.shared.core().plan(), Instant::now());
             let before = self.shared.core().acknowledged();
             let done = match plan {
                 Plan::Done => return Ok(()),
@@ -364,7 +364,7 @@ impl Runner {
                     continue;
                 }
                 Plan::Small(bytes) => self.small(bytes, retry.deadline()).await,
-                Plan::Stream { capacity } if retry.was_refused => {
+                Plan::Stream { capacity } if retry.is_congested => {
                     Box::pin(self.stream_again(capacity, retry.deadline())).await
                 }
                 Plan::Stream { capacity } => {
@@ -379,6 +379,10 @@ impl Runner {
             if let Err(failure) = done
                 && self.shared.core().held_len() > 0
             {
+                // On a link that has narrowed, stripes that all start again would all time out again.
+                if self.is_stripe() && began.elapsed() >= STALL_TIMEOUT {
+                    retry.handle_congestion();
+                }
                 retry.handle(failure).await?;
             }
             self.shared.has_space.notify_one();
@@ -472,7 +476,7 @@ impl Runner {
         }
     }
 
-    /// Streams a refused chunk, which keeps a place in the retry window until data is acknowledged or it is idle.
+    /// Streams a chunk after congestion. It keeps a place in the retry window until data is acknowledged or it is idle.
     async fn stream_again(&self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
         let mut turn = tokio::time::timeout_at(deadline.into(), self.link.retries.enter())
             .await

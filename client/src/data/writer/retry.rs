@@ -35,8 +35,8 @@ pub(super) struct RetryPolicy {
     protocol_errors: u32,
     full_count: u32,
     full_since: Option<Instant>,
-    /// Whether a dataserver has been overloaded.
-    pub was_refused: bool,
+    /// Whether a dataserver or the link has been overloaded.
+    pub is_congested: bool,
     count: u32,
 }
 
@@ -49,11 +49,17 @@ impl RetryPolicy {
             protocol_errors: 0,
             full_count: 0,
             full_since: None,
-            was_refused: false,
+            is_congested: false,
             count: 0,
             link,
             shard,
         }
+    }
+
+    /// Makes further attempts wait for the client's retry window.
+    pub fn handle_congestion(&mut self) {
+        self.is_congested = true;
+        self.link.retries.handle_refusal();
     }
 
     /// Returns the deadline for obtaining the next chunk.
@@ -96,8 +102,7 @@ impl RetryPolicy {
         disk.inspect(|disk| self.link.handle_link_failure(reporter, *disk, &error));
         self.count += 1;
         if error.code == Code::Overloaded {
-            self.was_refused = true;
-            self.link.retries.handle_refusal();
+            self.handle_congestion();
         }
         tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
         let now = Instant::now();
