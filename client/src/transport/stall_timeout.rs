@@ -22,7 +22,17 @@ const MOVED_LEN_MIN: u64 = 64 << 10;
 /// link's byte count.
 ///
 /// Returns `None` and drops `awaited` if the wait times out.
-pub async fn with_stall_timeout<T>(
+pub fn with_stall_timeout<T>(
+    stall_timeout: Duration,
+    moved: impl Fn() -> u64,
+    awaited: impl Future<Output = T>,
+) -> impl Future<Output = Option<T>> {
+    with_stall_timeout_up_to(SLOW_MAX, stall_timeout, moved, awaited)
+}
+
+/// Like [`with_stall_timeout`], with another limit on the whole wait.
+pub(crate) async fn with_stall_timeout_up_to<T>(
+    longest: Duration,
     stall_timeout: Duration,
     moved: impl Fn() -> u64,
     awaited: impl Future<Output = T>,
@@ -37,7 +47,7 @@ pub async fn with_stall_timeout<T>(
         let now = moved();
         let stands_still = now.saturating_sub(last) < MOVED_LEN_MIN;
         let had_its_turn = now.saturating_sub(first) >= AHEAD_LEN_MAX;
-        if stands_still || had_its_turn || begun.elapsed() + stall_timeout > SLOW_MAX {
+        if stands_still || had_its_turn || begun.elapsed() + stall_timeout > longest {
             return None;
         }
         last = now;

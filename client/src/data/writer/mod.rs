@@ -14,7 +14,7 @@ use crate::data::stripes::Stripe;
 use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
 use crate::transport::WriteStream;
-use crate::transport::stall_timeout::with_stall_timeout;
+use crate::transport::stall_timeout::{with_stall_timeout, with_stall_timeout_up_to};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
@@ -36,6 +36,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same for the acknowledgement of a stripe. The buffers of a pipeline can hold all of it, so its progress is invisible.
 const STRIPE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The limit on that wait while the link makes progress. The stripes in flight take this long if it narrows to 2 Mbit/s.
+const STRIPE_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How often an idle stream checks whether an acknowledgement has become due. A chunk whose data is all
 /// acknowledged is sealed at that time.
@@ -557,7 +560,7 @@ impl Runner {
                 let next = replies.next();
                 let reply = match awaited {
                     true if self.is_stripe() => {
-                        with_stall_timeout(STRIPE_TIMEOUT, moved, next).await
+                        with_stall_timeout_up_to(STRIPE_WAIT_MAX, STRIPE_TIMEOUT, moved, next).await
                     }
                     true => with_stall_timeout(STALL_TIMEOUT, moved, next).await,
                     false => tokio::time::timeout(IDLE_POLL, next).await.ok(),
