@@ -40,8 +40,8 @@ impl Line {
     }
 }
 
-/// Relays between the callers of `outside` and `server`. `delay` gives the one-way delay for a caller's port.
-fn relay(outside: &UdpSocket, server: SocketAddr, delay: fn(u16) -> Duration) -> Result<()> {
+/// Relays between the callers of `outside` and `server`, with a one-way `delay`.
+fn relay(outside: &UdpSocket, server: SocketAddr, delay: Duration) -> Result<()> {
     let mut lines = HashMap::new();
     let mut buffer = vec![0; 1 << 16];
     loop {
@@ -50,8 +50,8 @@ fn relay(outside: &UdpSocket, server: SocketAddr, delay: fn(u16) -> Duration) ->
             Entry::Occupied(line) => line.into_mut(),
             Entry::Vacant(vacant) => {
                 let inside = UdpSocket::bind("127.0.0.1:0")?;
-                let line = Line::new(inside.try_clone()?, server, delay(from.port()));
-                let back = Line::new(outside.try_clone()?, from, delay(from.port()));
+                let line = Line::new(inside.try_clone()?, server, delay);
+                let back = Line::new(outside.try_clone()?, from, delay);
                 std::thread::spawn(move || -> Result<()> {
                     let mut buffer = vec![0; 1 << 16];
                     loop {
@@ -67,7 +67,7 @@ fn relay(outside: &UdpSocket, server: SocketAddr, delay: fn(u16) -> Duration) ->
 }
 
 /// Creates a cluster whose metaservers are behind relays.
-fn init(scratch: &Path, delay: fn(u16) -> Duration) -> Result<Processes<'static>> {
+fn init(scratch: &Path, delay: Duration) -> Result<Processes<'static>> {
     isolate()?;
     let mut relays = Vec::new();
     for port in PORTS {
@@ -93,7 +93,7 @@ fn start_metaservers(cluster: &mut Processes<'_>, more: &[&str]) -> Result<()> {
 #[test]
 fn a_distant_mount_saves_requests_with_the_same_results() -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let mut cluster = init(scratch.path(), |_| Duration::from_millis(4))?;
+    let mut cluster = init(scratch.path(), Duration::from_millis(4))?;
     start_metaservers(&mut cluster, &[])?;
     cluster.start("dataserver-1")?;
     put_and_get(&cluster, "/ready")?;
@@ -141,10 +141,7 @@ fn a_distant_mount_saves_requests_with_the_same_results() -> Result<()> {
 #[test]
 fn a_distance_that_prevents_elections_is_reported_with_a_setting_that_works() -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let mut cluster = init(scratch.path(), |port| match PORTS.contains(&port) {
-        true => Duration::from_millis(250),
-        false => Duration::ZERO,
-    })?;
+    let mut cluster = init(scratch.path(), Duration::from_millis(250))?;
     start_metaservers(&mut cluster, &[])?;
     let status = cluster.quarry(["status"]).output()?;
     let said = String::from_utf8_lossy(&status.stdout);
