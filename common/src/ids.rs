@@ -237,6 +237,12 @@ slotted!(
 );
 
 impl InodeId {
+    /// Whether this is one of the two unnamed directories in which each shard holds removed trees.
+    #[doc(hidden)]
+    pub fn holds_removed_trees(self) -> bool {
+        matches!(self.sequence(), 2 | 3)
+    }
+
     /// The directory `/`.
     pub const ROOT: InodeId = InodeId(1);
 }

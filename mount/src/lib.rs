@@ -19,6 +19,7 @@ mod fs;
 mod fuse;
 mod idle;
 mod lifecycle;
+mod locks;
 mod metrics;
 mod options;
 mod permissions;
@@ -42,3 +43,5 @@ pub use supervisor::{Launch, Supervisor, Takeover, Worker};
 
 /// The type of our mounts in /proc/mounts, after `fuse.`.
 pub const SUBTYPE: &str = "quarry";
+#[doc(hidden)]
+pub use lifecycle::own_paths::leads_through;

@@ -111,11 +111,14 @@ impl IncrementalWriter {
     fn stages_for_distance(&self, held: &[Write], now: Instant) -> bool {
         let len: usize = held.iter().map(|write| write.bytes.len()).sum();
         // The leader limits its moves by counting files, so a file must not need one for each of many windows.
-        if len <= INLINE_LEN_MAX || held.iter().any(|write| window_of(write.offset) > 0) {
+        if !self.link.staging.is_distant()
+            || len <= INLINE_LEN_MAX
+            || held.iter().any(|write| window_of(write.offset) > 0)
+        {
             return false;
         }
         // An older leader has no such limit.
-        let leader = self.link.shards.get(self.shard).meta.distant_link();
+        let leader = self.link.shards.get(self.shard).meta.leader_link();
         leader.is_some_and(|link| link.revision >= Revision::V4)
             && self.link.staging.take_distant(now)
     }

@@ -9,6 +9,7 @@ use quarry_common::limits::INLINE_LEN_MAX;
 use quarry_common::sync::lock;
 use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// A window is hot after this many recent short commits.
@@ -52,12 +53,18 @@ impl RecentCommits {
 /// The limits on the staged writes of a client.
 #[derive(Default)]
 pub struct StagingLimits {
+    /// Whether the user has said that the cluster is distant.
+    pub(crate) is_distant: AtomicBool,
     paused_until: Mutex<Option<Instant>>,
     /// The end of the current second, and the commits that it has staged for the distance.
     distant: Mutex<Option<(Instant, u32)>>,
 }
 
 impl StagingLimits {
+    pub(crate) fn is_distant(&self) -> bool {
+        self.is_distant.load(Ordering::Relaxed)
+    }
+
     pub(super) fn is_allowed(&self, now: Instant) -> bool {
         lock(&self.paused_until).is_none_or(|until| until <= now)
     }

@@ -76,7 +76,7 @@ pub struct MetaLink {
 fn probe_delay(body: &MetaBody) -> Duration {
     match body {
         MetaBody::WaitForLock(_) => LOCK_WAIT + PROBE_AFTER,
-        MetaBody::AwaitRecall(_) => {
+        MetaBody::AwaitRecall(_) | MetaBody::AwaitContention(_) => {
             quarry_common::wire::meta::delegation::RECALL_POLL_WAIT + PROBE_AFTER
         }
         _ => PROBE_AFTER,
@@ -127,11 +127,15 @@ impl MetaLink {
         self.tracker.borrow().current().clone()
     }
 
+    /// The connection to the leader, once it has been measured.
+    pub(crate) fn leader_link(&self) -> Option<crate::transport::LinkInfo> {
+        self.transport.metaserver_link_info(&self.leader())
+    }
+
     /// The connection to the leader, if a round trip on it takes longer than the servers need for a small change.
     pub(crate) fn distant_link(&self) -> Option<crate::transport::LinkInfo> {
         const DISTANT: Duration = Duration::from_millis(5);
-        let link = self.transport.metaserver_link_info(&self.leader())?;
-        (link.round_trip >= DISTANT).then_some(link)
+        self.leader_link().filter(|link| link.round_trip >= DISTANT)
     }
 
     fn servers(&self) -> Vec<Peer> {

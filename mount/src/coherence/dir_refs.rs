@@ -41,6 +41,16 @@ impl DirRefCounts {
         self.dirs().contains_key(&dir)
     }
 
+    /// Whether nothing is referenced.
+    pub fn is_empty(&self) -> bool {
+        self.dirs().is_empty()
+    }
+
+    /// All that is referenced.
+    pub fn all(&self) -> Vec<InodeId> {
+        self.dirs().keys().copied().collect()
+    }
+
     /// Waits until a directory is referenced. Cancel-safe.
     pub async fn marked(&self, dir: InodeId) {
         loop {

@@ -2,7 +2,9 @@
 //! about each inode.
 
 use crate::coherence::eviction::InodeCache;
-use crate::coherence::page_invalidator::PAGE_LEN;
+use crate::coherence::page_invalidator::page_len;
+use crate::coherence::stale_names::NameEpoch;
+use crate::locks::claims::SharedMemory;
 use crate::restart::entry::{Entry, SavedInode};
 use crate::restart::store::Store;
 use crate::state::Dentry;
@@ -20,9 +22,6 @@ use std::time::{Duration, Instant};
 
 /// The time within which a caller has processed a reply, even on a busy machine.
 pub const REPLY_GRACE: Duration = Duration::from_millis(500);
-
-/// The time within which a write into the kernel's pages reaches the mount.
-const WRITE_GRACE: Duration = Duration::from_secs(1);
 
 /// The dentries that are remembered for a file that has many hard links or is often renamed.
 const NAMES_MAX: usize = 16;
@@ -78,8 +77,13 @@ struct CachedInode {
     was_read: bool,
     /// Whether another client has changed the inode since the kernel cached it.
     is_shared: bool,
-    /// When the pages were last invalidated.
-    invalidated_at: Option<Instant>,
+    /// Whether a write has ever passed through the page cache.
+    was_written: bool,
+    /// The page invalidations in progress, and whether one has run since the last write through the page cache.
+    invalidations: (i16, bool),
+    /// When a dentry of the inode was last sent, and what its name suggests.
+    named_in: Option<NameEpoch>,
+    shared_memory: Option<SharedMemory>,
 }
 
 impl CachedInode {
@@ -187,7 +191,7 @@ impl InodeTable {
 
     /// Increments an inode's lookup count for a reply that names it. Returns whether the inode is
     /// new to the kernel.
-    pub fn add_lookup(&self, attr: &Attr, named: Option<Dentry<'_>>) -> bool {
+    pub fn add_lookup(&self, attr: &Attr, named: Option<(Dentry<'_>, NameEpoch)>) -> bool {
         let mut cached = self.cached();
         let new = CachedInode {
             contents: attr.data_version,
@@ -199,10 +203,12 @@ impl InodeTable {
         let entry = cached.add_lookups(attr.inode, 1, new);
         entry.note(attr);
         entry.contents = entry.contents.min(attr.data_version);
-        if let Some(Dentry { parent, name }) = named
-            && attr.kind == FileKind::Directory
-            && !matches!(name, b"." | b"..")
-        {
+        let Some((Dentry { parent, name }, epoch)) = named else {
+            return is_new;
+        };
+        entry.named_in = Some(epoch);
+        entry.shared_memory = entry.shared_memory.or(SharedMemory::named(name));
+        if attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
             entry.place = Some(Box::new((parent, name.into())));
         }
         is_new
@@ -219,11 +225,19 @@ impl InodeTable {
         }
     }
 
-    /// The kernel's dentry of a directory, unless it is in `parent`.
-    pub fn place_outside(&self, dir: InodeId, parent: InodeId) -> Option<Place> {
-        let cached = self.cached();
-        let place = cached.get(&dir)?.place.as_deref();
-        place.filter(|place| place.0 != parent).cloned()
+    /// The kernel's dentry of a directory.
+    pub fn place(&self, dir: InodeId) -> Option<Place> {
+        self.cached().get(&dir)?.place.as_deref().cloned()
+    }
+
+    /// The epoch of the last lookup of an inode.
+    pub fn named_in(&self, inode: InodeId) -> Option<NameEpoch> {
+        self.cached().get(&inode)?.named_in
+    }
+
+    /// What kind of shared memory a file may be.
+    pub fn shared_memory(&self, inode: InodeId) -> Option<SharedMemory> {
+        self.cached().get(&inode)?.shared_memory
     }
 
     /// Adds an inode that the kernel got from an earlier process. Anything may be cached of it.
@@ -232,6 +246,7 @@ impl InodeTable {
             pages: PageState::Mixed,
             size_bound: u64::MAX,
             was_read: true,
+            was_written: true,
             ..CachedInode::default()
         };
         let new = || (unknown, self.store.add(&Entry::Inode(inode)));
@@ -486,9 +501,9 @@ impl InodeTable {
 
     /// The padding in the pages that `range` touches.
     pub fn padding(&self, inode: InodeId, range: &Range<u64>) -> Option<Padding> {
-        let pages = range.start / PAGE_LEN..range.end.div_ceil(PAGE_LEN);
+        let pages = range.start / page_len()..range.end.div_ceil(page_len());
         let padding = self.cached().get(&inode)?.padding;
-        padding.filter(|padding| pages.contains(&(padding.offset / PAGE_LEN)))
+        padding.filter(|padding| pages.contains(&(padding.offset / page_len())))
     }
 
     /// Records that the page with this padding was invalidated.
@@ -498,19 +513,27 @@ impl InodeTable {
         }
     }
 
-    /// Records that a file's pages are being invalidated, or just were.
-    pub fn record_invalidation(&self, inode: InodeId) {
+    /// Records that an invalidation of a file's pages begins (1) or ends (-1), or that the kernel runs one itself (0).
+    pub fn record_invalidation(&self, inode: InodeId, step: i16) {
         if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.invalidated_at = Some(Instant::now());
+            cached.invalidations = ((cached.invalidations.0 + step).max(0), true);
         }
     }
 
-    /// Whether an invalidation may have run between the kernel copying a write into its pages and
-    /// that write reaching the mount at `came_at`.
-    pub fn invalidation_raced(&self, inode: InodeId, came_at: Instant) -> bool {
-        let cached = self.cached();
-        let invalidated_at = cached.get(&inode).and_then(|cached| cached.invalidated_at);
-        invalidated_at.is_some_and(|at| came_at.saturating_duration_since(at) < WRITE_GRACE)
+    /// Records a write through the page cache, and returns whether an invalidation may have dropped its pages. The kernel
+    /// copies a write only after the reply to the one before.
+    pub fn record_buffered_write(&self, inode: InodeId) -> bool {
+        self.cached().get_mut(&inode).is_some_and(|cached| {
+            cached.was_written = true;
+            std::mem::take(&mut cached.invalidations.1) || cached.invalidations.0 > 0
+        })
+    }
+
+    /// Whether the kernel has ever had pages of a file.
+    pub fn may_have_pages(&self, inode: InodeId) -> bool {
+        self.cached()
+            .get(&inode)
+            .is_some_and(|cached| cached.was_read || cached.was_written)
     }
 
     /// Advances the cached version after a write through this mount's page cache, provided that no

@@ -15,6 +15,7 @@
 use crate::coherence::dir_refs::DirRef;
 use crate::coherence::expiry::expire;
 use crate::coherence::inodes::{PageState, REPLY_GRACE};
+use crate::coherence::name_leases::Side;
 use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{BoxFuture, InvalidationHandler, Names as CachedNames, OwnChange};
@@ -36,20 +37,16 @@ use tokio::time::{sleep, sleep_until, timeout};
 /// holds the lock of a stale directory.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The longest wait for a dentry invalidation, which still completes once its directory is
-/// unlocked, or for the attributes of an open file.
-pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The longest wait for pages that are being read or written. Their write-back may be waiting for
-/// another mount's invalidation, which may in turn be waiting for this mount.
-pub const PAGES_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long an acknowledgement waits for a dentry or a size that a local call holds. That call may be waiting for another
+/// mount, which waits for this one. After this time the mount stops relying on the kernel's copy instead.
+pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The longest wait for dentry invalidation by a caller that may itself hold the directory lock,
 /// which the invalidation needs.
 const LOCKED_DIR_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// The longest wait for the dentries of a changed inode to expire. It is short because few changes concern the owner.
-const OWNER_TIMEOUT: Duration = Duration::from_millis(20);
+/// The longest wait for a notification on which no name or data depends.
+const COURTESY_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Dentries, each as the kernel's number of the directory and a name.
 type Names = Vec<(INodeNo, Vec<u8>)>;
@@ -92,16 +89,46 @@ pub enum DentryAction {
     Expire,
     /// Like `Expire`. The field lives until all have expired, including deferred ones.
     Release { _pending: mpsc::Sender<()> },
-    /// They are known to be wrong. The field lives until they are removed, and holds their
-    /// directory's entry in `stale_dirs` if the removal was not awaited.
-    Remove { _mark: Arc<OnceLock<DirRef>> },
+    /// They are known to be wrong. The fields live until they are removed. `_mark` holds their directory's entry in
+    /// `stale_dirs` if that is late.
+    Remove {
+        _pending: mpsc::Sender<()>,
+        _mark: Arc<OnceLock<DirRef>>,
+    },
 }
 
 impl MountState {
     /// Marks one or two directories as locked by a request until the guard is dropped.
     pub fn mark_busy(&self, one: INodeNo, other: Option<INodeNo>) -> DirRef {
         let inode = |number| self.inodes.inode(number);
-        self.busy_dirs.mark(inode(one), other.map(inode))
+        let busy = self.busy_dirs.mark(inode(one), other.map(inode));
+        for dir in [one].into_iter().chain(other) {
+            self.note_change(inode(dir), Side::Here);
+        }
+        busy
+    }
+
+    /// Stops caching the dentries of a directory once both sides change it.
+    fn note_change(&self, dir: InodeId, side: Side) {
+        if let Some(invalidator) = self.invalidator.get()
+            && self.name_leases.handle_changed(dir, side, Instant::now())
+        {
+            let names = self
+                .client
+                .metadata_cache_of(dir)
+                .names_in(dir)
+                .map(Box::from)
+                .collect();
+            invalidator.expire_dentries(self.leased(vec![(dir, names)]));
+        }
+    }
+
+    /// Those of the names that may have a long TTL.
+    fn leased(&self, mut all: CachedNames) -> Names {
+        for (dir, names) in &mut all {
+            names.retain(|name| self.restart.names.lease(*dir, name).is_some());
+        }
+        dentries(self, all)
     }
 
     /// Invalidates an inode's attributes, so that the kernel requests them on their next use.
@@ -202,7 +229,7 @@ impl Invalidator {
             return;
         }
         match timeout(INVALIDATE_TIMEOUT, file.attr_placed()).await {
-            Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
+            Ok(Ok(attr)) => state.revalidate_for_ack(&attr).await,
             // The file is gone or the metaserver is unreachable, so the version is unknown.
             Ok(Err(_)) | Err(_) => {
                 state.inodes.set_page_state(inode, PageState::Mixed);
@@ -243,7 +270,7 @@ impl Invalidator {
             .collect();
         dirs.dedup();
         if let Some(sending) = self.invalidate_dentries(names, DentryAction::Expire) {
-            wait_unless_busy(state, sending, &dirs, OWNER_TIMEOUT).await;
+            wait_unless_busy(state, sending, &dirs, COURTESY_TIMEOUT).await;
         }
     }
 
@@ -275,16 +302,23 @@ impl Invalidator {
 
     fn notify(&self, batch: Batch) -> JoinHandle<()> {
         let notifier = self.notifier.clone();
+        let tables = self
+            .state
+            .upgrade()
+            .map(|state| (state.inodes.clone(), state.restart.names.clone()));
         self.runtime.spawn_blocking(move || {
+            let Some((inodes, leases)) = tables else {
+                return;
+            };
             for (names, action) in batch {
                 for (parent, name) in names {
-                    let name = OsStr::from_bytes(&name);
-                    let dropped = match &action {
-                        DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
+                    let text = OsStr::from_bytes(&name);
+                    let dropped = leases.end_lease(inodes.inode(parent), &name, || match &action {
+                        DentryAction::Remove { .. } => notifier.inval_entry(parent, text),
                         DentryAction::Expire | DentryAction::Release { .. } => {
-                            expire(&notifier, parent, name)
+                            expire(&notifier, parent, text)
                         }
-                    };
+                    });
                     if let Err(error) = dropped {
                         // Usually the parent is no longer a directory, or the mount has ended.
                         tracing::debug!("cannot invalidate a dentry in {parent}: {error}");
@@ -339,16 +373,57 @@ impl Invalidator {
         }
     }
 
-    /// Removes dentries that another client changed. If the removal is deferred, paths through the
-    /// directory wait for it ([`MountState::wait_for_stale_dentries`]).
-    async fn remove_dentries(&self, state: &MountState, dir: InodeId, names: Names) {
-        let mark = Arc::new(OnceLock::new());
-        let _mark = mark.clone();
-        self.invalidate_dentries_in(state, dir, names, DentryAction::Remove { _mark })
-            .await;
-        if Arc::strong_count(&mark) > 1 && state.permissions.kernel_checks() {
+    /// Removes dentries that another client changed, together with `inodes`. If one with a long TTL is late, the mount stops
+    /// caching dentries, paths through the directory wait where they can, and opens look their paths up again.
+    async fn remove_dentries(
+        &self,
+        state: &MountState,
+        dir: InodeId,
+        names: Names,
+        inodes: &[InodeId],
+    ) {
+        let is_leased = names
+            .iter()
+            .any(|(_, name)| state.restart.names.lease(dir, name).is_some());
+        let (mark, (_pending, mut removed)) = (Arc::new(OnceLock::new()), mpsc::channel(1));
+        let sending = self.invalidate_dentries(
+            names,
+            DentryAction::Remove {
+                _pending,
+                _mark: mark.clone(),
+            },
+        );
+        state.note_change(dir, Side::Elsewhere);
+        if !is_leased {
+            if let Some(sending) = sending {
+                wait_unless_busy(state, sending, &[dir], COURTESY_TIMEOUT).await;
+            }
+        } else if timeout(INVALIDATE_TIMEOUT, removed.recv()).await.is_err() {
+            tracing::debug!("the dentries of directory {dir} are still locked");
             mark.get_or_init(|| state.stale_dirs.mark(dir, None));
+            state.name_leases.handle_late(Instant::now());
             self.invalidate_attrs(state, dir).await;
+            // This needs no lock, and drops the dentries of the inodes that are not in use.
+            let (notifier, numbers) = (
+                self.notifier.clone(),
+                Vec::from_iter(inodes.iter().map(|inode| state.inodes.number(*inode))),
+            );
+            timeout(
+                COURTESY_TIMEOUT,
+                self.runtime
+                    .spawn_blocking(move || notifier.prune(&numbers)),
+            )
+            .await
+            .ok();
+            self.expire_dentries(
+                state.leased(
+                    state
+                        .client
+                        .metadata_caches()
+                        .flat_map(|cache| cache.names())
+                        .collect(),
+                ),
+            );
         }
     }
 
@@ -427,7 +502,8 @@ impl InvalidationHandler for Invalidator {
             }
             for (dir, names) in dirs {
                 self.invalidate_changed_pages(&state, dir).await;
-                self.remove_dentries(&state, dir, names).await;
+                self.remove_dentries(&state, dir, names, &changes.inodes)
+                    .await;
             }
         })
     }
@@ -507,7 +583,10 @@ impl InvalidationHandler for Invalidator {
             let Some(state) = self.state.upgrade() else {
                 return;
             };
-            self.invalidate_all(&state, &names).await;
+            tokio::join!(
+                state.drop_unleased_pages(),
+                self.invalidate_all(&state, &names)
+            );
             // Repeat once callers have processed earlier replies, which would otherwise bring stale
             // entries back.
             let again = self.clone();

@@ -8,52 +8,19 @@ use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use quarry_common::ids::InodeId;
-use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard};
-
-/// Counts the opens of each file through which it can be mapped for writing. A mapping keeps its open alive.
-#[derive(Debug, Default)]
-pub struct MappableFiles(Mutex<HashMap<InodeId, u32>>);
-
-/// Counts as one open in [`MappableFiles`] until it is dropped.
-pub struct Mappable {
-    all: Arc<MappableFiles>,
-    inode: InodeId,
-}
-
-impl MappableFiles {
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
-        lock(&self.0)
-    }
-
-    /// Registers an open for reading and writing.
-    pub fn add(self: &Arc<Self>, inode: InodeId) -> Mappable {
-        *self.lock().entry(inode).or_default() += 1;
-        let all = self.clone();
-        Mappable { all, inode }
-    }
-
-    fn contains(&self, inode: InodeId) -> bool {
-        self.lock().contains_key(&inode)
-    }
-}
-
-impl Drop for Mappable {
-    fn drop(&mut self) {
-        if let Entry::Occupied(mut opens) = self.all.lock().entry(self.inode) {
-            *opens.get_mut() -= 1;
-            if *opens.get() == 0 {
-                opens.remove();
-            }
-        }
-    }
-}
 
 impl MountState {
-    fn may_have_dirty_pages(&self, inode: InodeId) -> bool {
+    /// The files that may have dirty pages.
+    pub fn maybe_mapped(&self) -> impl Iterator<Item = InodeId> {
+        self.mappable
+            .all()
+            .into_iter()
+            .filter(|inode| self.inodes.was_read(*inode))
+    }
+
+    /// Whether a program may have stored to a mapping of the file.
+    pub fn may_have_dirty_pages(&self, inode: InodeId) -> bool {
         self.mappable.contains(inode) && self.inodes.was_read(inode)
     }
 

@@ -3,24 +3,34 @@
 //! The kernel locks pages while it reads them, and invalidating a locked page blocks a thread until
 //! the read completes. If the chunk is unavailable that can take forever, and prevents unmounting
 //! (`killsb` in fs/fuse, Linux 6.18). So pages that are being read are invalidated after their
-//! read, and all others at once.
+//! read, and all others at once. A slow read starts again instead.
 
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::resizes::Resize;
 use crate::coherence::sizes::RETRY_INTERVAL;
-use fuser::Notifier;
+use crate::fuse::errno::FsResult;
+use fuser::{Errno, Notifier};
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use quarry_common::task;
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 /// The kernel's page size in bytes.
-pub const PAGE_LEN: u64 = 4_096;
+pub fn page_len() -> u64 {
+    // SAFETY: the call has no preconditions.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u64 }
+}
+
+/// An invalidation does not wait for a read that is older than this, but discards its result.
+const SLOW_AFTER: Duration = Duration::from_millis(200);
 
 /// The range that covers every page of a file.
 pub const ALL: Range<u64> = 0..END;
@@ -53,6 +63,22 @@ struct Read {
     is_stale: bool,
     /// Tasks that wait for that invalidation.
     waiting: Vec<Waiter>,
+    /// When its current attempt began. `None` once it has a result.
+    began_at: Option<Instant>,
+    /// Ends that attempt.
+    discard: CancellationToken,
+    /// It is the last page of a write, which the kernel keeps locked if it had no copy of it.
+    is_write: bool,
+}
+
+impl Read {
+    fn overlaps(&self, range: &Range<u64>) -> bool {
+        self.range.start < range.end && range.start < self.range.end
+    }
+
+    fn is_slow(&self) -> bool {
+        self.began_at.is_some_and(|at| at.elapsed() >= SLOW_AFTER)
+    }
 }
 
 /// Dropped once the pages are invalidated.
@@ -61,14 +87,21 @@ type Waiter = oneshot::Sender<()>;
 impl Reads {
     fn begin(&mut self, inode: InodeId, offset: u64, len: u32) -> u64 {
         self.next += 1;
-        let end = (offset + u64::from(len)).next_multiple_of(PAGE_LEN);
+        let end = (offset + u64::from(len)).next_multiple_of(page_len());
         self.in_flight.entry(inode).or_default().push(Read {
             number: self.next,
-            range: offset - offset % PAGE_LEN..end,
+            range: offset - offset % page_len()..end,
             is_stale: false,
             waiting: Vec::new(),
+            began_at: Some(Instant::now()),
+            discard: CancellationToken::new(),
+            is_write: false,
         });
         self.next
+    }
+
+    fn of(&mut self, inode: InodeId) -> impl Iterator<Item = &mut Read> {
+        self.in_flight.get_mut(&inode).into_iter().flatten()
     }
 
     /// Whether the page at `offset` is being read.
@@ -97,7 +130,9 @@ impl Reads {
     ) -> (Vec<Range<u64>>, Vec<oneshot::Receiver<()>>) {
         let (mut later, mut ends) = (Vec::new(), Vec::new());
         for read in self.in_flight.get_mut(&inode).into_iter().flatten() {
-            if read.range.start < range.end && range.start < read.range.end {
+            if read.is_write {
+                later.extend((read.is_stale && read.overlaps(range)).then(|| read.range.clone()));
+            } else if read.overlaps(range) {
                 let (waiting, end) = oneshot::channel();
                 // Waiters that timed out would otherwise accumulate.
                 read.waiting.retain(|waiting| !waiting.is_closed());
@@ -127,6 +162,53 @@ pub struct ReadGuard {
     page_invalidator: Arc<PageInvalidator>,
     inode: InodeId,
     number: u64,
+}
+
+/// Runs the attempts of a registered read.
+pub struct ReadTicket(Arc<PageInvalidator>, InodeId, u64);
+
+impl ReadGuard {
+    /// The ticket for the task that reads.
+    pub fn ticket(&self) -> ReadTicket {
+        ReadTicket(self.page_invalidator.clone(), self.inode, self.number)
+    }
+}
+
+impl ReadTicket {
+    fn update<T>(&self, update: impl FnOnce(&mut Read) -> Option<T>) -> Option<T> {
+        self.0
+            .reads()
+            .of(self.1)
+            .find(|read| read.number == self.2)
+            .and_then(update)
+    }
+
+    /// Repeats `attempt` until no invalidation has discarded it. Readahead fails instead, which unlocks its pages. The
+    /// kernel then reads the one that it needs.
+    pub async fn read<T, F: Future<Output = FsResult<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> FsResult<T> {
+        let begin = |read: &mut Read| {
+            if read.discard.is_cancelled() {
+                if read.range.end - read.range.start > page_len() {
+                    return None;
+                }
+                (read.began_at, read.discard) = (Some(Instant::now()), CancellationToken::new());
+            }
+            Some(read.discard.clone())
+        };
+        while let Some(discard) = self.update(begin) {
+            if let Some(result) = discard.run_until_cancelled(attempt()).await
+                && self
+                    .update(|read| read.began_at.take_if(|_| !discard.is_cancelled()))
+                    .is_some()
+            {
+                return result;
+            }
+        }
+        Err(Errno::EINTR.into())
+    }
 }
 
 impl Drop for ReadGuard {
@@ -174,9 +256,34 @@ impl PageInvalidator {
         }
     }
 
-    /// Whether any page of a file is being read.
+    /// Registers a write through the page cache that ends at `end`.
+    pub fn write(self: &Arc<Self>, inode: InodeId, end: u64) -> Option<ReadGuard> {
+        if end.is_multiple_of(page_len()) {
+            return None;
+        }
+        let mut reads = self.reads();
+        let number = reads.begin(inode, end - 1, 1);
+        reads.of(inode).last()?.is_write = true;
+        Some(ReadGuard {
+            page_invalidator: self.clone(),
+            inode,
+            number,
+        })
+    }
+
+    /// Whether a request may be keeping a page of a file locked.
     pub fn is_reading(&self, inode: InodeId) -> bool {
         self.reads().in_flight.contains_key(&inode)
+    }
+
+    /// Waits for the reads of these files that are in flight now.
+    pub async fn wait_for_reads(&self, inodes: &[InodeId]) {
+        let newest = self.reads().next;
+        for inode in inodes {
+            while self.reads().of(*inode).any(|read| read.number <= newest) {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
     }
 
     /// Sends the invalidation on a blocking thread, where it waits for locked pages. The result is
@@ -184,15 +291,11 @@ impl PageInvalidator {
     fn notify(&self, inode: InodeId, ranges: Vec<Range<u64>>, record: bool) -> JoinHandle<bool> {
         let (notifier, inodes) = (self.notifier.get().cloned(), self.inodes.clone());
         spawn_blocking(move || {
-            let note = || {
-                if record {
-                    inodes.record_invalidation(inode);
-                }
-            };
+            let note = |step| record.then(|| inodes.record_invalidation(inode, step));
             let Some(notifier) = notifier else {
                 return false;
             };
-            note();
+            note(1);
             let number = inodes.number(inode);
             let all = ranges.into_iter().all(|Range { start, end }| {
                 let padding = inodes.padding(inode, &(start..end));
@@ -207,7 +310,7 @@ impl PageInvalidator {
                 }
                 dropped.is_ok()
             });
-            note();
+            note(-1);
             all
         })
     }
@@ -216,15 +319,49 @@ impl PageInvalidator {
     /// does not have the file cached. The invalidation completes even if the caller stops waiting.
     ///
     /// With `record`, concurrent buffered writes can detect that their bytes may have been
-    /// discarded from the pages ([`InodeTable::invalidation_raced`]).
+    /// discarded from the pages ([`InodeTable::record_buffered_write`]).
     pub async fn invalidate_pages(&self, inode: InodeId, range: Range<u64>, record: bool) -> bool {
-        let (now, later) = self.reads().mark_stale(inode, &range);
-        let is_known = self.notify(inode, now, record).await.unwrap_or(false);
-        for end in later {
-            // The channel closes when the pages are invalidated.
-            end.await.ok();
+        loop {
+            let (now, later) = self.reads().mark_stale(inode, &range);
+            let sent = self.notify(inode, now, record);
+            let done = async {
+                for end in later {
+                    // The channel closes when the pages are invalidated, or the read is discarded.
+                    end.await.ok();
+                }
+                sent.await.unwrap_or(false)
+            };
+            tokio::select! {
+              biased;
+              is_known = done => return is_known,
+              () = self.discard_slow_reads(inode, &range) => {}
+            }
         }
-        is_known
+    }
+
+    /// Keeps slow requests from delaying an invalidation. Returns if the notification may be waiting for one.
+    async fn discard_slow_reads(&self, inode: InodeId, range: &Range<u64>) {
+        let skipped: Vec<u64> = self
+            .reads()
+            .of(inode)
+            .filter(|read| read.is_stale)
+            .map(|read| read.number)
+            .collect();
+        let mut is_blocked = false;
+        while !is_blocked {
+            sleep(SLOW_AFTER / 8).await;
+            for read in self
+                .reads()
+                .of(inode)
+                .filter(|read| read.is_slow() && read.overlaps(range))
+            {
+                is_blocked |= !skipped.contains(&read.number);
+                read.is_stale = true;
+                if !std::mem::take(&mut read.waiting).is_empty() {
+                    read.discard.cancel();
+                }
+            }
+        }
     }
 
     /// Invalidates the page at `offset`, and waits for that only while the page is not being read.
@@ -247,10 +384,16 @@ impl PageInvalidator {
         let Some(notifier) = self.notifier.get().filter(|_| len > 0).cloned() else {
             return true;
         };
-        let (inodes, at) = (self.inodes.clone(), len.saturating_sub(LOCKED_BEFORE_END));
-        while self.reads().cover(inode, at) {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        let (inodes, first) = (self.inodes.clone(), len.saturating_sub(LOCKED_BEFORE_END));
+        let at = loop {
+            match [first, len - 1]
+                .into_iter()
+                .find(|at| !self.reads().cover(inode, *at))
+            {
+                Some(at) => break at,
+                None => sleep(RETRY_INTERVAL).await,
+            }
+        };
         let growing = spawn_blocking(move || {
             growth.mark_sent();
             if growth.is_cancelled() {
@@ -280,10 +423,10 @@ mod tests {
     fn pages_that_are_being_read_are_dropped_when_they_have_been() {
         let mut reads = Reads::default();
         assert_eq!(reads.mark_stale(FILE, &ALL).0, [ALL]);
-        let first = reads.begin(FILE, 3 * PAGE_LEN, 2 * PAGE_LEN as u32);
-        let second = reads.begin(FILE, 8 * PAGE_LEN, 100);
+        let first = reads.begin(FILE, 3 * page_len(), 2 * page_len() as u32);
+        let second = reads.begin(FILE, 8 * page_len(), 100);
         let (now, mut ends) = reads.mark_stale(FILE, &ALL);
-        let page = |at: u64| at * PAGE_LEN;
+        let page = |at: u64| at * page_len();
         assert_eq!(now, [0..page(3), page(5)..page(8), page(9)..END]);
         let (range, waiting) = reads.end(FILE, first).unwrap();
         assert_eq!(range, page(3)..page(5));

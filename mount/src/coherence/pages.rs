@@ -9,22 +9,24 @@
 //!   page would show zeros past the old end of the file;
 //! - at `open`, if the contents have changed;
 //! - after a write that bypassed the page cache, or that raced with an invalidation;
-//! - when polling finds a change while the stream is down.
+//! - when the stream ends, and when polling finds a change without it.
 //!
 //! The kernel's size of an open file changes right after such an invalidation ([`super::sizes`]).
 
 use crate::coherence::inodes::{ContentVersion, Padding, PageState};
-use crate::coherence::invalidator::PAGES_TIMEOUT;
-use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
+use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
+use crate::coherence::page_invalidator::{ALL, page_len};
 use crate::coherence::sizes::RETRY_INTERVAL;
 use crate::state::MountState;
 use fuser::Generation;
-use quarry_common::error::Code;
+use quarry_client::SharedFile;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -35,11 +37,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(900);
 /// How soon a new stream is noticed. It covers an open file only once that was polled.
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The number of those intervals for which a read waits. It exceeds the longest pause before a new stream.
+const STREAM_CHECKS_MAX: u32 = 15;
+
 /// The timeout for polling one file.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time within which a reply usually reaches the kernel.
-const REPLY_DELAY: Duration = Duration::from_millis(1);
 
 /// The longest wait to invalidate a padded page for a write. If the kernel has evicted that page, the write has locked
 /// a new one.
@@ -70,19 +72,85 @@ impl MountState {
     /// The kernel ignores attributes that it requested before an invalidation, because they may be
     /// older, and requests them again.
     pub async fn revalidate_pages(&self, attr: &Attr) {
-        self.revalidate_within(attr, PAGES_TIMEOUT).await;
+        if self
+            .restart
+            .unless_paused(self.revalidate_for_ack(attr))
+            .await
+            .is_none()
+        {
+            self.refresh_later(attr.inode);
+        }
     }
 
-    /// Like [`MountState::revalidate_pages`]. If a slow read holds the pages for longer than
-    /// `limit`, the rest follows in the background.
-    pub async fn revalidate_within(&self, attr: &Attr, limit: Duration) {
+    /// Always waits for the pages. If a slow request keeps the size from changing, that follows in the background, and
+    /// the calls that ask for it wait in [`MountState::revalidate_fully`].
+    pub async fn revalidate_for_ack(&self, attr: &Attr) {
         if !self.pages_match(attr)
-            && timeout(limit, Box::pin(self.refresh_pages(attr)))
+            && timeout(INVALIDATE_TIMEOUT, Box::pin(self.refresh_pages(attr)))
                 .await
                 .is_err()
         {
             self.refresh_later(attr.inode);
+            Box::pin(
+                self.page_invalidator
+                    .invalidate_pages(attr.inode, ALL, true),
+            )
+            .await;
         }
+    }
+
+    /// Like [`MountState::revalidate_pages`], but also waits for the size.
+    pub async fn revalidate_fully(&self, attr: &Attr) {
+        if !self.pages_match(attr) {
+            Box::pin(self.refresh_pages(attr)).await;
+        }
+    }
+
+    /// Whether the changes of a file are not reported, although the mount relies on that.
+    fn lacks_stream(&self, inode: InodeId) -> bool {
+        self.uses_invalidations
+            && self
+                .client
+                .metadata_cache_of(inode)
+                .stream_id(Instant::now())
+                .is_none()
+    }
+
+    /// Drops the pages of the open files whose stream has ended. The kernel would use them without a request.
+    pub async fn drop_unleased_pages(self: &Arc<Self>) {
+        let mut dropping = Vec::new();
+        for inode in self.readable.all() {
+            if self.lacks_stream(inode) && self.inodes.may_have_pages(inode) {
+                let state = self.clone();
+                dropping.push(task::spawn(async move {
+                    state
+                        .page_invalidator
+                        .invalidate_pages(inode, ALL, true)
+                        .await
+                }));
+            }
+        }
+        // A dirty page may wait for the cluster, which must not delay the next stream.
+        timeout(INVALIDATE_TIMEOUT, async {
+            for task in dropping {
+                task.await.ok();
+            }
+        })
+        .await
+        .ok();
+    }
+
+    /// Holds back a read for the page cache until the file's changes are reported again. If the leader answers but keeps no
+    /// stream open, the read goes on, and the file is polled.
+    pub async fn wait_for_stream(&self, file: &SharedFile) -> Result<()> {
+        for _ in 0..STREAM_CHECKS_MAX {
+            if !self.lacks_stream(file.inode()) {
+                break;
+            }
+            sleep(STREAM_CHECK_INTERVAL).await;
+            Box::pin(file.attr_placed()).await?;
+        }
+        Ok(())
     }
 
     fn pages_match(&self, attr: &Attr) -> bool {
@@ -162,26 +230,25 @@ impl MountState {
         }
     }
 
-    /// Invalidates all pages of a file. Returns false on timeout; the invalidation then completes
-    /// later.
+    /// Invalidates all pages of a file. Returns false if that is left to the next process.
     pub async fn invalidate_pages(&self, inode: InodeId) -> bool {
         if self.invalidator.get().is_none() {
             // The kernel invalidates pages by itself (`FUSE_AUTO_INVAL_DATA`).
             return true;
         }
         let dropping = self.page_invalidator.invalidate_pages(inode, ALL, true);
-        timeout(PAGES_TIMEOUT, dropping).await.unwrap_or(false)
+        self.restart.unless_paused(dropping).await.unwrap_or(false)
     }
 
     /// Invalidates the range of a write that bypassed the page cache.
     ///
     /// The kernel discards pages read during such a write only if the write is synchronous. After
     /// an asynchronous one (libaio, io_uring), the next reader would see the old data.
-    pub async fn after_direct_write(&self, inode: InodeId, offset: u64, len: u32) {
-        let range = offset..offset + u64::from(len);
-        // If a slow read holds the pages, they are invalidated after it.
-        let dropping = self.page_invalidator.invalidate_pages(inode, range, false);
-        timeout(PAGES_TIMEOUT, dropping).await.ok();
+    pub async fn after_direct_write(&self, inode: InodeId, range: Range<u64>) {
+        if self.inodes.may_have_pages(inode) {
+            let dropping = self.page_invalidator.invalidate_pages(inode, range, false);
+            Box::pin(self.restart.unless_paused(dropping)).await;
+        }
     }
 
     /// Invalidates the range of a buffered write that raced with an invalidation. A reader may have
@@ -189,14 +256,11 @@ impl MountState {
     pub async fn after_buffered_write(
         &self,
         inode: InodeId,
-        offset: u64,
-        len: u32,
-        came_at: Instant,
+        Range { start: offset, end }: Range<u64>,
     ) {
-        if !self.inodes.invalidation_raced(inode, came_at) {
+        if !self.inodes.record_buffered_write(inode) || !self.inodes.was_read(inode) {
             return;
         }
-        let end = offset + u64::from(len);
         if let Some(Padding { offset: at, .. }) = self.inodes.padding(inode, &(offset..end)) {
             // The reply raises the kernel's size, which would expose the padding.
             let dropping = self
@@ -204,21 +268,23 @@ impl MountState {
                 .invalidate_pages(inode, at..at + 1, false);
             timeout(PADDING_TIMEOUT, dropping).await.ok();
         }
-        let whole = offset.next_multiple_of(PAGE_LEN)..end - end % PAGE_LEN;
-        let mut parts = [offset..end, end..end];
-        if !whole.is_empty() {
-            parts = [offset..whole.start, whole.end..end];
-            let dropping = self.page_invalidator.invalidate_pages(inode, whole, false);
-            timeout(PAGES_TIMEOUT, dropping).await.ok();
+        let (pages, last) = (
+            self.page_invalidator.clone(),
+            offset.max(end - end % page_len()),
+        );
+        if offset < last {
+            // Before Linux 5.13, the write keeps these locked too.
+            timeout(
+                INVALIDATE_TIMEOUT,
+                pages.invalidate_pages(inode, offset..last, false),
+            )
+            .await
+            .ok();
         }
-        let page_invalidator = self.page_invalidator.clone();
-        task::spawn(async move {
+        if last < end {
             // A partially written page may stay locked until the write's reply arrives.
-            sleep(REPLY_DELAY).await;
-            for part in parts.into_iter().filter(|part| !part.is_empty()) {
-                page_invalidator.invalidate_pages(inode, part, false).await;
-            }
-        });
+            task::spawn(async move { pages.invalidate_pages(inode, last..end, false).await });
+        }
     }
 }
 

@@ -7,8 +7,9 @@
 use crate::coherence::resizes::Resize;
 use crate::coherence::zeroing::{PageUse, Zeroings};
 use crate::fuse::errno::FsResult;
+use crate::fuse::pending::PendingRequests;
 use crate::state::MountState;
-use fuser::Errno;
+use fuser::{Errno, INodeNo};
 use quarry_client::{SNAPSHOT_FOLDER, SharedFile};
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -21,10 +22,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 /// The number of files that can be probed at once.
 const TURNS: usize = 32;
@@ -35,8 +38,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest wait for a probe. Its path leads through the root, which may be locked or in a shard that is down.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a result is held back for [`Probe::wait_for_writers`]. The probe's own caller may hold the file's lock.
-const WRITERS_DELAY: Duration = Duration::from_millis(5);
+/// How long a probe waits for the file's lock: while a request that may hold it is unanswered, and otherwise. That
+/// request may be waiting for the probe.
+const LOCK_WAIT: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
 /// The prefix of the attribute that a probe removes. The kernel checks no permissions in this namespace.
 const XATTR_PREFIX: &str = "system";
@@ -58,6 +62,11 @@ pub struct Probe {
     limit: Mutex<Option<Resize>>,
     /// Kept until every write that the kernel may have zeroed has arrived.
     zeroing: Mutex<Option<PageUse>>,
+    /// Whether the probe has got the kernel's lock of the file, which it keeps until `returned`.
+    is_locked: AtomicBool,
+    returned: CancellationToken,
+    /// The mount's unanswered requests, and its number for the file.
+    pending: (Arc<PendingRequests>, INodeNo),
 }
 
 /// A report from a probe's thread.
@@ -66,8 +75,6 @@ enum Event {
     Blocked,
     /// The lookup has returned. Says whether the size is low enough.
     Returned(io::Result<bool>),
-    /// No write from before the lookup is left.
-    Settled,
 }
 
 /// The purpose of a probe's next lookup.
@@ -101,10 +108,19 @@ impl SizeProbes {
     }
 
     /// Handles the removal of an attribute if [`Probe::wait_for_writers`] requested it, and returns whether it did.
-    pub fn handle_removexattr(&self, name: &[u8]) -> bool {
+    pub async fn handle_removexattr(&self, name: &[u8]) -> bool {
         let name = name.strip_prefix(XATTR_PREFIX.as_bytes());
-        let probe = name.and_then(|name| self.find(name));
-        probe.map(|probe| lock(&probe.zeroing).take()).is_some()
+        let Some(probe) = name.and_then(|name| self.find(name)) else {
+            return false;
+        };
+        probe.is_locked.store(true, Ordering::SeqCst);
+        if tokio::time::timeout(TIMEOUT, probe.returned.cancelled())
+            .await
+            .is_ok()
+        {
+            lock(&probe.zeroing).take();
+        }
+        true
     }
 }
 
@@ -115,26 +131,24 @@ impl Probe {
         Ok(rustix::fs::open(path, flags, Mode::empty())?)
     }
 
-    /// Returns whether the kernel's size is low enough. Calls `on_blocked` repeatedly while it is, but the lookup is still waiting.
+    /// Whether the kernel's size is low enough.
+    fn fits(&self, file: &OwnedFd) -> io::Result<bool> {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        Ok(rustix::fs::statx(file, c"", flags, StatxFlags::SIZE)?.stx_size <= self.size)
+    }
+
+    /// Returns whether the size fits. Calls `on_blocked` repeatedly while it does, but the lookup is still waiting.
     fn shrink(&self, file: &OwnedFd, path: &Path, on_blocked: impl Fn()) -> io::Result<bool> {
-        let fits = || {
-            let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-            let found = rustix::fs::statx(file, c"", flags, StatxFlags::SIZE)?;
-            io::Result::Ok(found.stx_size <= self.size)
-        };
-        if fits()? {
-            return Ok(true);
-        }
         thread::scope(|scope| {
             let (done, ended) = mpsc::channel();
             let shrink = move || done.send(self.look_up(path, Step::Shrink).is_ok());
             thread::Builder::new().spawn_scoped(scope, shrink)?;
             while ended.recv_timeout(POLL_INTERVAL).is_err() {
-                if fits()? {
+                if self.fits(file)? {
                     on_blocked();
                 }
             }
-            fits()
+            self.fits(file)
         })
     }
 
@@ -151,13 +165,33 @@ impl Probe {
             Ok(file) => file,
             Err(error) => return report(Event::Returned(Err(error))),
         };
-        let fits = self.shrink(&file, path, || report(Event::Blocked));
-        let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(PageUse::finish);
-        report(Event::Returned(fits));
-        if has_zeroed {
+        if self.fits(&file).unwrap_or(false) {
+            return report(Event::Returned(Ok(true)));
+        }
+        let has_zeroed = thread::scope(|scope| {
+            let locker =
+                thread::Builder::new().spawn_scoped(scope, || Probe::wait_for_writers(&file, path));
+            let (begun, (pending, number)) = (Instant::now(), &self.pending);
+            while !self.is_locked.load(Ordering::SeqCst)
+                && locker.as_ref().is_ok_and(|locker| !locker.is_finished())
+                && begun.elapsed()
+                    < if pending.may_block_writers(*number) {
+                        LOCK_WAIT.0
+                    } else {
+                        LOCK_WAIT.1
+                    }
+            {
+                thread::sleep(POLL_INTERVAL / 4);
+            }
+            let fits = self.shrink(&file, path, || report(Event::Blocked));
+            let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(PageUse::finish);
+            self.returned.cancel();
+            report(Event::Returned(fits));
+            has_zeroed
+        });
+        if has_zeroed && lock(&self.zeroing).is_some() {
             Probe::wait_for_writers(&file, path);
         }
-        report(Event::Settled);
     }
 
     /// Runs the probe on a thread without the process's descriptors. If the process is killed, that thread keeps
@@ -197,11 +231,9 @@ impl Probe {
                     Event::Blocked if is_reading() => answer(Ok(true)),
                     Event::Returned(fits) => {
                         on_returned();
-                        // A write that follows the caller's reply should not be taken for one from before.
-                        receive.recv_timeout(WRITERS_DELAY).ok();
                         answer(fits);
                     }
-                    Event::Blocked | Event::Settled => {}
+                    Event::Blocked => {}
                 }
             }
         });
@@ -222,6 +254,9 @@ impl MountState {
             size,
             step: Mutex::new(Step::Open),
             limit: Mutex::default(),
+            is_locked: AtomicBool::new(false),
+            returned: CancellationToken::new(),
+            pending: (self.pending.clone(), self.inodes.number(inode)),
             zeroing: Mutex::new(Some(self.probes.zeroings.plan(inode, size))),
         });
         lock(&running).insert(name.clone().into_bytes(), probe.clone());

@@ -10,10 +10,10 @@
 //!   zero the last page for it when the file has long grown again (`fuse_change_attributes_i` in fs/fuse/inode.c).
 
 use crate::coherence::inodes::{PageState, REPLY_GRACE};
-use crate::coherence::invalidator::PAGES_TIMEOUT;
-use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
+use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
+use crate::coherence::page_invalidator::{ALL, page_len};
 use crate::coherence::resizes::Resize;
-use crate::coherence::zeroing::PageUse;
+
 use crate::fs::data::BytesRead;
 use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
@@ -34,17 +34,11 @@ const GROWTH_DELAY: Duration = Duration::from_millis(50);
 /// The pause before another attempt to change a size.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The longest time for which a write yields to a probe.
-const WRITE_DELAY_MAX: Duration = Duration::from_millis(5);
-
 /// The attempts to lower the size for a read of one page, and for readahead, which the kernel repeats page by page.
 const ATTEMPTS_MAX: (u32, u32) = (40, 3);
 
 /// The attempts to lower the size after an invalidation.
 const REFRESH_ATTEMPTS_MAX: u32 = 20;
-
-/// How long a call that depends on the kernel's size waits for the reads in flight, which keep it from changing.
-pub const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of lowering the kernel's size of a file to the current one.
 enum Shrink {
@@ -103,7 +97,7 @@ impl MountState {
         }
         // The kernel clears the rest of the last page in place, even while a reader or a pipe holds it.
         let detaching = self.page_invalidator.invalidate_unless_read(inode, size);
-        timeout(PAGES_TIMEOUT, detaching).await.ok();
+        timeout(INVALIDATE_TIMEOUT, detaching).await.ok();
         Ok(match self.probe_size(file.clone(), size).await {
             Ok(true) => Shrink::Done(Some(limit)),
             Ok(false) => Shrink::Ignored,
@@ -133,18 +127,13 @@ impl MountState {
             && let Ok(attr) = file.attr_placed().await
             && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
             && !self.can_refresh_at_open(attr.inode)
+            && self
+                .restart
+                .unless_paused(self.revalidate_fully(&attr))
+                .await
+                .is_none()
         {
-            // A takeover waits for this request, and meanwhile reads none of those that a refresh needs.
-            let takeover = async {
-                sleep(PAGES_TIMEOUT).await;
-                while !self.restart.is_draining() {
-                    sleep(PAGES_TIMEOUT).await;
-                }
-            };
-            tokio::select! {
-                () = self.revalidate_within(&attr, SIZE_TIMEOUT) => {}
-                () = takeover => self.refresh_later(attr.inode),
-            }
+            self.refresh_later(attr.inode);
         }
     }
 
@@ -157,7 +146,8 @@ impl MountState {
     ) -> FsResult<(BytesRead, Option<Resize>)> {
         let (inode, mut attempts) = (open.file.inode(), 0);
         let is_first = self.inodes.record_read(inode);
-        let attempts_max = match u64::from(len) <= PAGE_LEN {
+        self.wait_for_stream(&open.file).await?;
+        let attempts_max = match u64::from(len) <= page_len() {
             true => ATTEMPTS_MAX.0,
             false => ATTEMPTS_MAX.1,
         };
@@ -165,7 +155,7 @@ impl MountState {
             let found = self.read(open, offset, len).await?;
             let found_len: u64 = found.0.iter().map(|piece| piece.len() as u64).sum();
             let end = offset + found_len;
-            if !end.is_multiple_of(PAGE_LEN) {
+            if !end.is_multiple_of(page_len()) {
                 // A concurrent write sees this record, or else this read sees the write's bound.
                 self.inodes.record_padding(inode, end);
             }
@@ -196,38 +186,6 @@ impl MountState {
         Ok(found)
     }
 
-    /// Lets a probe of the file finish before a write.
-    pub async fn yield_to_probe(&self, inode: InodeId) {
-        let turn = self.probes.turn(inode);
-        if turn.try_lock().is_err() {
-            timeout(WRITE_DELAY_MAX, turn.lock()).await.ok();
-        }
-    }
-
-    /// Orders a write at an offset with the probes that zero its page. Keep the result until the write is buffered.
-    ///
-    /// # Errors
-    /// `EINTR` if the caller must repeat the write.
-    pub async fn admit_write(&self, inode: InodeId, offset: u64, data: &[u8]) -> FsResult<PageUse> {
-        let range = offset..offset + data.len() as u64;
-        let (write, begun) = (self.probes.zeroings.write(inode, range), Instant::now());
-        let mut last_read = begun;
-        // Unless a read delays the probe, it is probably waiting for a page that this write has locked.
-        while write.must_wait()
-            && last_read.elapsed() < WRITE_DELAY_MAX
-            && begun.elapsed() < PAGES_TIMEOUT
-        {
-            sleep(RETRY_INTERVAL).await;
-            if self.page_invalidator.is_reading(inode) {
-                last_read = Instant::now();
-            }
-        }
-        match write.must_wait() || write.may_be_damaged(data) {
-            true => Err(Errno::EINTR.into()),
-            false => Ok(write),
-        }
-    }
-
     /// Invalidates the pages before the reply to an append, which makes the kernel raise its size to `end`. That is
     /// too far if another client has just truncated the file.
     pub async fn after_append(&self, file: &Arc<SharedFile>, end: u64) {
@@ -243,9 +201,11 @@ impl MountState {
         if self.may_be_shared(inode)
             && let Ok(attr) = self.attr_of(file).await
         {
-            timeout(PAGES_TIMEOUT, self.refresh_pages(&attr)).await.ok();
+            timeout(INVALIDATE_TIMEOUT, self.refresh_pages(&attr))
+                .await
+                .ok();
         } else {
-            timeout(PAGES_TIMEOUT, pages.invalidate_pages(inode, ALL, true))
+            timeout(INVALIDATE_TIMEOUT, pages.invalidate_pages(inode, ALL, true))
                 .await
                 .ok();
         }
@@ -253,7 +213,7 @@ impl MountState {
         if growth.is_cancelled() {
             self.inodes.set_page_state(inode, PageState::Mixed);
             let invalidating = pages.invalidate_pages(inode, ALL, true);
-            timeout(PAGES_TIMEOUT, invalidating).await.ok();
+            timeout(INVALIDATE_TIMEOUT, invalidating).await.ok();
         }
         task::spawn(async move {
             sleep(GROWTH_DELAY).await;

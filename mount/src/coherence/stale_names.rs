@@ -2,15 +2,19 @@
 
 use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
 use crate::fuse::errno::FsResult;
-use crate::state::MountState;
+use crate::state::{Dentry, MountState};
+use fuser::Errno;
+use quarry_client::MetadataCache;
 use quarry_common::error::Code;
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::task;
+use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Mutex;
+use std::time::Instant;
 
 /// A retry that finds no file never reaches `open`, so old entries must be dropped.
 const RETRIES_MAX: usize = 1_024;
@@ -38,7 +42,65 @@ impl OpenRetries {
     }
 }
 
+/// Changes whenever the dentries of a shard may have missed an invalidation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NameEpoch {
+    shard: ShardId,
+    stream: u32,
+    late_count: u32,
+}
+
 impl MountState {
+    fn name_epoch(&self, cached: &MetadataCache) -> NameEpoch {
+        NameEpoch {
+            shard: cached.shard(),
+            stream: cached.stream_id(Instant::now()).unwrap_or(0) as u32,
+            late_count: self.name_leases.late_count(),
+        }
+    }
+
+    /// Records a reply that names an inode. Returns whether the inode is new to the kernel.
+    pub fn add_lookup(
+        &self,
+        cached: &MetadataCache,
+        attr: &Attr,
+        named: Option<Dentry<'_>>,
+    ) -> bool {
+        self.inodes
+            .add_lookup(attr, named.map(|named| (named, self.name_epoch(cached))))
+    }
+
+    /// Whether the kernel may have reached an inode through a stale dentry. `ESTALE` makes it look the path up again.
+    pub fn may_have_stale_name(&self, inode: InodeId, is_for_change: bool) -> bool {
+        if !self.caches_dentries() {
+            return is_for_change && self.ttl.caches_dentries();
+        }
+        let is_current = |epoch: NameEpoch| {
+            epoch
+                == self.name_epoch(
+                    &self
+                        .client
+                        .metadata_cache_of(InodeId::new(epoch.shard.slot(), 0)),
+                )
+        };
+        !self.stale_dirs.is_empty() || !self.inodes.named_in(inode).is_some_and(is_current)
+    }
+
+    /// Makes the kernel check the path of a `setattr`. It would not retry a call on a descriptor, so this covers only
+    /// regular files that are not open.
+    pub async fn check_name_of(&self, inode: InodeId, thread: u32) -> FsResult<()> {
+        if self.open_retries.begin(thread)
+            && self.export.is_none()
+            && self.may_have_stale_name(inode, true)
+            && self.client.shared_if_open(inode).is_none()
+            && !self.files.any(|open| open.file.inode() == inode)
+            && Box::pin(self.current_attr(inode)).await?.kind == FileKind::File
+        {
+            return self.open_retries.end(thread, Err(Errno::ESTALE.into()));
+        }
+        Ok(())
+    }
+
     /// Removes the dentry that a directory had in `parent`, before a lookup reports the directory elsewhere.
     ///
     /// A directory can have only one dentry. The kernel moves it by itself, but fails with `ESTALE` while any rename

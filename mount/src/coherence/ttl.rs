@@ -15,7 +15,7 @@ pub const LEASED: Duration = Duration::from_secs(3_600);
 /// deleted.
 pub const SNAPSHOT_TTL: Duration = Duration::from_secs(5);
 
-/// The TTLs of entries that no invalidation covers: all entries while the stream is down, and the
+/// The TTLs of entries that no invalidation covers: all entries with `-o ttl`, and the
 /// attributes of a file with uncommitted writes.
 ///
 /// By default every use of a name causes a lookup, whose reply carries the attributes, so opening a
@@ -88,12 +88,12 @@ impl MountState {
             Some(cached) if cached == attr => ttl.attributes = LEASED,
             // The attributes differ only by this mount's uncommitted writes.
             Some(cached) if cached.modified_at == attr.modified_at => {}
-            // A change overtook this reply, and may already have been acknowledged.
-            _ if cached.stream_id(now).is_some() => ttl.attributes = Duration::ZERO,
+            // A change has overtaken this reply, or no stream would report one.
+            _ if self.uses_invalidations => ttl.attributes = Duration::ZERO,
             _ => {}
         }
         if let Some(Dentry { parent, name }) = named
-            && self.caches_dentries_in(cached, parent)
+            && self.leases_names_in(cached, parent)
             && cached.name(parent, name, now) == Some(Some(attr.inode))
         {
             ttl.names = LEASED;
@@ -110,6 +110,11 @@ impl MountState {
         ttl
     }
 
+    /// Whether the kernel may cache the dentries of a directory.
+    pub fn leases_names_in(&self, cached: &MetadataCache, dir: InodeId) -> bool {
+        self.caches_dentries_in(cached, dir) && self.name_leases.allows(dir, Instant::now())
+    }
+
     /// Remembers a cached dentry, so that it can be expired when its inode changes or the process ends.
     pub fn note_dentry(&self, inode: InodeId, Dentry { parent, name }: Dentry<'_>) {
         self.restart.names.add(parent, name);
@@ -124,7 +129,7 @@ impl MountState {
         cached: &MetadataCache,
         Dentry { parent, name }: Dentry<'_>,
     ) -> bool {
-        self.caches_dentries_in(cached, parent)
+        self.leases_names_in(cached, parent)
             && cached.name(parent, name, Instant::now()) == Some(None)
             && !self.is_delegated(parent)
             && !self.restart.is_draining()

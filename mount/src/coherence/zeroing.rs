@@ -1,19 +1,17 @@
-//! Protects local writes from the kernel's zeroing of a file's last page. This module performs no IO.
+//! Protects local writes from the kernel's zeroing of a file's last page.
 //!
 //! When a probe lowers the kernel's size, the kernel zeroes the rest of that page in place, without the lock that
 //! excludes writers. A buffered write passes through the same page, so the zeros can replace its bytes before or after
-//! the mount has received them. The rule is: **a write to that range is accepted only if it arrived intact, and
-//! only while no zeroing is pending.**
+//! the mount has received them. So a probe holds that lock if it can. Otherwise the rule is: **a write to that range is
+//! refused from the start of the zeroing until the lock has been free of writers once.**
 
-use crate::coherence::page_invalidator::PAGE_LEN;
+use crate::coherence::page_invalidator::page_len;
+use crate::coherence::sizes::RETRY_INTERVAL;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-
-/// The length of a cache line. A zeroing that runs during the copy of a write leaves whole lines of zeros at one end.
-const LINE_LEN: usize = 64;
 
 /// The zeroings and writes in progress.
 #[derive(Debug, Default)]
@@ -26,7 +24,7 @@ type Entries = BTreeMap<Key, (Range<u64>, State)>;
 enum State {
     Write,
     Planned,
-    /// A write came first, so the probe's size is outdated.
+    /// A write came first, so the probe's size is outdated. Or all damaged writes have arrived.
     Cancelled,
     Sent,
     /// The page was zeroed, but a write from before may still arrive.
@@ -48,12 +46,40 @@ fn intersection(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
 impl Zeroings {
     /// Registers a probe that may lower a file's size to `size`.
     pub fn plan(self: &Arc<Self>, inode: InodeId, size: u64) -> PageUse {
-        self.begin(inode, size..size.next_multiple_of(PAGE_LEN), State::Planned)
+        self.begin(
+            inode,
+            size..size.next_multiple_of(page_len()),
+            State::Planned,
+        )
     }
 
     /// Registers a write. Keep it until the file's attributes include the write.
     pub fn write(self: &Arc<Self>, inode: InodeId, range: Range<u64>) -> PageUse {
         self.begin(inode, range, State::Write)
+    }
+
+    fn threatens(&self, inode: InodeId, bytes: &Range<u64>) -> bool {
+        lock(&self.0)
+            .range((inode, 0)..=(inode, u64::MAX))
+            .any(|(_, (range, state))| {
+                matches!(state, State::Sent | State::Done) && !intersection(range, bytes).is_empty()
+            })
+    }
+
+    /// Records that an unanswered request holds the file's lock, so that no earlier write is left.
+    pub fn handle_locked(&self, inode: InodeId) {
+        for (_, (_, state)) in lock(&self.0).range_mut((inode, 0)..=(inode, u64::MAX)) {
+            if *state == State::Done {
+                *state = State::Cancelled;
+            }
+        }
+    }
+
+    /// Waits until no write to a file would be refused.
+    pub async fn settled(&self, inode: InodeId) {
+        while self.threatens(inode, &(0..u64::MAX)) {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
     fn begin(self: &Arc<Self>, inode: InodeId, range: Range<u64>, mut state: State) -> PageUse {
@@ -90,28 +116,9 @@ impl PageUse {
         self.advance(State::Sent, State::Done) && !self.range.is_empty()
     }
 
-    fn any_overlap(&self, test: impl Fn(Range<u64>, State) -> bool) -> bool {
-        let (entries, inode) = (lock(&self.all.0), self.key.0);
-        entries
-            .range((inode, 0)..=(inode, u64::MAX))
-            .map(|(_, (range, state))| (intersection(range, &self.range), *state))
-            .any(|(common, state)| !common.is_empty() && test(common, state))
-    }
-
-    /// Whether the kernel is about to zero bytes of this write.
-    pub fn must_wait(&self) -> bool {
-        self.any_overlap(|_, state| state == State::Sent)
-    }
-
-    /// Whether the data of this write has zeros that may be the kernel's.
-    pub fn may_be_damaged(&self, data: &[u8]) -> bool {
-        let index = |offset: u64| (offset - self.range.start) as usize;
-        self.any_overlap(|common, state| {
-            let part = &data[index(common.start)..index(common.end)];
-            let (head, tail) = (part.chunks(LINE_LEN).next(), part.rchunks(LINE_LEN).next());
-            let is_zeros = |line: &[u8]| line.iter().all(|byte| *byte == 0);
-            matches!(state, State::Sent | State::Done) && head.into_iter().chain(tail).any(is_zeros)
-        })
+    /// Whether the kernel may zero bytes of this write, or may have done so.
+    pub fn may_be_damaged(&self) -> bool {
+        self.all.threatens(self.key.0, &self.range)
     }
 }
 
@@ -139,14 +146,15 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_suspect_only_where_and_while_a_probe_may_have_written_them() {
+    fn a_write_is_refused_only_where_and_while_a_probe_may_zero_it() {
         let all = Arc::<Zeroings>::default();
         let probe = all.plan(FILE, 12);
         assert!(probe.try_send());
         let write = all.write(FILE, 10..15);
-        assert!(write.must_wait() && probe.finish() && !write.must_wait());
-        assert!(write.may_be_damaged(b"ab\0\0\0") && !write.may_be_damaged(b"\0\0c\0\0"));
-        drop(probe);
-        assert!(!write.may_be_damaged(b"ab\0\0\0"));
+        all.handle_locked(FILE);
+        assert!(write.may_be_damaged() && probe.finish() && write.may_be_damaged());
+        assert!(!all.write(FILE, 0..12).may_be_damaged());
+        all.handle_locked(FILE);
+        assert!(!write.may_be_damaged());
     }
 }

@@ -1,7 +1,7 @@
 //! Gets and sets attributes.
 
 use super::names::permissions;
-use crate::coherence::sizes::SIZE_TIMEOUT;
+
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
@@ -81,7 +81,7 @@ impl MountState {
             Some(file) => {
                 let attr = self.attr_of(&file).await?;
                 // Reads, seeks and page faults go on with the kernel's size, not with that of the reply.
-                self.revalidate_within(&attr, SIZE_TIMEOUT).await;
+                self.revalidate_fully(&attr).await;
                 attr
             }
             None => self.client.stat_inode(inode).await?,
@@ -97,6 +97,7 @@ impl MountState {
     ) -> FsResult<Attr> {
         let _busy = self.mark_busy(number, None);
         let inode = self.live_inode(number)?;
+        self.check_name_of(inode, requester.pid).await?;
         let set = self.permissions.to_cluster_ids(change.attributes());
         let with_size = SetAttr {
             size: change.size,

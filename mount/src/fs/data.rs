@@ -2,6 +2,7 @@
 
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
+use crate::coherence::zeroing::PageUse;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
@@ -10,7 +11,7 @@ use fuser::{Errno, WriteFlags};
 use quarry_client::MemoryPermit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::time::timeout;
 
 /// Limit on the bytes copied per call, because the reply holds a 32-bit count.
@@ -56,18 +57,20 @@ impl MountState {
         offset: u64,
         bytes: Bytes,
         (flags, open_flags): (WriteFlags, i32),
+        is_direct: bool,
     ) -> FsResult<u32> {
-        let (len, came_at) = (bytes.len() as u32, Instant::now());
+        let len = bytes.len() as u32;
         // Use the current flags, which fcntl(2) can change.
         let appends = open_flags & libc::O_APPEND != 0;
         // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let (inode, end) = (open.file.inode(), offset + u64::from(len));
-        let admitted = match is_page || open.bypasses_page_cache(open_flags) {
-            true => None,
-            false => Some(self.admit_write(inode, offset, &bytes).await?),
-        };
-        self.yield_to_probe(inode).await;
+        let is_buffered = !is_page && !is_direct;
+        let admitted = is_buffered.then(|| self.probes.zeroings.write(inode, offset..end));
+        if admitted.as_ref().is_some_and(PageUse::may_be_damaged) {
+            return Err(Errno::EINTR.into());
+        }
+        let _last_page = is_buffered.then(|| self.page_invalidator.write(inode, end));
         if let Some(cache) = &self.writeback {
             open.file.check()?;
             // The cache takes only data at the end of a file that has no set-id bits and was never
@@ -101,11 +104,10 @@ impl MountState {
                 open.file.write_at(offset, bytes).await?;
                 drop(admitted);
                 self.inodes.raise_size_bound(inode, end);
-                match open.bypasses_page_cache(open_flags) {
-                    // The kernel keeps these pages while it writes them back.
-                    _ if is_page => {}
-                    true => self.after_direct_write(inode, offset, len).await,
-                    false => self.after_buffered_write(inode, offset, len, came_at).await,
+                if is_direct {
+                    self.after_direct_write(inode, offset..end).await;
+                } else if is_buffered {
+                    self.after_buffered_write(inode, offset..end).await;
                 }
             }
         }

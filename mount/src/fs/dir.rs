@@ -192,7 +192,7 @@ impl DirReply for ReplyDirectoryPlus {
         let by = stream.map(|stream| state.inodes.dentry_key(stream, entry.dir, entry.name));
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, generation);
         if !full && !matches!(entry.name, b"." | b"..") {
-            state.inodes.add_lookup(attr, Some(named));
+            state.add_lookup(cached, attr, Some(named));
             state.inodes.set_cached_dentry(attr.inode, by);
             if ttl == LEASED {
                 state.note_dentry(attr.inode, named);
@@ -264,6 +264,11 @@ impl MountState {
             && (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size)
         {
             self.claim_pages(&mut open);
+            if !open.flags.contains(FopenFlags::FOPEN_KEEP_CACHE) && !self.inodes.record_read(inode)
+            {
+                // Linux 6.9 to 6.12 keep the listing whatever the flags say.
+                self.invalidate_pages(inode).await;
+            }
         }
         Ok(open)
     }

@@ -3,7 +3,8 @@
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
 use crate::fuse::errno::FsResult;
-use crate::restart::entry::Risk;
+use crate::locks::claims::CLAIM;
+use crate::restart::entry::{Entry, Risk};
 use crate::state::MountState;
 use fuser::{Errno, FileHandle, LockOwner};
 use quarry_client::SharedFile;
@@ -76,36 +77,45 @@ impl LockRequest {
     }
 }
 
-impl OpenFile {
-    fn lockers(&self) -> std::sync::MutexGuard<'_, std::collections::BTreeSet<ids::LockOwner>> {
-        lock(&self.lockers)
+impl MountState {
+    /// Records that an owner has locked ranges through a handle.
+    pub fn add_locker(&self, handle: FileHandle, owner: ids::LockOwner) {
+        if let Ok(open) = self.files.get(handle) {
+            let record = || self.restart.store.add(&Entry::Locker(handle.0, owner));
+            lock(&open.lockers).entry(owner).or_insert_with(record);
+        }
     }
 
     /// Releases locks when the last descriptor closes: the whole-file lock, whose owner the kernel
     /// names if there may be one, and this open file's own range locks (`F_OFD_SETLK`).
     pub fn close_locks(
         &self,
+        open: &OpenFile,
         owner: Option<LockOwner>,
     ) -> impl Future<Output = FsResult<()>> + Send + 'static {
-        let owner = owner.filter(|_| !self.in_snapshot);
+        let owner = owner.filter(|_| !open.in_snapshot);
         let whole = owner.map(|owner| (LockKind::Whole, ids::LockOwner(owner.0)));
-        let ranges = std::mem::take(&mut *self.lockers());
+        let mut ranges: Vec<_> = lock(&open.lockers).keys().copied().collect();
+        let _changing = lock(&self.claims.changing);
+        let shares_claim =
+            |other: &OpenFile| other.file.inode() == open.file.inode() && other.has_claim();
+        ranges.retain(|owner| *owner != CLAIM || !self.files.any(shares_claim));
         let ranges = ranges.into_iter().map(|owner| (LockKind::Ranges, owner));
         let closing: Vec<_> = whole
             .into_iter()
             .chain(ranges)
-            .map(|(kind, owner)| self.file.close_locks(kind, owner))
+            .map(|(kind, owner)| open.file.close_locks(kind, owner))
             .collect();
         async move {
+            // A file that has lost writes fails each of these, and still unlocks.
+            let mut result = Ok(());
             for closing in closing {
-                closing.await?;
+                result = result.and(closing.await);
             }
-            Ok(())
+            Ok(result?)
         }
     }
-}
 
-impl MountState {
     /// Locks or unlocks. With `signalled`, waits for the lock until a signal arrives.
     pub async fn lock(
         &self,
@@ -129,6 +139,10 @@ impl MountState {
             // The caller must learn if the lock was lost before.
             return Ok(open.file.check()?);
         };
+        self.claim_for(handle, &open, &lock).await?;
+        if signalled.is_none() && lock.kind == LockKind::Whole && open.file.has_locks() {
+            self.catch_up_with_closes(&[open.file.inode()]).await;
+        }
         let (got, refused) = match signalled {
             None => (open.file.try_lock(lock).await?, Errno::EAGAIN),
             Some(signalled) => {
@@ -151,9 +165,11 @@ impl MountState {
         let attr = got.ok_or(refused)?;
         self.mark_risk(&open, Risk::Locks);
         if lock.kind == LockKind::Ranges {
-            open.lockers().insert(lock.owner);
+            self.add_locker(handle, lock.owner);
         }
         self.revalidate_for_lock(&open.file, &attr).await;
+        // No write under the lock may be refused for an earlier truncation.
+        self.probes.zeroings.settled(attr.inode).await;
         Ok(())
     }
 
@@ -182,7 +198,7 @@ impl MountState {
             *cached = attr.data_version;
             return;
         }
-        // Wait for reads in flight, without a timeout.
+
         if self.refresh_pages(attr).await {
             *cached = attr.data_version;
         } else {
@@ -200,10 +216,18 @@ impl MountState {
             return Ok(());
         }
         let owner = ids::LockOwner(owner.0);
-        open.lockers().remove(&owner);
+        if open.has_claim()
+            && let Ok(attr) = open.file.attr_placed().await
+        {
+            // The next machine must find all that the database has written. Its own descriptors report a failure.
+            Box::pin(self.commit_beside(&attr)).await.ok();
+        }
+        lock(&open.lockers).remove(&owner);
         let unlocked = open.file.close_locks(LockKind::Ranges, owner);
         let synced = self.sync(open.clone()).await;
-        unlocked.await?;
+        let unlocked = unlocked.await;
+        self.watch_contention(&open.file).await;
+        unlocked?;
         self.settle(&open);
         synced
     }

@@ -9,6 +9,7 @@ mod lock;
 mod names;
 pub mod open;
 mod owner;
+mod publish;
 mod redundant;
 mod requests;
 mod xattr;
@@ -311,7 +312,7 @@ fn ttl_for_created(
     named: Option<Dentry<'_>>,
     attr: &Attr,
 ) -> Ttl {
-    let is_new = state.inodes.add_lookup(attr, named);
+    let is_new = state.add_lookup(cached, attr, named);
     let mut ttl = state.ttl_for(cached, named, attr);
     if !is_new && state.uses_invalidations {
         ttl.attributes = Duration::ZERO;
@@ -330,7 +331,7 @@ fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
 fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
     let cached = state.client.metadata_cache_of(named.parent);
     if let Some(attr) = attr {
-        state.inodes.add_lookup(&attr, Some(named));
+        state.add_lookup(&cached, &attr, Some(named));
         let ttl = state.ttl_for(&cached, Some(named), &attr);
         let shown = state.file_attr(&attr);
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, state.generation(&attr));
@@ -383,20 +384,19 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     if !state.caches_dentries() {
         return reply.ok();
     }
-    for (parent, name) in &places {
-        state.restart.names.add(state.inodes.inode(*parent), name);
-    }
     reply.ok();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
         let cached = state.client.metadata_cache_of(dir);
         if let Some(Some(inode)) = cached.name(dir, name, now) {
             let named = Dentry { parent: dir, name };
-            state.note_dentry(inode, named);
+            if state.permissions.kernel_checks() {
+                state.inodes.add_name(inode, dir, name);
+            }
             state.inodes.handle_renamed(inode, named);
         }
         let is_covered =
-            state.caches_dentries_in(&cached, dir) && cached.name(dir, name, now).is_some();
+            state.leases_names_in(&cached, dir) && cached.name(dir, name, now).is_some();
         drop(cached);
         // A dentry in a delegated tree expires before the delegation ends.
         !is_covered && !state.is_delegated(dir)

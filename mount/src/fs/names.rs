@@ -53,7 +53,11 @@ impl MountState {
             return Ok(self.current_attr(attr.inode).await?);
         }
         if attr.kind == FileKind::Directory {
-            if let Some((old_parent, old_name)) = self.inodes.place_outside(attr.inode, parent) {
+            if let Some((old_parent, old_name)) = self
+                .inodes
+                .place(attr.inode)
+                .filter(|place| place.0 != parent)
+            {
                 Box::pin(self.remove_old_dentry(old_parent, old_name)).await;
             }
             self.recheck_search_permission(attr.inode).await;
@@ -89,7 +93,7 @@ impl MountState {
     ///
     /// # Errors
     /// `ENOENT` if the name is known not to exist.
-    fn cached_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
+    pub(super) fn cached_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
         let (cached, now) = (self.client.metadata_cache_of(parent), Instant::now());
         if !self.caches_dentries_in(&cached, parent) {
             return Ok(None);
@@ -219,6 +223,7 @@ impl MountState {
         let parent = self.live_dir(parent, name)?;
         // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
         let inode = self.live_inode(number).map_err(|_| Errno::EXDEV)?;
+        Box::pin(self.commit_file(inode)).await?;
         let op = || Op::Link {
             inode,
             parent,
@@ -319,6 +324,15 @@ impl MountState {
             RenameFlags::RENAME_EXCHANGE if !leaves_whiteout => RenameMode::Exchange,
             _ => return Err(Errno::EINVAL.into()),
         };
+        let (source, target) = ((from, from_name), (to, to_name));
+        let back = (mode == RenameMode::Exchange).then_some((target, source));
+        for ((dir, name), (new_dir, new_name)) in [(source, target)].into_iter().chain(back) {
+            if self.restart.names.lease(dir, name).is_some() {
+                // The kernel carries the TTL over to the new name.
+                self.restart.names.add(new_dir, new_name);
+            }
+            Box::pin(self.commit_named(dir, name)).await?;
+        }
         let mut op = Op::Rename {
             from,
             from_name: from_name.to_vec(),

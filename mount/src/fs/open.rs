@@ -2,12 +2,13 @@
 
 use crate::coherence::dir_refs::DirRef;
 use crate::coherence::inodes::{ContentVersion, PageState};
-use crate::coherence::mappings::Mappable;
+
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
 use crate::restart::entry::{Entry, SavedFile};
 use crate::restart::risks::key_of;
+use crate::restart::store::Record;
 use crate::state::MountState;
 use crate::state::handles::Reopenable;
 use crate::state::temporary::{NewFile, UnnamedFile};
@@ -17,7 +18,7 @@ use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
 use quarry_common::ids::{LockOwner, Version};
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -45,13 +46,13 @@ pub struct OpenFile {
     /// The file's times at open, if reads update its atime.
     reading: Option<ReadTimes>,
     /// The owners that locked ranges through this file and have not closed it since.
-    pub lockers: Mutex<BTreeSet<LockOwner>>,
+    pub lockers: Mutex<BTreeMap<LockOwner, Record>>,
     /// The count of failed appends that predate this open or were already reported to it.
     pub reported_losses: AtomicU64,
     /// Whether it has appended since its last sync.
     pub has_appended: AtomicBool,
     /// Set if the file can be mapped for writing through this open.
-    _mappable: Option<Mappable>,
+    _mappable: Option<DirRef>,
     /// Set if the live file can be read through this open.
     _readable: Option<DirRef>,
     /// Set if this open created the file as mkstemp(3) does.
@@ -88,19 +89,17 @@ impl OpenFile {
         }
     }
 
-    /// Whether writes with these open flags bypass the page cache.
-    pub fn bypasses_page_cache(&self, flags: i32) -> bool {
-        self.is_direct || flags & (libc::O_DIRECT | libc::O_APPEND) != 0
-    }
-
     /// The flags for the `open` reply. Appends bypass the page cache, because the cluster decides
-    /// their offset and the kernel would cache them at its own idea of the end.
+    /// their offset and the kernel would cache them at its own idea of the end. So do the writes of a write-only open,
+    /// because the kernel can zero a page under them ([`crate::coherence::zeroing`]).
     pub fn flags(&self) -> FopenFlags {
-        match (self.is_direct, self.keeps_pages) {
-            (true, _) => FopenFlags::FOPEN_DIRECT_IO,
-            (false, true) => FopenFlags::FOPEN_KEEP_CACHE,
-            (false, false) => FopenFlags::empty(),
-        }
+        let mut flags = FopenFlags::empty();
+        flags.set(FopenFlags::FOPEN_DIRECT_IO, self.is_direct || !self.is_read);
+        flags.set(
+            FopenFlags::FOPEN_KEEP_CACHE,
+            self.keeps_pages && !self.is_direct,
+        );
+        flags
     }
 }
 
@@ -147,7 +146,7 @@ impl MountState {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         let is_mappable = open.is_read && open.is_written;
         OpenFile {
-            _mappable: is_mappable.then(|| self.mappable.add(attr.inode)),
+            _mappable: is_mappable.then(|| self.mappable.mark(attr.inode, None)),
             _readable: open.is_read.then(|| self.readable.mark(attr.inode, None)),
             is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
             reading: counts.then(|| self.client.begin_read(attr)),
@@ -182,6 +181,9 @@ impl MountState {
         let _readable =
             (flags & libc::O_ACCMODE != libc::O_WRONLY).then(|| self.readable.mark(inode, None));
         let is_for_change = AccessMask::of_open(flags) != AccessMask::READ;
+        if may_retry && self.may_have_stale_name(inode, is_for_change) {
+            return Err(Errno::ESTALE.into());
+        }
         if let Some(cache) = self.writeback.as_ref().filter(|_| !is_for_change)
             && let Some(attr) = Box::pin(cache.open_to_read(inode)).await?
         {
@@ -203,6 +205,11 @@ impl MountState {
         if attr.links == 0 && is_for_change && may_retry {
             // If a stale dentry led here, the writes would be lost with the deleted file.
             return Err(Errno::ESTALE.into());
+        }
+        if flags & libc::O_ACCMODE != libc::O_RDONLY
+            && Box::pin(self.is_in_removed_tree(&attr)).await?
+        {
+            return Err(Errno::ENOENT.into());
         }
         // A concurrent open must not find stale pages either.
         self.revalidate_pages(&attr).await;

@@ -10,6 +10,7 @@ use super::{
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
 use crate::coherence::inodes::PageState;
+use crate::coherence::page_invalidator::ReadGuard;
 use crate::fuse::interrupts::has_ended;
 use crate::restart::entry::Risk;
 use crate::snapshots;
@@ -82,7 +83,15 @@ impl Filesystem for FileSystem {
             return self.answer(request, "lookup", reply, work, snapshots::found);
         }
         let (finish, name) = (under(parent, name, found), owned(name));
-        let work = |state: Arc<MountState>| async move { state.lookup(parent, &name).await };
+        let thread = request.pid();
+        let work = move |state: Arc<MountState>| async move {
+            let found = state.lookup(parent, &name).await?;
+            if found.is_none() {
+                // If this is the retry of an open, it ends here.
+                state.open_retries.begin(thread);
+            }
+            Ok(found)
+        };
         self.answer(request, "lookup", reply, work, finish);
     }
 
@@ -166,6 +175,7 @@ impl Filesystem for FileSystem {
                 if size.is_some() {
                     state.handle_truncated(attr.inode, attr.size);
                 }
+                state.probes.zeroings.handle_locked(attr.inode);
                 attributes_set(state, reply, attr);
             },
         );
@@ -321,7 +331,7 @@ impl Filesystem for FileSystem {
             };
             let is_first = state.inodes.pages(inode) == PageState::None;
             if !is_first && !flags.contains(FopenFlags::FOPEN_KEEP_CACHE) {
-                state.inodes.record_invalidation(inode);
+                state.inodes.record_invalidation(inode, 0);
             }
             state.inodes.set_page_state(inode, pages);
             drop(cached);
@@ -403,16 +413,17 @@ impl Filesystem for FileSystem {
                 .read(open.file.inode(), offset, len)
         };
         let under_way = has_pages.then(begin);
+        let pages = under_way.as_ref().map(ReadGuard::ticket);
         let reader = request.pid();
         let work = move |state: Arc<MountState>| async move {
-            if !has_pages {
+            let Some(pages) = pages else {
                 let found = state.read(&open, offset, len).await?;
                 state.note_read(&open).await;
                 return Ok((found, None));
-            }
+            };
             tokio::select! {
                 biased;
-                found = state.read_pages(&open, offset, len) => found,
+                found = pages.read(|| state.read_pages(&open, offset, len)) => found,
                 // Readahead is never interrupted and keeps its pages locked, so it ends when its
                 // process exits. Other waiters read the pages again.
                 () = has_ended(reader) => Err(Errno::EINTR.into()),
@@ -439,14 +450,23 @@ impl Filesystem for FileSystem {
         data: &[u8],
         flags: WriteFlags,
         open_flags: OpenFlags,
-        _owner: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let (requester, bytes) = (Requester::of(request), Bytes::copy_from_slice(data));
         let work = move |state: Arc<MountState>| async move {
             let open = state.files.get(handle)?;
             let open_flags = open_flags.0;
-            let written = state.write(requester, open.clone(), offset, bytes, (flags, open_flags));
+            // Only direct writes have a lock owner.
+            let is_direct = owner.is_some();
+            let written = state.write(
+                requester,
+                open.clone(),
+                offset,
+                bytes,
+                (flags, open_flags),
+                is_direct,
+            );
             let written = written.await?;
             state.mark_risk(&open, Risk::Writes);
             if state.restart.is_draining() {
@@ -455,7 +475,7 @@ impl Filesystem for FileSystem {
             }
             // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
             // (libaio, io_uring) or appends.
-            if open.bypasses_page_cache(open_flags) && open_flags & libc::O_DSYNC != 0 {
+            if is_direct && open_flags & libc::O_DSYNC != 0 {
                 state.fsync(open).await?;
             }
             Ok(written)
@@ -498,13 +518,15 @@ impl Filesystem for FileSystem {
         let open = self.state.files.remove(handle);
         // Start unlocking before the next request is read, so that a later lock request waits for
         // it.
-        let unlocked = open.as_ref().map(|open| open.close_locks(owner));
+        let unlocked = open
+            .as_ref()
+            .map(|(open, _)| self.state.close_locks(open, owner));
         let work = move |state: Arc<MountState>| async move {
             if let Some(unlocked) = unlocked {
                 unlocked.await?;
             }
             match open {
-                Some(open) => state.release(open).await,
+                Some((open, _record)) => state.release(open).await,
                 None => Ok(()),
             }
         };
@@ -568,7 +590,7 @@ impl Filesystem for FileSystem {
     fn fsync(
         &self,
         request: &Request,
-        _number: INodeNo,
+        number: INodeNo,
         handle: FileHandle,
         _data_alone: bool,
         reply: ReplyEmpty,
@@ -577,7 +599,13 @@ impl Filesystem for FileSystem {
             let open = state.files.get(handle)?;
             state.fsync(open).await
         };
-        self.answer(request, "fsync", reply, work, nothing);
+        self.answer(request, "fsync", reply, work, move |state, reply, ()| {
+            state
+                .probes
+                .zeroings
+                .handle_locked(state.inodes.inode(number));
+            reply.ok();
+        });
     }
 
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {

@@ -247,7 +247,7 @@ impl MountState {
         number: INodeNo,
         name: &[u8],
     ) -> FsResult<()> {
-        if self.probes.handle_removexattr(name) {
+        if self.probes.handle_removexattr(name).await {
             return Err(Errno::ENODATA.into());
         }
         let _busy = self.mark_busy(number, None);

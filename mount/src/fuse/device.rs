@@ -12,8 +12,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::thread::JoinHandleExt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use std::{io, ptr};
@@ -31,6 +31,9 @@ fn reader_count(machine: Machine) -> usize {
 
 /// How often a stop checks whether threads and tasks have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A queue that is never empty counts as drained after this many requests: four times the limit on background requests.
+const QUEUED_MAX: u64 = 4_096;
 
 /// Interrupts a thread that waits for a request.
 const WAKE: i32 = libc::SIGURG;
@@ -64,7 +67,8 @@ pub struct Device(Arc<Shared>);
 struct Shared {
     dispatcher: Dispatcher<FileSystem>,
     state: Arc<MountState>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Each with the number of reads that it has finished and dispatched.
+    threads: Mutex<Vec<(JoinHandle<()>, Arc<AtomicU64>)>>,
     /// The buffers of the threads that do not run.
     buffers: Mutex<Vec<Buffer>>,
     is_stopped: AtomicBool,
@@ -91,9 +95,62 @@ pub unsafe fn handle_signal(signal: i32, handler: extern "C" fn(i32)) {
     }
 }
 
+/// Ends a thread's wait for a request.
+fn wake(thread: &JoinHandle<()>) {
+    extern "C" fn ignore(_: i32) {}
+    // SAFETY: the handler does nothing. The thread is neither joined nor detached, so its id is valid.
+    unsafe {
+        handle_signal(WAKE, ignore);
+        libc::pthread_kill(thread.as_pthread_t(), WAKE);
+    }
+}
+
+/// The kernel's queue of unread requests.
+pub struct RequestQueue(Weak<Shared>);
+
+impl RequestQueue {
+    /// Waits until the requests that are queued now have been dispatched.
+    pub async fn drain(&self) {
+        let Some(shared) = self.0.upgrade() else {
+            return;
+        };
+        let counts = || -> Vec<u64> {
+            lock(&shared.threads)
+                .iter()
+                .map(|(_, reads)| reads.load(Ordering::SeqCst))
+                .collect()
+        };
+        let has_requests = || {
+            let mut polled = [PollFd::new(&shared.dispatcher, PollFlags::IN)];
+            poll(&mut polled, Some(&Timespec::default())).is_err()
+                || polled[0].revents() == PollFlags::IN
+        };
+        let enough = counts().iter().sum::<u64>() + QUEUED_MAX;
+        while has_requests() && counts().iter().sum::<u64>() < enough {
+            sleep(POLL_INTERVAL).await;
+        }
+        // A thread may have read a request without having dispatched it yet.
+        let before = counts();
+        let wake_those_behind = || {
+            let (threads, mut is_any_behind) = (lock(&shared.threads), false);
+            for ((thread, reads), before) in threads.iter().zip(&before) {
+                if !thread.is_finished() && reads.load(Ordering::SeqCst) == *before {
+                    wake(thread);
+                    is_any_behind = true;
+                }
+            }
+            is_any_behind
+        };
+        while wake_those_behind() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
 impl Shared {
-    fn read_requests(&self, buffer: &mut [u8]) -> Result<(), Errno> {
+    fn read_requests(&self, buffer: &mut [u8], reads: &AtomicU64) -> Result<(), Errno> {
         while !self.is_stopped.load(Ordering::SeqCst) {
+            reads.fetch_add(1, Ordering::SeqCst);
             let len = match rustix::io::read(&self.dispatcher, &mut *buffer) {
                 Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => continue,
                 len => len?,
@@ -162,12 +219,18 @@ impl Device {
             self.0.state.tasks.ended().await;
         }
         self.0.is_stopped.store(false, Ordering::SeqCst);
+        self.0
+            .state
+            .closes
+            .queue
+            .get_or_init(|| RequestQueue(Arc::downgrade(&self.0)));
         let mut buffers = std::mem::take(&mut *lock(&self.0.buffers));
         self.0.answer_parked(buffers[0].bytes());
         for (number, mut buffer) in buffers.into_iter().enumerate() {
-            let shared = self.0.clone();
+            let reads = Arc::<AtomicU64>::default();
+            let (shared, counted) = (self.0.clone(), reads.clone());
             let read = move || {
-                if let Err(errno) = shared.read_requests(buffer.bytes()) {
+                if let Err(errno) = shared.read_requests(buffer.bytes(), &counted) {
                     shared.ended.send_replace(Some(errno));
                 }
                 lock(&shared.buffers).push(buffer);
@@ -176,7 +239,7 @@ impl Device {
                 .name(format!("fuser-{number}"))
                 .spawn(read)
             {
-                Ok(thread) => lock(&self.0.threads).push(thread),
+                Ok(thread) => lock(&self.0.threads).push((thread, reads)),
                 Err(_) => self
                     .0
                     .ended
@@ -188,9 +251,6 @@ impl Device {
     /// Stops reading, waits for the changes in progress, and parks the other requests. Those may be waiting for a
     /// lock, or for a request that is no longer read.
     pub async fn stop(&self) {
-        extern "C" fn ignore(_: i32) {}
-        // SAFETY: the handler does nothing.
-        unsafe { handle_signal(WAKE, ignore) };
         self.0.is_stopped.store(true, Ordering::SeqCst);
         self.threads_ended().await;
         let state = &self.0.state;
@@ -204,11 +264,8 @@ impl Device {
     async fn threads_ended(&self) {
         let wake_remaining = || {
             let mut threads = lock(&self.0.threads);
-            threads.retain(|thread| !thread.is_finished());
-            for thread in threads.iter() {
-                // SAFETY: the thread is neither joined nor detached, so its id is valid.
-                unsafe { libc::pthread_kill(thread.as_pthread_t(), WAKE) };
-            }
+            threads.retain(|(thread, _)| !thread.is_finished());
+            threads.iter().for_each(|(thread, _)| wake(thread));
             threads.len()
         };
         while wake_remaining() > 0 {

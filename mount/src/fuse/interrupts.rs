@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 /// How often to check whether a signalled caller is being killed.
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often to check whether the process that triggered readahead still exists.
+/// How often to check for the end of a caller that the kernel does not report.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a caller waits after a signal if its process is not visible, for example in a container
@@ -105,7 +105,16 @@ impl PendingRequest {
     /// Waits until the caller is being killed. Cancel-safe, but must not be called again after it
     /// returns.
     pub async fn is_given_up(&mut self) {
-        self.is_signalled().await;
+        let pid = self.pid;
+        while tokio::time::timeout(EXIT_POLL_INTERVAL, self.is_signalled())
+            .await
+            .is_err()
+        {
+            // A dying process closes its files, and receives no further signal.
+            if is_dying(pid) {
+                return;
+            }
+        }
         self.is_killed().await;
     }
 
@@ -139,10 +148,27 @@ pub async fn has_ended(thread: u32) {
     }
 }
 
+/// Whether a thread is exiting because of a signal, by fields 9 and 52 of proc_pid_stat(5).
+fn is_dying(thread: u32) -> bool {
+    let stat = std::fs::read(format!("/proc/{thread}/stat")).unwrap_or_default();
+    let stat = String::from_utf8_lossy(&stat);
+    let field = |number: usize| {
+        stat.rsplit_once(") ")?
+            .1
+            .split_whitespace()
+            .nth(number - 3)?
+            .parse::<u32>()
+            .ok()
+            .map(u32::cast_signed)
+    };
+    field(9).is_some_and(|flags| flags & libc::PF_EXITING != 0)
+        && field(52).is_some_and(|status| libc::WIFSIGNALED(status))
+}
+
 /// Whether a thread is being killed or has exited.
 fn is_being_killed(thread: u32) -> bool {
     let status = crate::permissions::requester::status(thread);
-    status.is_empty() || pending_signals(&status) & KILLED != 0
+    status.is_empty() || pending_signals(&status) & KILLED != 0 || is_dying(thread)
 }
 
 /// The pending signals of a thread and its process.

@@ -4,7 +4,7 @@
 
 use crate::restart::entry::Entry;
 use crate::restart::store::{Record, Store};
-use fuser::{ReplyObserver, RequestId};
+use fuser::{INodeNo, ReplyObserver, RequestId};
 use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -107,6 +107,17 @@ impl PendingRequests {
         if let Some((_, record)) = lock(&self.requests).get(&unique.0) {
             record.counter().fetch_or(SIGNALLED, Ordering::Relaxed);
         }
+    }
+
+    /// Whether a request is unanswered that may hold the kernel's lock of a file, or a page that its holder needs.
+    pub fn may_block_writers(&self, file: INodeNo) -> bool {
+        lock(&self.requests).values().any(|(request, _)| {
+            // SETATTR, READ, WRITE, FSYNC, FLUSH, FALLOCATE
+            matches!(
+                u32::from_ne_bytes(field(request, 4)),
+                4 | 15 | 16 | 20 | 25 | 43
+            ) && u64::from_ne_bytes(field(request, 16)) == file.0
+        })
     }
 
     /// Allows cancelling the requests' tasks without a reply, if all are idempotent. Returns whether they are.

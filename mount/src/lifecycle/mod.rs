@@ -2,6 +2,7 @@
 
 pub mod mountpoint;
 mod orphan;
+pub mod own_paths;
 pub mod serve;
 pub mod setup;
 pub mod syncfs;

@@ -151,6 +151,9 @@ pub async fn new_state(
 ) -> Result<Arc<MountState>> {
     let options = &settings.options;
     let client = connect(file, options).await?;
+    if settings.distant {
+        client.assume_distant();
+    }
     let local = (
         rustix::process::geteuid().as_raw(),
         rustix::process::getegid().as_raw(),
@@ -223,6 +226,9 @@ pub async fn new_state(
         busy_dirs: Arc::default(),
         stale_dirs: Arc::default(),
         open_retries: Default::default(),
+        name_leases: Default::default(),
+        closes: Default::default(),
+        claims: Default::default(),
         readable: Arc::default(),
         awaiting_lock: Arc::default(),
         invalidator: OnceLock::new(),

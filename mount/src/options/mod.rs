@@ -154,7 +154,7 @@ const OF_MOUNT: [&str; 22] = [
 ];
 
 /// The valid `-o` options, for error messages.
-const KNOWN: &str = "ro, allow_other, containers, export, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
+const KNOWN: &str = "ro, allow_other, containers, export, distant, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, metrics_listen=ADDR, suid, nodev, \
      noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 

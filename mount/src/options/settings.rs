@@ -25,6 +25,9 @@ pub struct MountSettings {
     pub metrics_listen: Option<SocketAddr>,
     /// Keep file handles and directory positions valid for an NFS server. Default: off.
     pub export: bool,
+    /// Save round trips to a faraway cluster. Small files are first stored with their metadata, and a chmod(2) or chown(2)
+    /// that changes nothing in a new file is not sent. Default: off.
+    pub distant: bool,
 }
 
 impl From<MountOptions> for MountSettings {
@@ -34,6 +37,7 @@ impl From<MountOptions> for MountSettings {
             writeback: None,
             metrics_listen: None,
             export: false,
+            distant: false,
         }
     }
 }
@@ -54,6 +58,7 @@ impl MountSettings {
                     self.options.sync.get_or_insert(true);
                 }
                 ("nowriteback", _) => self.writeback = None,
+                ("distant" | "nodistant", _) => self.distant = option == "distant",
                 (_, Some(("writeback", text))) => {
                     self.writeback = Some(writeback_delay(option, text)?);
                 }

@@ -26,7 +26,7 @@ pub enum Entry {
     Dir(SavedDir),
     /// An open directory in a snapshot.
     SnapshotDir { handle: u64, number: u64 },
-    /// A file with locks or unsynced writes.
+    /// A file with locks or unsynced writes. For locks, the counter is the session that holds them.
     Risk(FileKey, Risk),
     /// A file that has lost writes, which no call has reported yet.
     Unreported(InodeId),
@@ -38,6 +38,22 @@ pub enum Entry {
     Session(SessionId),
     /// State that is valid only while its process is paused.
     Paused(Box<Paused>),
+    /// An owner that has locked ranges through a handle.
+    Locker(u64, LockOwner),
+    /// The client file, for the case that its path no longer works.
+    ClientFile(SavedClientFile),
+    /// A local UDP address, which the supervisor keeps open after a crash.
+    Address(String),
+}
+
+/// The text of a client file, with its private key.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SavedClientFile(pub String);
+
+impl std::fmt::Debug for SavedClientFile {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a client file")
+    }
 }
 
 /// State that is saved for a takeover only.
@@ -47,7 +63,7 @@ pub enum Paused {
     Client(SavedPart),
     /// The kernel's cache state for a batch of inodes.
     Inodes(Vec<SavedInode>),
-    /// The owners that have locked ranges through a handle.
+    /// What release 0.4.0 writes in place of [`Entry::Locker`].
     Lockers(u64, Vec<LockOwner>),
     /// The rest of the listing of a handle, from the first page that it keeps.
     Listing(u64, SavedListing),
@@ -58,7 +74,7 @@ pub enum Paused {
 /// Identifies a write buffer within one process. All handles of an inode share one, until it fails.
 pub type FileKey = u64;
 
-/// The file state that a crash loses.
+/// The file state that a crash may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Risk {
     /// Writes that were acknowledged and are not durable.
@@ -78,6 +94,13 @@ pub struct SavedFile {
     pub tokens: Vec<OpenFileToken>,
     /// The incarnation of the cluster in which it was opened.
     pub incarnation: u16,
+}
+
+impl SavedFile {
+    /// Whether it was opened for writing.
+    pub fn is_written(&self) -> bool {
+        self.flags & libc::O_ACCMODE != libc::O_RDONLY
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

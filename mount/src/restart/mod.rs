@@ -14,10 +14,10 @@ pub mod restore;
 pub mod risks;
 pub mod store;
 
-use self::entry::Entry;
+use self::entry::{Entry, SavedClientFile};
 use self::names::CachedNames;
 use self::risks::Risks;
-use self::store::Store;
+use self::store::{Record, Store};
 use crate::state::MountState;
 use quarry_client::Client;
 use quarry_common::sync::lock;
@@ -37,11 +37,12 @@ pub struct Restart {
     /// The shared memory.
     pub store: Arc<Store>,
     /// The dentries that the kernel may have cached.
-    pub names: CachedNames,
+    pub names: Arc<CachedNames>,
     /// How to reach the supervisor, if there is one.
     pub supervisor: Mutex<Option<String>>,
     risks: Risks,
     is_draining: AtomicBool,
+    _client_file: Record,
 }
 
 impl Restart {
@@ -53,10 +54,23 @@ impl Restart {
         });
         Restart {
             store: store.clone(),
-            names: CachedNames::new(store.clone()),
+            names: Arc::new(CachedNames::new(store.clone())),
             supervisor: Mutex::default(),
             risks: Risks::default(),
+            _client_file: store.add(&Entry::ClientFile(SavedClientFile(client.file().to_toml()))),
             is_draining: AtomicBool::new(false),
+        }
+    }
+
+    /// Runs `work`, unless it holds up a takeover. That waits for the requests in progress, and meanwhile reads none of
+    /// those that `work` may need.
+    pub async fn unless_paused<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(work);
+        loop {
+            let done = tokio::time::timeout(UPKEEP_INTERVAL, &mut work).await.ok();
+            if done.is_some() || self.is_draining() {
+                return done;
+            }
         }
     }
 
@@ -68,8 +82,17 @@ impl Restart {
 
 /// Keeps the entries current. Never returns.
 pub async fn keep_current(state: Arc<MountState>) {
-    let mut rewritten_at = Instant::now();
+    let (mut rewritten_at, mut addresses) = (Instant::now(), HashMap::new());
     loop {
+        for address in state.client.local_addresses() {
+            let record = || {
+                state
+                    .restart
+                    .store
+                    .add(&Entry::Address(address.to_string()))
+            };
+            addresses.entry(address).or_insert_with(record);
+        }
         tokio::time::sleep(UPKEEP_INTERVAL).await;
         if state.restart.is_draining() {
             continue;

@@ -24,7 +24,8 @@ const EXPIRY_DELAY: Duration = Duration::from_secs(5);
 pub struct CachedNames {
     store: Arc<Store>,
     hasher: RandomState,
-    /// By the hash of the directory and the name.
+    /// By the hash of the directory and the name. A counter is odd while its dentry may have a long TTL, and rises with
+    /// each reply that gives it one.
     records: Mutex<HashMap<u64, Record>>,
     /// The number of names added since the last sweep.
     added: AtomicUsize,
@@ -44,29 +45,56 @@ impl CachedNames {
     /// Adds a name before the reply that lets the kernel cache it.
     pub fn add(&self, dir: InodeId, name: &[u8]) {
         let hash = self.hasher.hash_one((dir, name));
-        lock(&self.records).entry(hash).or_insert_with(|| {
+        let mut records = lock(&self.records);
+        let record = records.entry(hash).or_insert_with(|| {
             self.added.fetch_add(1, Ordering::Relaxed);
             self.store.add(&Entry::Name(dir, name.to_vec()))
         });
+        let lease = (record.counter().load(Ordering::Relaxed) + 1) | 1;
+        record.counter().store(lease, Ordering::Relaxed);
+    }
+
+    /// Identifies the long TTL that a dentry may have.
+    pub fn lease(&self, dir: InodeId, name: &[u8]) -> Option<u64> {
+        let hash = self.hasher.hash_one((dir, name));
+        let lease = lock(&self.records)
+            .get(&hash)?
+            .counter()
+            .load(Ordering::Relaxed);
+        (lease % 2 == 1).then_some(lease)
+    }
+
+    /// Runs `invalidate`, and records that the dentry has no long TTL, unless it got one meanwhile.
+    pub fn end_lease<T>(&self, dir: InodeId, name: &[u8], invalidate: impl FnOnce() -> T) -> T {
+        let (lease, done) = (self.lease(dir, name), invalidate());
+        let hash = self.hasher.hash_one((dir, name));
+        if let Some((lease, record)) = lease.zip(lock(&self.records).get(&hash)) {
+            record.counter().fetch_max(lease + 1, Ordering::Relaxed);
+        }
+        done
     }
 
     /// Removes the names that the metadata cache no longer has, if that is due.
-    pub fn sweep(&self, client: &Client) {
+    pub fn sweep(self: &Arc<Self>, client: &Client) {
         if self.added.load(Ordering::Relaxed) < SWEEP_AFTER {
             return;
         }
         self.added.store(0, Ordering::Relaxed);
-        let mut old = std::mem::take(&mut *lock(&self.records));
+        let lease = |record: &Record| record.counter().load(Ordering::Relaxed);
+        let mut old: HashMap<u64, u64> = lock(&self.records)
+            .iter()
+            .map(|(hash, record)| (*hash, lease(record).next_multiple_of(2)))
+            .collect();
         for (dir, names) in client.metadata_caches().flat_map(|cache| cache.names()) {
-            let hashes = names
-                .iter()
-                .map(|name| self.hasher.hash_one((dir, &name[..])));
-            lock(&self.records).extend(hashes.filter_map(|hash| old.remove_entry(&hash)));
+            for name in names {
+                old.remove(&self.hasher.hash_one((dir, &name[..])));
+            }
         }
-        let gone: Vec<Record> = old.into_values().collect();
+        let names = self.clone();
         task::spawn(async move {
             tokio::time::sleep(EXPIRY_DELAY).await;
-            drop(gone);
+            lock(&names.records)
+                .retain(|hash, record| old.get(hash).is_none_or(|ended| lease(record) > *ended));
         });
     }
 }

@@ -5,7 +5,7 @@ use super::store::Record;
 use crate::fuse::device::Device;
 use crate::state::MountState;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::sync::lock;
+
 use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,10 +69,6 @@ impl MountState {
         let mut saved: Vec<Paused> = client.into_iter().map(Paused::Client).collect();
         self.settle_all();
         self.files.record_again();
-        for (handle, open) in self.files.all() {
-            let lockers = Vec::from_iter(lock(&open.lockers).iter().copied());
-            saved.extend((!lockers.is_empty()).then_some(Paused::Lockers(handle, lockers)));
-        }
         for (handle, open) in self.dirs.all() {
             let listing = open.save_listing().await;
             saved.extend(listing.map(|listing| Paused::Listing(handle, listing)));

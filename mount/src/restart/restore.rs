@@ -11,8 +11,8 @@ use crate::state::MountState;
 use fuser::{FileHandle, INodeNo};
 use quarry_client::{InvalidationHandler, Names, SharedFile};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId};
-use quarry_common::sync::lock;
+use quarry_common::ids::{InodeId, LockOwner, SessionId};
+
 use quarry_common::task;
 use quarry_common::wire::meta::{Attr, View};
 use std::collections::{HashMap, HashSet};
@@ -33,10 +33,13 @@ struct Inherited {
     dirs: Vec<SavedDir>,
     snapshot_dirs: Vec<(u64, u64)>,
     names: HashMap<InodeId, Vec<Box<[u8]>>>,
-    /// The files that have lost writes or locks.
-    losses: HashSet<(FileKey, Risk)>,
-    /// The unnamed files that end with `sessions`.
-    unnamed: HashSet<InodeId>,
+    /// The files that have lost writes.
+    unsynced: HashSet<FileKey>,
+    /// The files that have locks, with the session that holds them.
+    locked: HashMap<FileKey, SessionId>,
+    lockers: Vec<(u64, LockOwner)>,
+    /// The unnamed files, with their directories.
+    unnamed: HashMap<InodeId, InodeId>,
     sessions: Vec<SessionId>,
     paused: Vec<Paused>,
 }
@@ -46,6 +49,13 @@ pub struct StaleCaches {
     names: Names,
     /// The open files, with their attributes unless they are lost.
     files: HashMap<InodeId, Option<Attr>>,
+}
+
+fn lost(what: &str) -> Error {
+    Error::new(
+        Code::Io,
+        format!("{what} when the mount's previous process ended"),
+    )
 }
 
 impl MountState {
@@ -60,13 +70,14 @@ impl MountState {
             self.restore_entry(entry, counter, is_takeover, &mut inherited)
                 .await?;
         }
-        let files = self.reopen_files(&mut inherited).await?;
-        for session in inherited.sessions {
-            if let Err(error) = self.client.end_session(session).await {
-                tracing::warn!(
-                    "the previous process keeps its locks until its lease expires: {error}"
-                );
-            }
+        let files = self.reopen_files(&mut inherited, is_takeover).await?;
+        if !is_takeover {
+            self.inherit_sessions(&mut inherited, &files).await?;
+        }
+        for (inode, parent) in inherited.unnamed {
+            let slot = self.temporary.reserve().await?;
+            self.temporary
+                .handle_reported(self.temporary.adopt(slot, parent, inode));
         }
         // This also registers them with the invalidation stream.
         let live = files.iter().filter(|(saved, _)| saved.view == View::Live);
@@ -77,6 +88,10 @@ impl MountState {
             names: inherited.names.into_iter().collect(),
             files: HashMap::new(),
         };
+        let lost_writes = files
+            .iter()
+            .filter(|(saved, _)| inherited.unsynced.contains(&saved.key) && saved.is_written());
+        let lost_writes: Vec<u64> = lost_writes.map(|(saved, _)| saved.handle).collect();
         for (saved, file) in files {
             let attr = attrs.get(&saved.inode);
             if saved.view == View::Live {
@@ -88,6 +103,17 @@ impl MountState {
             }
             self.files
                 .insert(saved.handle, self.reopen(&saved, file, attr));
+        }
+        for open in lost_writes
+            .into_iter()
+            .flat_map(|handle| self.files.get(FileHandle(handle)))
+        {
+            open.file
+                .handle_appends_lost(lost("unsynced writes were lost"));
+            self.mark_risk(&open, Risk::Writes);
+        }
+        for (handle, owner) in inherited.lockers {
+            self.add_locker(FileHandle(handle), owner);
         }
         for dir in inherited.dirs {
             if let Some(attr) = attrs.get(&dir.inode) {
@@ -109,7 +135,45 @@ impl MountState {
             self.mark_risk(open, Risk::Locks);
         }
         self.record_trees();
+        if is_takeover {
+            self.client.claim_sessions().await?;
+        }
         Ok(stale)
+    }
+
+    /// Takes over the locks and unnamed files of a dead process, and fails the files of the sessions that have ended.
+    async fn inherit_sessions(
+        &self,
+        inherited: &mut Inherited,
+        files: &[(SavedFile, Arc<SharedFile>)],
+    ) -> Result<()> {
+        let open: HashSet<InodeId> = files.iter().map(|(saved, _)| saved.inode).collect();
+        let mut kept = Vec::new();
+        for session in &inherited.sessions {
+            let locks = self.client.inherit_session(*session).await?;
+            kept.extend(locks.is_some().then_some(*session));
+            for (inode, lock) in locks.unwrap_or_default() {
+                if !open.contains(&inode) {
+                    // The process was still releasing it.
+                    let file = self.client.reopen_shared(inode, Vec::new())?;
+                    file.close_locks(lock.kind, lock.owner).await?;
+                }
+            }
+        }
+        let is_kept = |inode: InodeId| kept.iter().any(|session| session.shard() == inode.shard());
+        for (saved, file) in files {
+            if inherited
+                .locked
+                .get(&saved.key)
+                .is_some_and(|session| !kept.contains(session))
+            {
+                file.give_up(lost("the file's locks were lost")).await;
+            } else if inherited.unnamed.contains_key(&saved.inode) && !is_kept(saved.inode) {
+                file.give_up(lost("the unnamed file was lost")).await;
+            }
+        }
+        inherited.unnamed.retain(|inode, _| is_kept(*inode));
+        Ok(())
     }
 
     async fn restore_entry(
@@ -130,8 +194,10 @@ impl MountState {
             Entry::File(file) => inherited.files.push(file),
             Entry::Dir(dir) => inherited.dirs.push(dir),
             Entry::SnapshotDir { handle, number } => inherited.snapshot_dirs.push((handle, number)),
-            Entry::Risk(_, Risk::Locks) | Entry::Session(_) if is_takeover => {}
-            Entry::Risk(key, risk) => inherited.losses.extend([(key, risk)]),
+            Entry::Risk(key, Risk::Writes) => inherited.unsynced.extend([key]),
+            Entry::Risk(key, Risk::Locks) => inherited.locked.extend([(key, SessionId(counter))]),
+            Entry::Locker(handle, owner) => inherited.lockers.push((handle, owner)),
+            Entry::ClientFile(_) | Entry::Address(_) => {}
             Entry::Session(session) => inherited.sessions.push(session),
             Entry::Unreported(inode) => self.mark_unreported(inode),
             Entry::Tree(tree) => {
@@ -139,12 +205,7 @@ impl MountState {
                     cache.inherit_loss(*tree);
                 }
             }
-            Entry::Unnamed { parent, inode } if is_takeover => {
-                let slot = self.temporary.reserve().await?;
-                let file = self.temporary.adopt(slot, parent, inode);
-                self.temporary.handle_reported(file);
-            }
-            Entry::Unnamed { inode, .. } => inherited.unnamed.extend([inode]),
+            Entry::Unnamed { parent, inode } => inherited.unnamed.extend([(inode, parent)]),
             Entry::Paused(saved) => inherited.paused.extend(is_takeover.then_some(*saved)),
         }
         Ok(())
@@ -154,24 +215,23 @@ impl MountState {
     async fn reopen_files(
         &self,
         inherited: &mut Inherited,
+        is_takeover: bool,
     ) -> Result<Vec<(SavedFile, Arc<SharedFile>)>> {
         let mut files = Vec::new();
         for saved in std::mem::take(&mut inherited.files) {
-            let has_lost = |risk| inherited.losses.contains(&(saved.key, risk));
+            // A log continues after its lost records.
+            let overwrites = saved.is_written() && saved.flags & libc::O_APPEND == 0;
             let loss = if saved.is_lost {
                 Some("the file had already failed")
             } else if saved.incarnation != self.client.incarnation() {
                 Some("the cluster's metadata was restored")
-            } else if has_lost(Risk::Writes) && saved.flags & libc::O_ACCMODE != libc::O_RDONLY {
+            } else if overwrites && inherited.unsynced.contains(&saved.key) {
                 self.mark_unreported(saved.inode);
                 Some("unsynced writes were lost")
-            } else if has_lost(Risk::Locks) {
+            } else if inherited.locked.get(&saved.key) == Some(&SessionId::NONE) && !is_takeover {
                 Some("the file's locks were lost")
             } else {
-                inherited
-                    .unnamed
-                    .get(&saved.inode)
-                    .map(|_| "the unnamed file was lost")
+                None
             };
             let file = match (loss, saved.view) {
                 (None, View::Live) => self
@@ -183,8 +243,7 @@ impl MountState {
                 }
             };
             if let Some(loss) = loss {
-                let text = format!("{loss} when the mount's previous process ended");
-                file.give_up(Error::new(Code::Io, text)).await;
+                file.give_up(lost(loss)).await;
             }
             files.push((saved, file));
         }
@@ -211,8 +270,8 @@ impl MountState {
             Paused::Client(part) => self.client.adopt(part)?,
             Paused::Inodes(inodes) => self.inodes.restore(inodes, self.client.losses()),
             Paused::Lockers(handle, lockers) => {
-                if let Ok(open) = self.files.get(FileHandle(handle)) {
-                    lock(&open.lockers).extend(lockers);
+                for owner in lockers {
+                    self.add_locker(FileHandle(handle), owner);
                 }
             }
             Paused::Listing(handle, listing) => {

@@ -27,7 +27,16 @@ struct Marked {
     file: Weak<SharedFile>,
     /// The file's count of failed appends that need no report any more.
     reported_losses: u64,
-    _record: Record,
+    record: Record,
+}
+
+impl Marked {
+    fn note_lock_session(&self, file: &SharedFile) {
+        let session = file.lock_session().filter(|_| file.check().is_ok());
+        self.record
+            .counter()
+            .store(session.unwrap_or_default().0, Ordering::Relaxed);
+    }
 }
 
 /// The key of a file in this process's entries.
@@ -40,16 +49,35 @@ impl MountState {
     pub fn mark_risk(&self, open: &OpenFile, risk: Risk) {
         let file = &open.file;
         let (mut files, key) = (lock(&self.restart.risks.files), key_of(file));
-        files.entry((key, risk)).or_insert_with(|| Marked {
+        let marked = files.entry((key, risk)).or_insert_with(|| Marked {
             file: Arc::downgrade(file),
             reported_losses: open.reported_losses.load(Ordering::Relaxed),
-            _record: self.restart.store.add(&Entry::Risk(key, risk)),
+            record: self.restart.store.add(&Entry::Risk(key, risk)),
         });
+        if risk == Risk::Locks {
+            marked.note_lock_session(file);
+        }
+    }
+
+    /// The open files whose writes may not be durable, including those that have lost some.
+    pub fn written_files(&self) -> Vec<Arc<SharedFile>> {
+        let files = lock(&self.restart.risks.files);
+        let written = files.iter().filter(|((_, risk), _)| *risk == Risk::Writes);
+        written
+            .filter_map(|(_, marked)| marked.file.upgrade())
+            .collect()
     }
 
     fn has_risk(&self, risk: Risk, marked: &Marked) -> bool {
         marked.file.upgrade().is_some_and(|file| match risk {
-            Risk::Locks => file.has_locks() || file.check().is_err(),
+            Risk::Locks => {
+                let remains = file.has_locks() || file.check().is_err();
+                if remains {
+                    // They may have moved to another session.
+                    marked.note_lock_session(&file);
+                }
+                remains
+            }
             Risk::Writes => {
                 let cache = self.writeback.as_ref();
                 cache.is_some_and(|cache| cache.contains(file.inode()) && cache.has_queued())

@@ -76,9 +76,9 @@ impl<T: Reopenable> Handles<T> {
         lock(&self.open).values().any(|(open, _)| is_one(open))
     }
 
-    /// Removes an object.
-    pub fn remove(&self, handle: FileHandle) -> Option<Arc<T>> {
-        Some(lock(&self.open).remove(&handle.0)?.0)
+    /// Removes an object. The next process still finds it while the record lives.
+    pub fn remove(&self, handle: FileHandle) -> Option<(Arc<T>, Record)> {
+        lock(&self.open).remove(&handle.0)
     }
 }
 

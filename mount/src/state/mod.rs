@@ -10,7 +10,8 @@ use crate::coherence::dir_refs::DirRefCounts;
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::invalidator::Invalidator;
 use crate::coherence::lookup_stats::LookupStats;
-use crate::coherence::mappings::MappableFiles;
+
+use crate::coherence::name_leases::NameLeases;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::resizes::Resizes;
 use crate::coherence::size_probe::SizeProbes;
@@ -24,6 +25,8 @@ use crate::fuse::device::RequestTasks;
 use crate::fuse::interrupts::Interrupts;
 use crate::fuse::pending::PendingRequests;
 use crate::idle::activity::Activity;
+use crate::locks::claims::Claims;
+use crate::locks::closes::Closes;
 use crate::metrics::Metrics;
 use crate::permissions::PermissionMode;
 use crate::restart::Restart;
@@ -71,7 +74,7 @@ pub struct MountState {
     /// Open files.
     pub files: Handles<OpenFile>,
     /// The files that may be mapped for writing.
-    pub mappable: Arc<MappableFiles>,
+    pub mappable: Arc<DirRefCounts>,
     /// Unnamed files, and new files that may be about to lose their names.
     pub temporary: TemporaryFiles,
     /// Open directories.
@@ -101,6 +104,12 @@ pub struct MountState {
     pub stale_dirs: Arc<DirRefCounts>,
     /// The opens that the kernel is about to retry.
     pub open_retries: OpenRetries,
+    /// The directories whose dentries the kernel must not cache.
+    pub name_leases: NameLeases,
+    /// Finishes queued closes for the clients that want their locks.
+    pub closes: Closes,
+    /// Keeps databases that share memory on one machine.
+    pub claims: Claims,
     /// Files that are open for reading, or are being opened. No program can see the pages of any other file.
     pub readable: Arc<DirRefCounts>,
     /// Files for whose lock a write-only descriptor is waiting.

@@ -17,9 +17,12 @@ use self::process::{Process, inherited_socket, own_program, readable};
 use self::protocol::{Message, Supervision, exactly, receive, send, unexpected};
 use crate::fuse::device::{handle_signal, is_connected};
 use crate::lifecycle::umount::unmount_own;
+use crate::restart::entry::{Entry, SavedClientFile};
+use crate::restart::store::read_all;
 use rustix::process::Signal;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
+use std::net::UdpSocket;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
@@ -171,12 +174,33 @@ impl Supervisor {
         let place = Path::new(&self.state.launch.place).to_owned();
         let shown = place.display();
         tracing::error!("{shown}: the mount's process ended with status {code}: starting another");
+        let (mut client_file, mut addresses, mut ports) = (None, Vec::new(), Vec::new());
+        let entries = self
+            .store
+            .try_clone()
+            .ok()
+            .and_then(|store| read_all(&store.into()).ok());
+        for (entry, _) in entries.unwrap_or_default() {
+            match entry {
+                Entry::ClientFile(file) => client_file = Some(file),
+                Entry::Address(address) => addresses.push(address),
+                _ => {}
+            }
+        }
         let mut failures = 0;
         while let Some(delay) = RESTART_DELAYS.get(failures) {
             std::thread::sleep(*delay);
+            // The leader would take a closed port for the end of the mount, and release its locks.
+            ports.extend(addresses.iter().flat_map(UdpSocket::bind));
             let goes_on = || !is_stopping() && is_connected(&self.device);
             let restore = |new: &Process| self.restore(new, &self.store, false, goes_on);
-            match self.start_worker(&self.state.launch, &self.program, goes_on, restore) {
+            match self.start_worker(
+                &self.state.launch,
+                &self.program,
+                client_file.clone(),
+                goes_on,
+                restore,
+            ) {
                 Ok(new) => {
                     self.serve_with(new);
                     return true;
@@ -200,6 +224,7 @@ impl Supervisor {
         &self,
         launch: &Launch,
         program: &OwnedFd,
+        client_file: Option<SavedClientFile>,
         goes_on: impl Fn() -> bool,
         restore: impl FnOnce(&Process) -> io::Result<OwnedFd>,
     ) -> io::Result<(Process, OwnedFd)> {
@@ -207,6 +232,7 @@ impl Supervisor {
         let request = Message::Prepare {
             address: self.state.address.clone(),
             identity: self.state.identity.clone(),
+            client_file,
         };
         let prepared = new.call((request, &[self.device.as_fd()]), |_| true, goes_on);
         let store = prepared.and_then(|_| restore(&new));

@@ -1,6 +1,7 @@
 //! A worker as its supervisor sees it.
 
 use super::protocol::{Launch, Message, Received, receive, send, unexpected};
+use crate::lifecycle::own_paths::leads_through;
 use crate::lifecycle::umount::is_running;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process};
@@ -8,7 +9,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, io};
@@ -72,8 +73,13 @@ impl Launch {
             .arg(&self.place)
             .stdin(OwnedFd::from(theirs));
         // A worker that read its list of known metaservers from the mount would wait for itself after a crash.
-        let state = env::var_os("XDG_STATE_HOME").or_else(|| env::var_os("HOME"));
-        if state.is_some_and(|dir| Path::new(&dir).starts_with(&self.place)) {
+        let named = env::var_os("XDG_STATE_HOME")
+            .map(PathBuf::from)
+            .filter(|dir| dir.is_absolute());
+        let state = named.or_else(|| Some(env::home_dir()?.join(".local/state")));
+        if state
+            .is_some_and(|dir| leads_through(&dir.join("quarry/metaservers"), self.place.as_ref()))
+        {
             command.env("XDG_STATE_HOME", "/dev/null");
         }
         Ok((command, ours))

@@ -4,6 +4,7 @@
 //! needs a default.
 
 use crate::lifecycle::setup::MountIdentity;
+use crate::restart::entry::SavedClientFile;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -49,6 +50,9 @@ pub enum Message {
     Prepare {
         address: String,
         identity: MountIdentity,
+        /// Set after a crash.
+        #[serde(default)]
+        client_file: Option<SavedClientFile>,
     },
     Prepared,
     /// To the old worker, which answers `Paused`.

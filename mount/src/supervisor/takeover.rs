@@ -197,7 +197,7 @@ impl Supervisor {
 
     /// Moves the worker's state to a new one, which does not serve yet. After an error, resume the old one.
     fn retire_worker(&self, launch: &Launch, program: &OwnedFd) -> io::Result<(Process, OwnedFd)> {
-        let new = self.start_worker(launch, program, within(CONNECT_TIMEOUT), |new| {
+        let new = self.start_worker(launch, program, None, within(CONNECT_TIMEOUT), |new| {
             let limit = within(DRAIN_TIMEOUT + PAUSE_TIMEOUT + STEP_TIMEOUT);
             let is_paused = |answer: &Message| matches!(answer, Message::Paused);
             let [store] = exactly(self.worker.call((Message::Pause, &[]), is_paused, limit)?.1)?;

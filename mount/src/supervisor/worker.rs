@@ -6,6 +6,7 @@ use crate::fuse::device::{Device, is_connected};
 use crate::lifecycle::serve::Mounted;
 use crate::lifecycle::setup::MountIdentity;
 use crate::options::settings::MountSettings;
+use crate::restart::entry::SavedClientFile;
 use crate::state::MountState;
 use quarry_client::ClientFile;
 use quarry_common::error::{Code, Error, Result};
@@ -31,6 +32,7 @@ pub struct Worker {
     address: String,
     /// The mount to continue, unless this is the first worker.
     inherited: Option<(MountIdentity, OwnedFd)>,
+    client_file: Option<SavedClientFile>,
 }
 
 fn failed(error: io::Error) -> Error {
@@ -47,11 +49,18 @@ impl Worker {
     /// No supervisor has started this process.
     pub fn inherit() -> io::Result<Arc<Worker>> {
         let socket = inherited_socket()?;
-        let (address, inherited) = match receive(&socket)? {
-            (Message::Mount { address }, _) => (address, None),
-            (Message::Prepare { address, identity }, files) => {
+        let (address, inherited, client_file) = match receive(&socket)? {
+            (Message::Mount { address }, _) => (address, None, None),
+            (
+                Message::Prepare {
+                    address,
+                    identity,
+                    client_file,
+                },
+                files,
+            ) => {
                 let [device] = exactly(files)?;
-                (address, Some((identity, device)))
+                (address, Some((identity, device)), client_file)
             }
             (other, _) => return Err(unexpected(other)),
         };
@@ -65,12 +74,19 @@ impl Worker {
             messages,
             address,
             inherited,
+            client_file,
         }))
     }
 
     /// Whether this worker has to mount, and then call [`Worker::announce`]. Others call [`Worker::continue_mount`].
     pub fn is_first(&self) -> bool {
         self.inherited.is_none()
+    }
+
+    /// The text of the previous worker's client file, if that worker has crashed.
+    #[doc(hidden)]
+    pub fn crashed_client_file(&self) -> Option<&str> {
+        self.client_file.as_ref().map(|file| file.0.as_str())
     }
 
     /// Tells the supervisor why a request has failed.

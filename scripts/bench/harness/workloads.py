@@ -154,7 +154,7 @@ def round_trips(system: System, inputs: Inputs) -> Samples:
         for delay in (0, ROUND_TRIP_SECONDS):
             # A connection remembers its shortest round trip, so each delay needs a new mount.
             set_delay(delay)
-            with system.mounted(host=host) as root:
+            with system.mounted(*["-odistant"] * isinstance(system, Quarry), host=host) as root:
                 top = root / f"{inputs.name}-{delay}"
                 run(["cp", "-r", tree, top])
                 for command in commands:

@@ -11,10 +11,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::process::Child;
 
 /// The directory and the option of each mount.
-pub const MOUNTS: [(&str, &str); 3] = [
-    ("mount", "nowriteback"),
-    ("writeback", "writeback"),
-    ("strict", "strict"),
+pub const MOUNTS: [(&str, &str); 4] = [
+    ("mount", "allow_other"),
+    ("writeback", "allow_other,writeback"),
+    ("strict", "allow_other,strict"),
+    ("user", "defaults"),
 ];
 
 /// The length of a day in lifecycle rules.
@@ -25,6 +26,10 @@ pub const DAY_SECONDS: &str = "6";
 pub struct Frontends {
     gateways: Vec<Child>,
     mounts: Vec<Mount>,
+}
+
+fn user_of(mount: &str) -> &'static str {
+    if mount == "user" { "anna" } else { "root" }
 }
 
 impl Frontends {
@@ -54,7 +59,7 @@ impl Frontends {
             started.gateways.push(start_and_wait(gateway)?);
         }
         for (name, option) in MOUNTS {
-            let mount = command(name, "root", &format!("mount --allow-other -o {option}"))?;
+            let mount = command(name, user_of(name), &format!("mount -o {option}"))?;
             started
                 .mounts
                 .push(Mount::new(mount, &drill.local().join(name))?);
@@ -64,9 +69,15 @@ impl Frontends {
 
     /// Hands each mount to a new process.
     pub fn take_over_mounts(drill: &Drill) -> Result<()> {
-        MOUNTS
-            .iter()
-            .try_for_each(|(name, _)| admin::run(drill, &format!("mount --takeover {name}")))
+        MOUNTS.iter().try_for_each(|(name, _)| {
+            drill.say(&format!("takeover of {name}"));
+            quarry_tests::run::ok(&mut admin::command(
+                drill,
+                user_of(name),
+                &format!("mount --takeover {name}"),
+            ))
+            .map(drop)
+        })
     }
 
     /// Kills the process that serves a mount, and waits until its successor answers.

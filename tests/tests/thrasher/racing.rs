@@ -69,6 +69,7 @@ impl Racing<'_> {
         // On either side of the cache lease.
         let pause = Duration::from_millis(drill.random.random_range(200..1_600));
         drill.say(&format!("round: {round:?}"));
+        self.racers.ask(&format!("tolerate {round:?} {mount}"))?;
         match round {
             Round::LateData => {
                 let fault = Fault::Paused(drill.dataservers());
@@ -87,16 +88,12 @@ impl Racing<'_> {
                 drill.heal(&fault, injected)
             }
             Round::MountPause => {
-                self.racers.ask(&format!("tolerate MountPause {mount}"))?;
                 self.frontends.signal(mount, Signal::STOP)?;
                 sleep(pause);
                 self.frontends.signal(mount, Signal::CONT).map(drop)
             }
             Round::Takeover => Frontends::take_over_mounts(drill),
-            Round::MountCrash => {
-                self.racers.ask(&format!("tolerate MountCrash {mount}"))?;
-                self.frontends.crash(drill, mount)
-            }
+            Round::MountCrash => self.frontends.crash(drill, mount),
         }
     }
 }

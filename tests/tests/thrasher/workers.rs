@@ -39,7 +39,11 @@ impl Workers {
     pub fn start(drill: &Drill, shape: Shape) -> Result<Workers> {
         let python = python::stage(&drill.local().join(PACKAGES))?;
         let (seed, erasure) = (drill::seed()?, shape.erasure.unwrap_or_default());
-        let mut workers = vec![Worker::racers(drill, &python, RACING_DUTY)?];
+        let mut workers = vec![Worker::racers(
+            drill,
+            &python,
+            &format!("--duty {RACING_DUTY} --unannounced-faults"),
+        )?];
         for (user, _) in USERS {
             let line = format!("worker.py {user} {seed} {} {erasure}", shape.shards);
             workers.push(Worker::start(drill, &python, user, &line)?);
@@ -56,7 +60,7 @@ impl Workers {
     /// Starts only the racers, at full speed.
     pub fn racers(drill: &Drill) -> Result<Workers> {
         let python = python::stage(&drill.local().join(PACKAGES))?;
-        let all = vec![Worker::racers(drill, &python, 1.0)?];
+        let all = vec![Worker::racers(drill, &python, "")?];
         Ok(Workers { all, python })
     }
 
@@ -99,10 +103,10 @@ impl Workers {
 }
 
 impl Worker {
-    fn racers(drill: &Drill, interpreter: &Path, duty: f64) -> Result<Worker> {
+    fn racers(drill: &Drill, interpreter: &Path, options: &str) -> Result<Worker> {
         let (mounts, seed) = (MOUNTS.map(|(name, _)| name).join(" "), drill::seed()?);
         let line = format!(
-            "race {mounts} --strict strict --seed {seed} --duty {duty} --interfaces CommandLine Python S3 Hdfs"
+            "race {mounts} --strict strict --seed {seed} {options} --interfaces CommandLine Python S3 Hdfs"
         );
         Worker::start(drill, interpreter, "racers", &line)
     }

@@ -10,25 +10,23 @@ import contextlib
 import itertools
 import os
 import re
+import shutil
 import sys
 import threading
 import time
 from random import Random
 
-from files import KINDS
+from files import Fcntl, Flock, Log, Unlocked, Zeros
 from racer import OFFERS, CallFailed, Racer
 from restores import ARCHIVE_LAG, Restored, last_loss
+from turns import Handoff, Names
+
+KINDS = {kind.__name__.lower(): kind for kind in (Flock, Fcntl, Log, Unlocked, Zeros, Names, Handoff)}
 
 DIRECTORY = "/race"
 
 # A call that takes so many seconds after the end of a fault hangs.
 TIMEOUT = 180
-
-# A change waits this many seconds for a slow mount, and longer for one that has lost its invalidation stream.
-INVALIDATION_TIMEOUT = 0.3
-
-# After such a delay, the mount polls its open files within this many seconds.
-CATCH_UP = 1.5
 
 # These are how a mapping and a partly accepted write report any error.
 WITHOUT_CAUSE = "SIGBUS|Bad address|short write"
@@ -58,7 +56,6 @@ class Race:
         self.fault = None
         self.victims = ()
         self.fault_began = 0
-        self.maybe_slow = []
         self.lost_at = last_loss()
         self.running = True
         self.calls = collections.Counter()
@@ -69,6 +66,7 @@ class Race:
         self.racers = []
         self.start = time.monotonic()
         os.makedirs(options.mounts[0] + DIRECTORY, exist_ok=True)
+        os.chmod(options.mounts[0] + DIRECTORY, 0o777)
         for mount, number in itertools.product(options.mounts, range(options.processes)):
             self.add_racer(f"{os.path.basename(mount)}.{number}", mount, [])
         if options.interfaces:
@@ -83,24 +81,27 @@ class Race:
     def leases_expire(self):
         return self.fault in ("Outage", "PowerCut", "Restore")
 
+    @property
+    def is_disturbed(self):
+        """Whether a mount may be without a leader, or a read without its dataservers."""
+        return bool(self.fault) or self.options.unannounced_faults
+
+    def is_unserved(self, racer):
+        """Nothing invalidates the kernel's cache while the mount's process does not run."""
+        return self.fault in ("MountPause", "MountCrash", "Frontends") and racer.mount in self.victims
+
     def tolerates(self, racer, error):
+        if self.fault == "MountCrash" and re.search(" (open|close)_locked:", str(error)):
+            # Nothing was written, so nothing can have been lost.
+            return False
         pattern = racer.mount in self.victims and TOLERATED.get(self.fault)
         return isinstance(error, CallFailed) and pattern and re.search(pattern, str(error), re.IGNORECASE)
 
     def horizon(self, racer, file):
         """The time and the mark of the oldest state that a read without a lock may show, if it begins now."""
-        now = time.monotonic()
-
-        def is_slow(call):
-            return min(call.ended, now) - call.began >= INVALIDATION_TIMEOUT and call.ended + CATCH_UP > now
-
-        self.maybe_slow = [call for call in self.maybe_slow if call.ended > now or is_slow(call)]
-        since = min((call.began for call in self.maybe_slow if is_slow(call)), default=now)
-        # Nothing invalidates the kernel's cache while the mount's process does not run.
-        if self.fault in ("MountPause", "MountCrash", "Frontends") and racer.mount in self.victims:
-            since = min(since, self.fault_began)
-        if since == now:
-            return now, file.mark()
+        if not self.is_unserved(racer):
+            return time.monotonic(), file.mark()
+        since = self.fault_began
         return since, next((call for call in reversed(file.history) if call.began <= since), file.history[0]).mark
 
     @contextlib.contextmanager
@@ -267,7 +268,7 @@ class Race:
 
     def clear(self):
         for entry in list(os.scandir(self.options.mounts[0] + DIRECTORY)):
-            os.remove(entry)
+            (shutil.rmtree if entry.is_dir() else os.remove)(entry)
 
 
 def fail(failure):
@@ -287,6 +288,7 @@ def main():
     add("--interfaces", nargs="+", choices=OFFERS, help="these need the environment of the whole-system test")
     add("--duty", type=float, default=1, help="the part of each second in which racers start operations")
     add("--tolerate", choices=TOLERATED, help="allow the errors of this fault")
+    add("--unannounced-faults", action="store_true", help="servers may fail at any time")
     add("--history", type=int, default=50, help="the calls shown with a defect")
     add("--keep-going", action="store_true", help="continue with a new file after a defect")
     options = parser.parse_args()

@@ -25,7 +25,15 @@ def generate(random, size):
     return (cell * (size // CELL + 1))[:size]
 
 
+def with_zeros(random, data):
+    """Often clears the start or the end, which a mount must not take for the kernel's padding."""
+    count = length(random, len(data))
+    return random.choice([data, data, bytes(count) + data[count:], data[:-count] + bytes(count)])
+
+
 def show(value):
+    if isinstance(value, list):
+        return ", ".join(map(show, value))
     if not isinstance(value, bytes):
         return str(value)
     zeros = f", {value.count(0)} zeros from +{value.find(0)}" if 0 in value else ""

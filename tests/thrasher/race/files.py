@@ -9,7 +9,7 @@ import string
 import time
 from dataclasses import dataclass
 
-from contents import CELL, HEAD, PAGE, RUN, check_bytes, generate, length, show
+from contents import CELL, HEAD, PAGE, RUN, check_bytes, generate, length, show, with_zeros
 
 
 @dataclass
@@ -47,6 +47,13 @@ class File:
         self.appends.append(append := Change(mount))
         yield
         append.ended = time.monotonic()
+
+    def handle_closed(self, racer):
+        pass
+
+    def may_interrupt(self, racer, call, began):
+        """Whether the manual allows EINTR from this call."""
+        return False
 
     def truncations_since(self, began):
         return [one for one in self.truncations if one.ended >= began]
@@ -135,10 +142,10 @@ class Locked(File):
 
     def change(self, racer):
         random, via = racer.random, racer.pick("append")
-        calls = ["truncate", "append", "write", "store"]
+        calls = ["truncate", "append", "write", "write_only", "store"]
         for call in random.choices([call for call in calls if racer.offers(via, call)], k=random.randint(1, 3)):
             self.changes_left -= 1
-            old, data = self.versions[-1], generate(random, length(random))
+            old, data = self.versions[-1], with_zeros(random, generate(random, length(random)))
             inside = random.randint(0, len(old))
             at = random.choice([0, inside, inside, max(0, len(old) - length(random)), len(old) + length(random, 9000)])
             if call == "truncate":
@@ -250,6 +257,12 @@ class Unlocked(File):
     def mark(self):
         return dict(self.live), len(self.writes)
 
+    def may_interrupt(self, racer, call, began):
+        """A write through the page cache cannot be ordered with another machine's truncation, nor a read beside both."""
+        is_cached = call in ("write", "read", "pread", "sendfile", "splice")
+        began = min([began, *(one.began for one in self.history if one.ended >= began and " write " in one.text)])
+        return is_cached and any(one.mount != racer.mount for one in self.truncations_since(began))
+
     def visible(self, mark):
         return mark[0] | dict(self.writes[mark[1] :])
 
@@ -276,7 +289,7 @@ class Unlocked(File):
         if random.random() < 0.6:
             return racer.check(self)
         self.changes_left -= 1
-        call = random.choice(["truncate", "append", "write"])
+        call = random.choice(["truncate", "append", random.choice(["write", "write_only"])])
         via = racer.pick(call)
         if call == "truncate":
             gone = set(self.acknowledged)
@@ -287,11 +300,31 @@ class Unlocked(File):
         self.live[data[:CELL]] = len(data)
         self.writes.append((data[:CELL], len(data)))
         with self.appending(racer.mount if call == "append" and not via else None):
-            racer.call(self, call, *([0] if call == "write" else []), data, via=via)
+            racer.call(self, call, *([] if call == "append" else [0]), data, via=via)
             if random.random() < 0.3:
                 racer.check(self)
             racer.call(self, "fsync")
         self.acknowledged.add(data[:CELL])
 
 
-KINDS = {kind.__name__.lower(): kind for kind in (Flock, Fcntl, Log, Unlocked)}
+class Zeros(File):
+    """Truncated within a page, while write-only descriptors fill that page with zeros. No call may fail."""
+
+    def mark(self):
+        return None
+
+    def offset(self, random):
+        return 0
+
+    def check_size(self, mark, size, at_most=False):
+        assert size in (0, 65, 500, 5000), f"wrong size {size}"
+
+    def check_data(self, mark, offset, data, padded):
+        assert not any(data), f"nobody wrote {show(data)}"
+
+    def step(self, racer):
+        self.changes_left -= 1
+        if racer.random.random() < 0.4:
+            return self.truncate(racer, 65)
+        racer.call(self, "write_only", 0, bytes(racer.random.choice([500, 5000])))
+        racer.call(self, "fsync")

@@ -18,15 +18,25 @@ MAPPED = 16 << 20
 MS_SYNC = 4
 
 LIBC = ctypes.CDLL(None, use_errno=True)
+BUFFER = ctypes.create_string_buffer(1 << 20)
 
 
 def libc(name, *arguments):
+    """Unlike the functions of `os`, this does not hide EINTR."""
     function = getattr(LIBC, name)
-    function.restype = ctypes.c_int if name in ("msync", "munmap") else ctypes.c_long
-    result = function(*map(ctypes.c_long, arguments))
+    function.restype = ctypes.c_int if name in ("msync", "munmap", "fsync", "ftruncate") else ctypes.c_long
+    result = function(*(ctypes.c_long(one) if isinstance(one, int) else one for one in arguments))
     if result == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result
+
+
+def read_with(name, file, length, *offset):
+    return ctypes.string_at(BUFFER, libc(name, file, BUFFER, length, *offset))
+
+
+def pointer(offset):
+    return ctypes.byref(ctypes.c_long(offset))
 
 
 def check_written(count, data):
@@ -45,12 +55,13 @@ class OpenFile:
 
     def __init__(self, path):
         with contextlib.ExitStack() as stack:
-            self.reader, self.writer, self.appender = (
+            self.reader, self.writer, self.overwriter, self.appender = (
                 stack.enter_context(open(os.open(path, flags), "rb", buffering=0)).fileno()
-                for flags in (os.O_RDONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND)
+                for flags in (os.O_RDONLY, os.O_RDWR, os.O_WRONLY, os.O_WRONLY | os.O_APPEND)
             )
             self.resources = stack.pop_all()
         self.address = None
+        self.path, self.directory = path, Path(path + ".d")
 
     def mapping(self):
         if not self.address:
@@ -74,16 +85,16 @@ class OpenFile:
 
     def read(self, offset, step):
         os.lseek(self.writer, offset, os.SEEK_SET)
-        return self.collect(offset, lambda _: os.read(self.writer, step))
+        return self.collect(offset, lambda _: read_with("read", self.writer, step))
 
     def pread(self, offset, step):
-        return self.collect(offset, lambda at: os.pread(self.reader, step, at))
+        return self.collect(offset, lambda at: read_with("pread", self.reader, step, at))
 
     def sendfile(self, offset, step):
-        return self.collect(offset, lambda at: os.read(self.pipe[0], os.sendfile(self.pipe[1], self.reader, at, step)))
+        return self.collect(offset, lambda at: os.read(self.pipe[0], libc("sendfile", self.pipe[1], self.reader, pointer(at), step)))
 
     def splice(self, offset, step):
-        return self.collect(offset, lambda at: os.read(self.pipe[0], os.splice(self.writer, self.pipe[1], step, at)))
+        return self.collect(offset, lambda at: os.read(self.pipe[0], libc("splice", self.writer, pointer(at), self.pipe[1], 0, step, 0)))
 
     @staticmethod
     def collect(offset, read):
@@ -107,21 +118,95 @@ class OpenFile:
         libc("msync", self.mapping(), MAPPED, MS_SYNC)
 
     def write(self, offset, data):
-        check_written(os.pwrite(self.writer, data, offset), data)
+        check_written(libc("pwrite", self.writer, data, len(data), offset), data)
+
+    def write_only(self, offset, data):
+        check_written(libc("pwrite", self.overwriter, data, len(data), offset), data)
 
     def append(self, data):
-        check_written(os.write(self.appender, data), data)
+        check_written(libc("write", self.appender, data, len(data)), data)
 
     def truncate(self, size):
-        os.ftruncate(self.writer, size)
+        libc("ftruncate", self.writer, size)
 
     def open_truncating(self):
         # Closing it now would release the process's fcntl lock.
         self.resources.callback(os.close, os.open(f"/proc/self/fd/{self.writer}", os.O_WRONLY | os.O_TRUNC))
 
     def fsync(self):
-        os.fsync(self.appender)
-        os.fsync(self.writer)
+        libc("fsync", self.appender)
+        libc("fsync", self.writer)
+
+    def open_locked(self):
+        self.locked = self.resources.enter_context(open(self.path, "rb"))
+        try:
+            fcntl.flock(self.locked, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self.locked.close()
+        return not self.locked.closed
+
+    def close_locked(self):
+        self.locked.close()
+
+    # These use names in a directory beside the file.
+
+    def make_directory(self):
+        self.directory.mkdir()
+
+    def sync_directory(self):
+        """A mount with -o writeback promises nothing before this."""
+        directory = os.open(self.directory, os.O_RDONLY)
+        try:
+            libc("fsync", directory)
+        finally:
+            os.close(directory)
+
+    def each(self, look, names):
+        def attempt(name):
+            with contextlib.suppress(FileNotFoundError):
+                return look(self.directory / name)
+
+        return list(map(attempt, names))
+
+    def sizes_of(self, *names):
+        return self.each(os.path.getsize, names)
+
+    def contents_of(self, *names):
+        return self.each(Path.read_bytes, names)
+
+    def listed(self, *names):
+        return list(map(dict.fromkeys(os.listdir(self.directory), True).get, names))
+
+    def save(self, name, data):
+        (self.directory / name).write_bytes(data)
+        self.sync_directory()
+
+    def publish(self, name, data):
+        """Writes and renames, and closes only much later."""
+        new = self.resources.enter_context(open(self.directory / data[:7].hex(), "xb", buffering=0))
+        check_written(new.write(data), data)
+        self.rename(new.name, name)
+
+    def rename(self, old, new):
+        os.rename(self.directory / old, self.directory / new)
+        self.sync_directory()
+
+    def rename_and_look(self, old, new, elsewhere):
+        """Looks through another mount sooner than another racer could."""
+        self.sizes_of(*(paths := [Path(elsewhere, old), Path(elsewhere, new)]))
+        os.rename(self.directory / old, self.directory / new)
+        seen = self.sizes_of(*paths)
+        self.sync_directory()
+        return seen
+
+    def remove(self, name):
+        os.remove(self.directory / name)
+        self.sync_directory()
+
+    def churn(self, name):
+        for _ in range(3):
+            (self.directory / f"{name}.tmp").touch()
+            os.rename(self.directory / f"{name}.tmp", self.directory / name)
 
 
 def connect(names):
@@ -136,7 +221,7 @@ def connect(names):
 
 
 def main(mount, *names):
-    os.umask(0o022)
+    os.umask(0)
     interfaces, files = connect(names), {}
 
     def execute(interface, path, call, *arguments):

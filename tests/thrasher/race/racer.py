@@ -70,8 +70,6 @@ class Racer:
         self.file = file
         call = Call(" ".join([via or self.name, name, *map(show, arguments)]), time.monotonic(), file.mark())
         file.history.append(call)
-        if arguments[:1] not in [("LOCK_EX",), ("LOCK_SH",)]:
-            self.race.maybe_slow.append(call)
         self.race.calls[via or name] += 1
         with self.race.unlocked():
             pickle.dump((via, file.path, name, *arguments), self.process.stdin)
@@ -84,6 +82,9 @@ class Racer:
                 # Either cluster may have opened it. The next step closes it.
                 self.open_files[file] = None
             raise Restored
+        if error and "Interrupted" in error and not via and file.may_interrupt(self, name, call.began):
+            self.race.calls[f"EINTR from {name}"] += 1
+            return self.call(file, name, *arguments)
         if error:
             raise CallFailed(f"{call.text}: {error}")
         return result
@@ -101,6 +102,7 @@ class Racer:
     def close(self, file):
         if file in self.open_files:
             del self.open_files[file]
+            file.handle_closed(self)
             self.call(file, "close")
 
     def abandon(self, file):
@@ -140,9 +142,11 @@ class Racer:
             began, mark = self.open_files[file]
             judge = self.read(file, call, offset, step, began=began)
             return lambda _: judge(mark)
-        return self.read(file, call, offset, step)
+        # Without a leader, or behind a stalled read, the kernel's size can lag. Only splices use it without asking.
+        size_mark = self.open_files[file][1] if call in SPLICES and not locked and self.race.is_disturbed else None
+        return self.read(file, call, offset, step, size_mark=size_mark)
 
-    def read(self, file, call, *arguments, via=None, began=None):
+    def read(self, file, call, *arguments, via=None, began=None, size_mark=None):
         began = began or self.race.horizon(self, file)[0]
         offset = 0 if via else arguments[0]
         try:
@@ -160,7 +164,7 @@ class Racer:
             if call in SPLICES and any(one.mount == self.mount and one.ended >= began for one in file.appends):
                 return
             # The end of the file may be before the reader's position.
-            file.check_size(mark, offset + len(data), at_most=bool(truncations) or not data)
+            file.check_size(mark if size_mark is None else size_mark, offset + len(data), at_most=bool(truncations) or not data)
 
         return judge
 

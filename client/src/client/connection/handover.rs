@@ -10,11 +10,15 @@ use quarry_common::ids::{InodeId, SessionId, Version};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Lock, View};
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How often a freeze checks whether the lock requests have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The number of inodes in one request.
+const STAT_BATCH: usize = 1_000;
 
 /// A part of the state of a frozen client. Later releases read it, so its encoding may only gain variants.
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,7 +77,7 @@ impl Client {
     }
 
     /// Takes over a part of a frozen client's state. Reopen its files first. The cluster learns nothing of this
-    /// before [`Client::thaw`].
+    /// before [`Client::claim_sessions`].
     ///
     /// # Errors
     /// `Configuration` if that client has another certificate.
@@ -123,14 +127,47 @@ impl Client {
         transport.disconnect(&self.map().topology);
     }
 
-    /// Ends a session of a dead process that had the same certificate. Reopen its files first.
+    /// Tells the leaders that this process holds the adopted sessions.
     ///
     /// # Errors
     /// Same as [`Client::read`].
-    pub async fn end_session(&self, session: SessionId) -> Result<()> {
-        let shard = self.context.shared.shards.get(session.shard());
-        let deadline = self.context.meta_deadline();
-        shard.sessions.end_other(session, deadline).await
+    pub async fn claim_sessions(&self) -> Result<()> {
+        for shard in self.context.shared.shards.used().collect::<Vec<_>>() {
+            shard.sessions.claim(self.context.meta_deadline()).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a session of a dead process that had the same certificate, and takes over its locks and unnamed files. Reopen
+    /// its files first. Returns the locks, or `None` if they and the unnamed files are lost.
+    ///
+    /// # Errors
+    /// Same as [`Client::read`].
+    pub async fn inherit_session(&self, old: SessionId) -> Result<Option<Vec<(InodeId, Lock)>>> {
+        let sessions = &self.context.shared.shards.get(old.shard()).sessions;
+        let Some((session, locks)) = sessions.inherit(old, self.context.meta_deadline()).await?
+        else {
+            return Ok(None);
+        };
+        for some in locks.chunks(STAT_BATCH) {
+            let inodes: Vec<_> = some.iter().map(|(inode, _)| *inode).collect();
+            for (attr, (inode, lock)) in self.stat_inodes(&inodes).await?.into_iter().zip(some) {
+                let version = attr.map_or(Version::default(), |attr| attr.data_version);
+                self.adopt(SavedPart(Part::Locks {
+                    inode: *inode,
+                    session,
+                    version,
+                    locks: vec![*lock],
+                }))?;
+            }
+        }
+        Ok(Some(locks))
+    }
+
+    /// The local UDP addresses from which the servers hear this client.
+    pub fn local_addresses(&self) -> Vec<SocketAddr> {
+        let endpoint = self.context.shared.data.transport.endpoint();
+        endpoint.map_or_else(Vec::new, |endpoint| endpoint.dialling_addresses())
     }
 
     /// Like [`Client::shared_file`], for a file that another process has opened with these tokens.
@@ -169,6 +206,16 @@ impl SharedFile {
     /// The [`Client::incarnation`] in which the file was opened.
     pub fn incarnation(&self) -> u16 {
         self.context().incarnation.unwrap_or_default()
+    }
+
+    /// The session in which the client holds locks on the file.
+    pub fn lock_session(&self) -> Option<SessionId> {
+        self.context()
+            .shared
+            .locks
+            .find(self.inode())?
+            .session()
+            .ok()?
     }
 
     /// Whether the client holds locks on the file, or has just lost them.

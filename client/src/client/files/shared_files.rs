@@ -3,11 +3,14 @@
 use crate::client::Client;
 use crate::context::attr_of;
 use crate::file::{Reader, SharedFile};
+use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::token::OpenFileToken;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, OpReply, View};
+use quarry_common::wire::meta::lock::{Contention, ContentionPoll};
+use quarry_common::wire::meta::{Attr, FileKind, MetaBody, MetaReply, NewMode, Op, OpReply, View};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 impl Client {
@@ -147,6 +150,48 @@ impl Client {
     /// Returns the shared file of an inode if it is open on this connection, as the same user.
     pub fn shared_if_open(&self, inode: InodeId) -> Option<Arc<SharedFile>> {
         self.files.get(&self.context, inode)
+    }
+
+    /// Reports handled contentions, after the unlocks that [`SharedFile::close_locks`] has begun on their files. Returns
+    /// the next ones.
+    ///
+    /// # Errors
+    /// `SessionLost`, or `NotSupported` from a leader before 0.5.0.
+    #[doc(hidden)]
+    pub async fn poll_contention(&self, poll: ContentionPoll) -> Result<Vec<Contention>> {
+        let shared = &self.context.shared;
+        for contention in &poll.handled {
+            if let Some(locked) = shared.locks.find(contention.inode) {
+                locked.none_closes().await;
+            }
+        }
+        let shard = shared.shards.get(poll.session.shard());
+        if shard.sessions.current() != Some(poll.session) {
+            return Err(Error::new(Code::SessionLost, "the session has ended"));
+        }
+        match shard
+            .meta
+            .call(
+                None,
+                MetaBody::AwaitContention(poll),
+                self.context.meta_deadline(),
+            )
+            .await?
+        {
+            MetaReply::Contended(next) => Ok(next),
+            _ => Err(unexpected("contended locks")),
+        }
+    }
+
+    /// Saves round trips to a distant cluster: small files are staged, and [`Client::just_changed`] answers.
+    #[doc(hidden)]
+    pub fn assume_distant(&self) {
+        self.context
+            .shared
+            .data
+            .staging
+            .is_distant
+            .store(true, Ordering::Relaxed);
     }
 
     /// Syncs all shared files concurrently, waiting at most `timeout` for each. Returns the files whose writes were not

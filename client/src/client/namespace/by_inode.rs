@@ -28,12 +28,17 @@ impl Client {
     }
 
     /// Returns the attributes of an inode whose ctime is too recent to be worth a request: this client has just set
-    /// it, and the leader is distant. A nearby leader keeps every ctime exact.
+    /// it. Without [`Client::assume_distant`], every ctime is exact.
     #[doc(hidden)]
     pub fn just_changed(&self, inode: InodeId) -> Option<Attr> {
         let meta = &self.context.shared.shards.of(inode).meta;
         let attr = meta.cache.just_changed(inode)?;
-        meta.distant_link().map(|_| attr)
+        self.context
+            .shared
+            .data
+            .staging
+            .is_distant()
+            .then_some(attr)
     }
 
     /// Sets attributes of an inode and returns the new attributes.

@@ -78,6 +78,13 @@ impl SharedFile {
         self.state().appended.losses
     }
 
+    /// Reports to the current writers that an earlier process has lost their appends.
+    #[doc(hidden)]
+    pub fn handle_appends_lost(&self, why: Error) {
+        let appended = &mut self.state().appended;
+        (appended.losses, appended.lost) = (appended.losses + 1, Some(why));
+    }
+
     /// Checks whether deferred appends were lost. Call this after a sync. `reported` is the caller's own count of the
     /// losses that it has seen, which this call updates.
     ///

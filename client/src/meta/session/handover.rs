@@ -1,9 +1,9 @@
 //! Continuing a session in another process, which keeps its locks and unnamed files.
 
 use super::{Sessions, is_lost};
-use quarry_common::error::Result;
-use quarry_common::ids::{ChunkId, PoolId, SessionId};
-use quarry_common::wire::meta::MetaBody;
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId};
+use quarry_common::wire::meta::{Lock, MetaBody, MetaReply, Renewal};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -61,14 +61,60 @@ impl Sessions {
         }
     }
 
-    /// Ends the session of a dead process, after which none of its mutations can be applied.
-    pub async fn end_other(&self, session: SessionId, deadline: Instant) -> Result<()> {
+    /// Renews an adopted session, so that the leader does not end it when the previous process exits. It sends no marks,
+    /// because that process may still go on.
+    pub async fn claim(&self, deadline: Instant) -> Result<()> {
+        let Some(session) = self.current() else {
+            return Ok(());
+        };
+        let renewal = Renewal {
+            session,
+            open: self.state.open_inodes().all(),
+            marks: Vec::new(),
+            open_chunks: Vec::new(),
+        };
+        match self
+            .state
+            .meta
+            .call(None, MetaBody::RenewSession(renewal), deadline)
+            .await
+        {
+            Err(error) if !is_lost(&error) && error.code != Code::TooManyOpenFiles => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Ends the session of a dead process, after which none of its mutations can be applied. Returns the session that has
+    /// inherited its locks, with those locks, or `None` if they are lost.
+    pub async fn inherit(
+        &self,
+        from: SessionId,
+        deadline: Instant,
+    ) -> Result<Option<(SessionId, Vec<(InodeId, Lock)>)>> {
         // A deleted file is purged as soon as no session has it open.
         self.announce(deadline).await?;
-        let body = MetaBody::CloseSession(session);
-        match self.state.meta.call(None, body, deadline).await {
+        let to = self.session(deadline).await?;
+        match self
+            .state
+            .meta
+            .call(None, MetaBody::InheritSession { from, to }, deadline)
+            .await
+        {
+            Ok(MetaReply::Inherited(Some(locks))) => return Ok(Some((to, locks))),
+            Ok(_) => {}
+            Err(error) if is_lost(&error) || error.code == Code::NotSupported => {
+                tracing::warn!("{error}")
+            }
+            Err(error) => return Err(error),
+        }
+        match self
+            .state
+            .meta
+            .call(None, MetaBody::CloseSession(from), deadline)
+            .await
+        {
             Err(error) if !is_lost(&error) => Err(error),
-            _ => Ok(()),
+            _ => Ok(None),
         }
     }
 }

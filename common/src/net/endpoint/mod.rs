@@ -212,6 +212,15 @@ impl Endpoint {
         }
     }
 
+    /// The local addresses from which this endpoint dials, apart from a listening one.
+    #[doc(hidden)]
+    pub fn dialling_addresses(&self) -> Vec<SocketAddr> {
+        self.dialling()
+            .values()
+            .filter_map(|quic| quic.local_addr().ok())
+            .collect()
+    }
+
     /// Closes all connections with a reason, and waits up to a second for the peers to acknowledge.
     pub async fn close(&self, reason: &str) {
         let mut quics: Vec<quinn::Endpoint> = self.dialling().values().cloned().collect();

@@ -58,6 +58,8 @@ fn of_meta(body: &MetaBody) -> Request {
         | MetaBody::GroupChunks { .. }
         | MetaBody::GroupCodedChunks { .. } => control("backfill"),
         MetaBody::Release(_) => control("release"),
+        MetaBody::AwaitContention(_) => Request::new("await_contention", Class::Wait),
+        MetaBody::InheritSession { .. } => control("inherit_session"),
         MetaBody::Accessed(_) => control("atime"),
         _ => control("other"),
     }

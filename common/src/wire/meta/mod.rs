@@ -208,6 +208,13 @@ pub enum MetaBody {
         /// At most 1,000.
         chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
+    /// From a mount that holds locks: waits until another client is about to be refused one. Reply: `Contended`.
+    #[doc(hidden)]
+    AwaitContention(lock::ContentionPoll),
+    /// At feature level 5: ends the session of a crashed process, and gives its locks and unnamed files to another session
+    /// of the same certificate. Reply: `Inherited`.
+    #[doc(hidden)]
+    InheritSession { from: SessionId, to: SessionId },
 }
 
 impl MetaBody {
@@ -226,6 +233,7 @@ impl MetaBody {
         match self {
             MetaBody::Admin(op) => op.revision(),
             MetaBody::Release(_) => Revision::V4,
+            MetaBody::AwaitContention(_) | MetaBody::InheritSession { .. } => Revision::V5,
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
             MetaBody::GroupCodedChunks { .. } => Revision::V2,
             MetaBody::Poll(_) | MetaBody::Unconfirmed { .. } => Revision::V4,
@@ -388,6 +396,12 @@ pub enum MetaReply {
         /// The chunks to delete now.
         unwanted: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
+    /// To `AwaitContention`.
+    #[doc(hidden)]
+    Contended(Vec<lock::Contention>),
+    /// To `InheritSession`: the locks of the new session, or `None` if the old one had already ended.
+    #[doc(hidden)]
+    Inherited(Option<Vec<(InodeId, Lock)>>),
 }
 
 #[cfg(test)]

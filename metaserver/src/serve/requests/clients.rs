@@ -27,7 +27,7 @@ const PAGE_CLIENTS_MAX: usize = 1_000;
 const PAGE_FILES_MAX: usize = 20_000;
 
 /// The locks of a session. `files` caches the locks of each file, which thousands of sessions may share.
-fn locks_of(
+pub(super) fn locks_of(
     state: &dyn KvRead,
     session: SessionId,
     files: &mut HashMap<LockQueueId, Vec<HeldBy>>,

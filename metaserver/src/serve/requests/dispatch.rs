@@ -204,6 +204,8 @@ impl ShardService {
             MetaBody::Shard(call) => self.handle_call(peer, &call).await.map(MetaReply::Shard),
             MetaBody::Release(step) => self.release_registrations(peer, &step),
             MetaBody::OpenSession => self.open_session(peer).await,
+            MetaBody::AwaitContention(poll) => self.await_contention(peer, poll).await,
+            MetaBody::InheritSession { from, to } => self.inherit_session(peer, from, to).await,
             MetaBody::RenewSession(renewal) => self.renew_session(peer, renewal).await,
             MetaBody::WaitForLock(wait) => self.wait_for_lock(peer, wait).await,
             MetaBody::CloseSession(session) => self.close_session(peer, session).await,

@@ -48,8 +48,12 @@ impl ShardService {
         let holder = holders
             .entry(session)
             .or_insert_with(|| peer.connection.clone());
-        if contact == Contact::Renewal || process(holder) == process(&peer.connection) {
+        if process(holder) == process(&peer.connection) {
             holder.clone_from(&peer.connection);
+        } else if contact == Contact::Renewal {
+            holder.clone_from(&peer.connection);
+            // The new process does not poll yet.
+            lock(&self.handlers.contentions).remove(&session);
         }
         let mut liveness = lock(&self.handlers.client_liveness);
         if contact == Contact::Holding || liveness.contains(session) {

@@ -134,6 +134,9 @@ impl ShardService {
         if look()?.is_none() {
             return Ok(());
         }
+        if !*waits {
+            self.await_closes(wanted).await?;
+        }
         // A partitioned leader may have missed an unlock, so check again after a barrier.
         self.consensus.read_barrier().await?;
         let refused = look()?;
@@ -185,6 +188,7 @@ impl ShardService {
     pub(in crate::serve) fn handle_ended(&self, session: SessionId) -> Result<()> {
         self.leases().handle_ended(session);
         lock(&self.handlers.holders).remove(&session);
+        lock(&self.handlers.contentions).remove(&session);
         self.client_liveness().handle_left(session);
         self.waiting().handle_ended(session);
         let lines = self.waiting().lines();
@@ -196,6 +200,7 @@ impl ShardService {
         *self.waiting() = LockQueues::default();
         *self.client_liveness() = ClientLiveness::default();
         lock(&self.handlers.holders).clear();
+        lock(&self.handlers.contentions).clear();
         *lock(&self.handlers.evicted_locks) = EvictedLocks::default();
     }
 

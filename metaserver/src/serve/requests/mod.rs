@@ -8,6 +8,7 @@ mod auditing;
 pub(super) mod caller;
 mod clients;
 pub(super) mod connection;
+mod contention;
 mod delegations;
 mod dispatch;
 mod fsck;
@@ -44,6 +45,7 @@ pub(super) struct HandlerState {
     /// The connection of the client that holds each session.
     holders: Mutex<HashMap<SessionId, Connection>>,
     evicted_locks: Mutex<EvictedLocks>,
+    contentions: Mutex<contention::Contentions>,
     recounts: fsck::Recounts,
     /// The latest map in which all groups of a pool had enough members for a write.
     writable: Mutex<Option<(Epoch, PoolId)>>,
@@ -64,6 +66,7 @@ impl HandlerState {
             client_liveness: Mutex::default(),
             holders: Mutex::default(),
             evicted_locks: Mutex::default(),
+            contentions: Mutex::default(),
             recounts: Default::default(),
             writable: Mutex::default(),
             queues: Default::default(),

@@ -1,11 +1,13 @@
 //! Handles requests to open, renew and close sessions.
 
 use super::caller::Peer;
+use super::clients::locks_of;
 use super::holders::Contact;
 use crate::serve::ShardService;
 use quarry_common::identity::Role;
 use quarry_common::ids::{SessionId, Version};
 use quarry_common::limits::OPEN_INODES_MAX;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{MetaReply, Renewal};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_raft::not_leader;
@@ -15,6 +17,7 @@ use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
 use quarry_metaserver_state::sessions::session;
 use quarry_metaserver_store::blocking;
+use std::collections::HashMap;
 use std::time::Instant;
 
 impl ShardService {
@@ -129,6 +132,34 @@ impl ShardService {
         .await?;
         self.handle_ended(session)?;
         Ok(MetaReply::Renewed)
+    }
+
+    pub(super) async fn inherit_session(
+        &self,
+        peer: &Peer,
+        from: SessionId,
+        to: SessionId,
+    ) -> Result<MetaReply> {
+        self.check_session(peer, from)?;
+        self.check_session(peer, to)?;
+        if self.level()? < FeatureLevel::V5 {
+            let text =
+                "locks survive a crash only at feature level 5: run 'quarry upgrade finalize'";
+            return Err(Error::new(Code::NotSupported, text));
+        }
+        let has_moved = match self
+            .propose(Version::default(), Action::InheritSession { from, to })
+            .await
+        {
+            Err(error) if error.code == Code::SessionLost => false,
+            moved => moved.and_then(|_| self.handle_ended(from)).map(|()| true)?,
+        };
+        self.handle_renewed(peer, to)?;
+        let locks = blocking(|| locks_of(&*self.kv.view(), to, &mut HashMap::new()))?;
+        // An earlier attempt of this request may have moved them.
+        Ok(MetaReply::Inherited(
+            (has_moved || !locks.is_empty()).then_some(locks),
+        ))
     }
 
     /// Ends the sessions that a user opened before the latest revocation, which releases their locks and uncommitted

@@ -132,6 +132,8 @@ fn is_for_any_shard(body: &MetaBody) -> bool {
             | MetaBody::Accessed(_)
             | MetaBody::Release(_)
             | MetaBody::AwaitRecall(_)
+            | MetaBody::AwaitContention(_)
+            | MetaBody::InheritSession { .. }
             | MetaBody::Shard(_)
             | MetaBody::Admin(
                 AdminOp::Members

@@ -20,7 +20,7 @@ pub fn kept_directory(shard: ShardId) -> InodeId {
 
 /// Whether this is the [`hidden_directory`] or the [`kept_directory`] of any shard.
 pub fn is_hidden(inode: InodeId) -> bool {
-    inode.sequence() == HIDDEN_DIRECTORY.sequence() || is_kept(inode)
+    inode.holds_removed_trees()
 }
 
 /// Whether this is the [`kept_directory`] of any shard.

@@ -269,6 +269,9 @@ pub enum Action {
     /// Changes the host labels of dataservers, unless the topology is newer than this epoch. → `Nothing`
     #[doc(hidden)]
     SetHosts(Epoch, Vec<(ServerId, String)>),
+    /// Moves the locks and unnamed inodes of a session to another, and ends it. → `Nothing`
+    #[doc(hidden)]
+    InheritSession { from: SessionId, to: SessionId },
 }
 
 impl Action {
@@ -296,7 +299,7 @@ impl Action {
             Action::Balance(_) => FeatureLevel::V2,
             Action::PurgeDeleted(_) | Action::RegisterAll(_) => FeatureLevel::V4,
             Action::Pools(_) => FeatureLevel::V3,
-            Action::SetHosts(..) => FeatureLevel::V5,
+            Action::SetHosts(..) | Action::InheritSession { .. } => FeatureLevel::V5,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Protection(_) => FeatureLevel::V3,
             Action::Scrub(_) => FeatureLevel::V2,

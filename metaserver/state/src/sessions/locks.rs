@@ -96,6 +96,37 @@ pub fn change(
     Ok(())
 }
 
+/// Gives a session's locks on a file to another session, which must have none there.
+pub(super) fn transfer(
+    txn: &mut Txn<'_>,
+    (inode, kind): (InodeId, LockKind),
+    from: SessionId,
+    to: SessionId,
+) -> OpResult<()> {
+    let mut all = held(txn.state(), inode, kind).map_err(OpError::Broken)?;
+    if let Some(by) = all.iter().find(|lock| lock.holder.0 == to) {
+        return Err(Refusal::Locked { inode, by: *by }.into());
+    }
+    all.retain(|lock| lock.holder.0 == from);
+    for lock in &all {
+        let Held {
+            start,
+            end,
+            mode,
+            pid,
+        } = lock.held;
+        txn.delete(Family::Locks, keys::lock(inode, kind, start, lock.holder));
+        let key = keys::lock(inode, kind, start, (to, lock.holder.1));
+        txn.put(Family::Locks, key, &LockRecord { end, mode, pid });
+    }
+    txn.put(
+        Family::Sessions,
+        keys::session(to, SessionKey::Locked(inode, kind)),
+        &Present,
+    );
+    count(txn, to, 0, all.len())
+}
+
 /// Adjusts a session's lock count, and enforces its limit.
 fn count(txn: &mut Txn<'_>, session: SessionId, less: usize, more: usize) -> OpResult<()> {
     let key = keys::session(session, SessionKey::LockCount);

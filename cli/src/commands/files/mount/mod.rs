@@ -99,6 +99,8 @@ pub struct Mount {
     /// writeback[=SECONDS] commit changes in new directories in batches,
     ///                     after 0.1 s or SECONDS; a crash can lose
     ///                     closed files there that were not synced
+    /// distant             save round trips to a faraway cluster: small
+    ///                     files are first stored with their metadata
     /// log=FILE            log to FILE instead of the system log
     /// containers          allow_other, with permissions checked only on
     ///                     this machine: for user namespaces, id-mapped

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use quarry_admin::no_leader::require_quorum;
 use quarry_client::ClientFile;
 use quarry_common::error::{Code, Error};
-use quarry_mount::{Launch, Mounted, Supervisor, Takeover, Worker, mount_with};
+use quarry_mount::{Launch, Mounted, Supervisor, Takeover, Worker, leads_through, mount_with};
 use rustix::fs::{MemfdFlags, Mode, fchmod, memfd_create};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::ffi::OsString;
@@ -31,7 +31,7 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A path from which child processes can read the client file, even if it is standard input or the mount hides it.
 pub fn readable_again((path, file): &(PathBuf, ClientFile), place: &Path) -> Result<PathBuf> {
-    if path != Path::new("/dev/stdin") && !std::path::absolute(path)?.starts_with(place) {
+    if path != Path::new("/dev/stdin") && !leads_through(&std::path::absolute(path)?, place) {
         return Ok(path.clone());
     }
     let mut copy = File::from(memfd_create("client.toml", MemfdFlags::empty())?);
@@ -168,7 +168,49 @@ impl Mount {
         done
     }
 
+    /// Continues the mount after a crash, and does without each file that is gone or on the mount. `last_file` is the
+    /// client file of the crashed process.
+    async fn recover(
+        &self,
+        context: &Context,
+        worker: &Arc<Worker>,
+        last_file: &str,
+    ) -> Result<Mounted> {
+        let is_usable = |path: &&Path| !leads_through(path, &self.mountpoint);
+        let mut settings = self.settings()?;
+        init_logging();
+        if self.detached {
+            let log = Log::open(settings.options.log.as_deref().filter(is_usable));
+            daemon::detach(log.or_else(|_| Log::open(None))?, false)?;
+        }
+        let is_lost = |dir: &Path| !is_usable(&dir) || !dir.is_dir();
+        if let Some(cache) = settings
+            .options
+            .cache_dir
+            .take_if(|cache| is_lost(&cache.dir))
+        {
+            tracing::warn!(
+                "continuing without the disk cache: {} is gone, or on the mount",
+                cache.dir.display()
+            );
+        }
+        // The stored file may have a renewed certificate.
+        let last = ClientFile::parse(last_file)?;
+        let stored = context
+            .cluster
+            .as_deref()
+            .filter(is_usable)
+            .and_then(|path| ClientFile::load(path).ok());
+        let file = stored.filter(|file| file.cluster == last.cluster && file.user == last.user);
+        Ok(worker
+            .continue_mount(file.unwrap_or(last), &self.mountpoint, &settings)
+            .await?)
+    }
+
     async fn start(&self, context: &Context, worker: &Arc<Worker>) -> Result<Mounted> {
+        if let Some(file) = worker.crashed_client_file() {
+            return self.recover(context, worker, file).await;
+        }
         let options = self.settings()?.options;
         let own_files = [
             context.cluster.clone(),
@@ -177,7 +219,7 @@ impl Mount {
         ];
         for path in own_files.into_iter().flatten() {
             // Opening it would wait for this very process.
-            if !worker.is_first() && path.starts_with(&self.mountpoint) {
+            if !worker.is_first() && leads_through(&path, &self.mountpoint) {
                 bail!("{} is hidden by the mount, or stored on it", path.display());
             }
         }

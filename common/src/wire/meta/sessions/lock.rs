@@ -2,6 +2,7 @@
 
 use crate::ids::{InodeId, LockOwner, SessionId};
 use crate::locks::{Held, LockKind, LockMode};
+use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 
 /// A requested or held advisory lock.
@@ -53,4 +54,28 @@ pub struct LockWait {
     pub lock: Lock,
     /// Cancels the wait.
     pub gives_up: bool,
+}
+
+/// Asks the holder of a lock to finish the closes of the file that have already returned.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contention {
+    pub id: u64,
+    pub inode: InodeId,
+}
+
+/// The limit on the contentions in one message.
+#[doc(hidden)]
+pub const CONTENTIONS_MAX: usize = 1_024;
+
+/// A lock holder's request for contentions.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentionPoll {
+    pub session: SessionId,
+    /// Those of the last reply, which the holder has handled.
+    #[serde(deserialize_with = "bounds::at_most::<_, _, CONTENTIONS_MAX>")]
+    pub handled: Vec<Contention>,
+    /// Whether to wait for one, as long as for a recall.
+    pub waits: bool,
 }

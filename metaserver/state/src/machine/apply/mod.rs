@@ -373,6 +373,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::OpenSession { user, certificate } => {
             Ok(Reply::Session(session::open(txn, user, certificate)?))
         }
+        Action::InheritSession { from, to } => {
+            session::inherit(txn, from, to).map(|()| Reply::Nothing)
+        }
         Action::EndSession { session, lost } => {
             session::end(txn, session, lost)?;
             Ok(Reply::Nothing)

@@ -14,6 +14,7 @@ pub(crate) mod primary;
 use super::{access, acls};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
+use crate::engine::usage;
 use crate::format::access_mask::AccessMask;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
@@ -22,6 +23,7 @@ use crate::format::refusal::{Name, Refusal, Subject};
 use crate::namespace::subtrees;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
+use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result};
 
 /// The name under which the snapshots of every directory appear.
@@ -90,6 +92,19 @@ pub fn check_may_add(
     acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
     if record.links == 0 {
         return Err(Refusal::CreateInRemoved { dir: parent }.into());
+    }
+    check_reachable(txn, parent, record)
+}
+
+/// From feature level 5 on, refuses a directory in a tree that was removed in one step. Nobody would find what a program
+/// that still works there creates.
+pub(crate) fn check_reachable(txn: &Txn<'_>, dir: InodeId, record: &InodeRecord) -> OpResult<()> {
+    let mut above = (txn.level() >= FeatureLevel::V5).then_some(record.parent);
+    while let Some(ancestor) = above {
+        if ancestor.holds_removed_trees() {
+            return Err(Refusal::CreateInRemoved { dir }.into());
+        }
+        above = usage::parent_of(txn, ancestor)?;
     }
     Ok(())
 }

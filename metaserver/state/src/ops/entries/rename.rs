@@ -31,6 +31,9 @@ pub fn rename(
 ) -> OpResult<OpReply> {
     let (from_parent, from_dentry) = names::look_up(txn, actor, from.parent, from.name)?;
     let (to_parent, to_dentry) = names::look_up(txn, actor, to.parent, to.name)?;
+    if to_dentry.is_some() {
+        names::check_reachable(txn, to.parent, &to_parent)?;
+    }
     let dentry = from_dentry.ok_or_else(|| names::not_found(&from_parent, from.name))?;
     match (mode, &to_dentry) {
         (RenameMode::NoReplace, Some(_)) => {

@@ -104,6 +104,34 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
     Ok(session)
 }
 
+fn parts(txn: &Txn<'_>, session: SessionId) -> OpResult<Vec<SessionKey>> {
+    let prefix = keys::session_prefix(session);
+    read_all(txn.state(), Family::Sessions, &prefix, |key, _| {
+        Ok(keys::parse_session(key)?.1)
+    })
+    .map_err(OpError::Broken)
+}
+
+/// Ends the session of a crashed process. Its locks and unnamed inodes pass to another session in the same step, so
+/// no lock is ever free.
+///
+/// # Errors
+/// `SessionLost` unless both are open.
+pub(crate) fn inherit(txn: &mut Txn<'_>, from: SessionId, to: SessionId) -> OpResult<()> {
+    if check_open(txn, from)?.certificate != check_open(txn, to)?.certificate || from == to {
+        return Err(Refusal::SessionNotOpen { session: from }.into());
+    }
+    for part in parts(txn, from)? {
+        if let SessionKey::Locked(inode, kind) = part {
+            locks::transfer(txn, (inode, kind), from, to)?;
+        } else if let SessionKey::Unnamed(inode) = part {
+            release(txn, from, inode);
+            hold(txn, to, inode)?;
+        }
+    }
+    end(txn, from, false)
+}
+
 /// Ends a session, if it is open. Its unnamed inodes become orphans, and its locks, ranges and delegations are
 /// released. An expired (`lost`) session is remembered with its unacknowledged replies, so that a disconnected client's
 /// retry gets the original reply and the client does not repeat the mutation in a new session.
@@ -111,13 +139,7 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
     let Some(record) = find(txn.state(), session).map_err(OpError::Broken)? else {
         return Ok(());
     };
-    let all = read_all(
-        txn.state(),
-        Family::Sessions,
-        &keys::session_prefix(session),
-        |key, _| Ok(keys::parse_session(key)?.1),
-    )
-    .map_err(OpError::Broken)?;
+    let all = parts(txn, session)?;
     let key = keys::session(session, SessionKey::Answers);
     let answers: Option<AnswersRecord> = txn.get(Family::Sessions, &key)?;
     for part in all {

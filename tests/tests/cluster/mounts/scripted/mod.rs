@@ -33,6 +33,15 @@ scripted! { "sizes.py":
     a_remote_truncation_zeroes_no_local_write
 }
 
+scripted! { "sharing.py":
+    a_write_never_follows_a_stale_name
+    a_removed_tree_takes_no_data
+    a_name_never_arrives_before_its_data
+    a_lock_is_free_once_its_file_is_closed
+    a_database_in_wal_mode_stays_on_one_machine
+    an_outage_keeps_no_killed_writer_and_no_old_page
+}
+
 scripted! { "contention.py": contending_mounts_stay_coherent }
 
 scripted! { "restore.py": a_restore_fails_all_that_was_open }
@@ -41,6 +50,8 @@ scripted! { "restarts.py":
     a_takeover_keeps_everything
     a_crash_fails_only_what_it_lost
     a_crash_reports_queued_changes
+    a_lock_outlasts_a_slow_restart
+    recovery_depends_on_no_path
     no_call_hangs_or_is_applied_twice
     a_failed_takeover_changes_nothing
     a_users_mount_moves_to_another_supervisor

@@ -8,6 +8,7 @@ import signal
 import struct
 import subprocess
 import threading
+import time
 from pathlib import Path
 
 from rig import (
@@ -129,7 +130,7 @@ def a_takeover_keeps_everything():
     for file, name, lock in ((whole, "whole", fcntl.flock), (ranges, "ranges", fcntl.lockf), (described, "described", fcntl.lockf)):
         assert is_locked(there / name, lock)
         os.close(file)
-        until(lambda name=name, lock=lock: not is_locked(there / name, lock))
+        assert not is_locked(there / name, lock)
 
 
 def a_crash_fails_only_what_it_lost():
@@ -140,6 +141,7 @@ def a_crash_fails_only_what_it_lost():
     locked, written, pid = opened(here / "locked"), opened(here / "written"), worker(here)
     reader, unnamed = os.open(here / "written", os.O_RDONLY), os.open(here, os.O_TMPFILE | os.O_RDWR)
     fcntl.flock(locked, fcntl.LOCK_EX)
+    fcntl.fcntl(locked, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
     os.write(written, b"x" * 8192)
     kill(pid)
     # The losses survive further restarts.
@@ -151,9 +153,55 @@ def a_crash_fails_only_what_it_lost():
         assert gets_eio(os.write, written, b"y") and gets_eio(os.fsync, written) and gets_eio(os.close, written)
         assert os.pread(reader, 9, 0) == b""
     take_over(here)
-    assert gets_eio(os.write, locked, b"y") and gets_eio(fcntl.flock, locked, fcntl.LOCK_UN)
-    assert not is_locked(there / "locked") and not is_locked(here / "locked")
-    assert gets_eio(os.write, unnamed, b"y") and gets_eio(list, listing)
+    assert is_locked(there / "locked") and is_locked(here / "locked") and is_locked(there / "locked", fcntl.lockf)
+    os.write(locked, b"y")
+    os.close(locked)
+    assert not is_locked(there / "locked") and not is_locked(there / "locked", fcntl.lockf)
+    os.write(unnamed, b"y")
+    os.link(f"/proc/self/fd/{unnamed}", here / "named", src_dir_fd=0, follow_symlinks=True)
+    assert (there / "named").read_bytes() == b"y"
+    assert gets_eio(list, listing)
+
+    log, pid = opened(here / "log", os.O_APPEND), worker(here)
+    os.write(log, b"first\n")
+    kill(pid)
+    is_reported = gets_eio(os.fsync, log)
+    os.write(log, b"second\n")
+    os.close(log)
+    assert (there / "log").read_bytes() in [b"first\nsecond\n", *[b"second\n"] * is_reported]
+
+
+def a_lock_outlasts_a_slow_restart():
+    places = [mount(name) for name in ("crashed", "taken")]
+    there = mount("there")
+    for place in places:
+        fcntl.flock(opened(place / place.name), fcntl.LOCK_EX)
+    take_over(places[1])
+    os.kill(new := worker(places[1]), signal.SIGSTOP)
+    # The next process blocks while it reads its client file.
+    (file := Path(os.environ["QUARRY_CLUSTER"])).rename("saved")
+    os.mkfifo(file, 0o600)
+    kill(worker(places[0]))
+    # The leader ends the session of a dead client in less than this.
+    time.sleep(6)
+    are_locked = [is_locked(there / place.name) for place in places]
+    os.kill(new, signal.SIGCONT)
+    os.close(os.open(file, os.O_RDWR))
+    Path("saved").rename(file)
+    assert all(are_locked) and worker(places[0]) and is_locked(there / "crashed")
+
+
+def recovery_depends_on_no_path():
+    (home := Path("home").absolute()).mkdir()
+    os.environ["XDG_STATE_HOME"] = str(home)
+    file, here = shutil.copy(os.environ["QUARRY_CLUSTER"], home), mountpoint("here")
+    quarry("--cluster", file, "mount", "-o", f"log={home}/log,cache_dir={home}/cache:1M", here)
+    shutil.move(home, here)
+    crash(here)
+    shutil.rmtree(home, ignore_errors=True)
+    home.symlink_to(here / "home")
+    crash(here)
+    assert "client.toml" in os.listdir(home)
 
 
 def a_crash_reports_queued_changes():

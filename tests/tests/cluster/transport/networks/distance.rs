@@ -97,7 +97,10 @@ fn a_distant_mount_saves_requests_with_the_same_results() -> Result<()> {
     start_metaservers(&mut cluster, &[])?;
     cluster.start("dataserver-1")?;
     put_and_get(&cluster, "/ready")?;
-    let mount = Mount::new(cluster.quarry(["mount"]), &scratch.path().join("mount"))?;
+    let mount = Mount::new(
+        cluster.quarry(["mount", "-o", "distant"]),
+        &scratch.path().join("mount"),
+    )?;
     let runtime = tokio::runtime::Runtime::new()?;
     let other = runtime.block_on(Client::connect(ClientFile::load(&cluster.client_file())?))?;
     let chmod = |file: &File, mode| file.set_permissions(Permissions::from_mode(mode));

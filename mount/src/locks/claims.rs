@@ -1,0 +1,121 @@
+//! Keeps a database on one machine if its processes coordinate through shared memory.
+//!
+//! The kernel reports neither a shared mapping nor a store to it, so the mount recognizes such databases by the names that
+//! their formats prescribe. It *claims* the file with an exclusive lock on the last possible byte, whose owner is the
+//! whole mount. The claim ends with the last handle that needs it.
+
+use crate::fs::open::OpenFile;
+use crate::fuse::errno::FsResult;
+use crate::restart::entry::Risk;
+use crate::state::MountState;
+use fuser::{Errno, FileHandle};
+use quarry_common::ids::{InodeId, LockOwner};
+use quarry_common::locks::{END, LockKind, LockMode};
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::Lock;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// The owner of all claims. The kernel's owners are random.
+pub const CLAIM: LockOwner = LockOwner(u64::MAX);
+
+/// The interval between log lines about one file, whose program may keep retrying.
+const WARN_EVERY: Duration = Duration::from_secs(60);
+
+/// A file that a database shares as memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SharedMemory {
+    SqliteWalIndex,
+    LmdbLockTable,
+}
+
+impl SharedMemory {
+    /// What a file of this name may be.
+    pub fn named(name: &[u8]) -> Option<SharedMemory> {
+        if name.ends_with(b"-shm") {
+            return Some(SharedMemory::SqliteWalIndex);
+        }
+        (name == b"lock.mdb").then_some(SharedMemory::LmdbLockTable)
+    }
+}
+
+/// The claims of a mount.
+#[derive(Default)]
+pub struct Claims {
+    /// Held while a handle joins or leaves a claim.
+    pub changing: Mutex<()>,
+    last_warning: Mutex<Option<(InodeId, Instant)>>,
+}
+
+impl OpenFile {
+    /// Whether this handle needs its file to be claimed.
+    pub fn has_claim(&self) -> bool {
+        lock(&self.lockers).contains_key(&CLAIM)
+    }
+}
+
+impl MountState {
+    /// Claims a file if `wanted` is the lock that each process of its database holds while it has the file mapped.
+    ///
+    /// # Errors
+    /// `EAGAIN` if another mount has the claim.
+    pub async fn claim_for(
+        &self,
+        handle: FileHandle,
+        open: &OpenFile,
+        wanted: &Lock,
+    ) -> FsResult<()> {
+        let inode = open.file.inode();
+        let (database, remedy) = match (self.inodes.shared_memory(inode), wanted.start, wanted.end)
+        {
+            _ if open.has_claim() => return Ok(()),
+            (Some(SharedMemory::SqliteWalIndex), 128, 129) => (
+                "an SQLite database in WAL mode",
+                "run 'PRAGMA journal_mode=DELETE'",
+            ),
+            (Some(SharedMemory::LmdbLockTable), 0, 1) if !self.is_lmdb_reader(open).await? => {
+                ("an LMDB environment", "open it read-only")
+            }
+            _ => return Ok(()),
+        };
+        {
+            let _changing = lock(&self.claims.changing);
+            self.add_locker(handle, CLAIM);
+        }
+        let claim = Lock {
+            kind: LockKind::Ranges,
+            owner: CLAIM,
+            start: END - 1,
+            end: END,
+            mode: LockMode::Exclusive,
+            pid: wanted.pid,
+        };
+        let granted = open.file.try_lock(claim).await;
+        if let Ok(Some(_)) = granted {
+            self.mark_risk(open, Risk::Locks);
+            return Ok(());
+        }
+        lock(&open.lockers).remove(&CLAIM);
+        granted?;
+        let mut last = lock(&self.claims.last_warning);
+        if last.is_none_or(|(of, at)| of != inode || at.elapsed() >= WARN_EVERY) {
+            *last = Some((inode, Instant::now()));
+            tracing::warn!(
+                "refusing a lock to process {}: inode {inode} is the shared memory of {database} that another machine \
+                 has open, and machines cannot share memory: close the database there, or {remedy}",
+                wanted.pid
+            );
+        }
+        Err(Errno::EAGAIN.into())
+    }
+
+    /// Whether this machine only reads an LMDB environment, as many may do at once. A reader opens the data file before it
+    /// locks the table, and a writer afterwards.
+    async fn is_lmdb_reader(&self, table: &OpenFile) -> FsResult<bool> {
+        let dir = self.inodes.number(table.file.attr_placed().await?.parent);
+        let data = Box::pin(self.lookup(dir, b"data.mdb")).await?;
+        Ok(data.is_some_and(|data| {
+            self.readable.contains(data.inode) && !self.mappable.contains(data.inode)
+        }))
+    }
+}

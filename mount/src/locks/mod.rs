@@ -1,0 +1,4 @@
+//! What locks need beyond the handlers of their requests.
+
+pub mod claims;
+pub mod closes;
