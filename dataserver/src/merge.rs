@@ -70,7 +70,14 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being confirmed");
     let _permit = node.confirms.try_acquire().map_err(busy)?;
     let _busy = node.budgets.transfer(disk, len);
-    let create = move |disk: &Disk| disk.create_copy(pool, chunk, len);
+    let inline_len = parts
+        .iter()
+        .map(|part| match part {
+            MergePart::Inline(bytes) => bytes.len() as u64,
+            MergePart::Chunk { .. } => 0,
+        })
+        .sum();
+    let create = move |disk: &Disk| disk.create_merged(pool, chunk, len, inline_len);
     let mut writer = node.turns.take(&own, create).await?;
     let capabilities: Arc<[Capability]> = capabilities.into();
     let mut parts = VecDeque::from(parts);

@@ -45,6 +45,9 @@ pub fn promote<'a>(
             ));
         }
         let mut writer = Writer::new(client, id, dir);
+        writer.is_promoting = true;
+        let round_base =
+            found.and_then(|mirror| Some(mirror.target.as_ref()?.round.as_ref()?.base?.1));
         let fence = |mut record: Option<Mirror>, _| {
             let Some(state) = record.as_mut().and_then(|record| record.target.as_mut()) else {
                 return refuse(TAKEN_OVER);
@@ -65,7 +68,12 @@ pub fn promote<'a>(
         if let Some(newest) = &newest
             && snapshots::is_outdated(client, newest).await?
         {
-            replay::roll_back(&mut writer, newest, transfer).await?;
+            // The interrupted round may have started from a repaired copy of that snapshot.
+            let all = client.snapshots_of(dir).await?;
+            let repaired = all
+                .iter()
+                .find(|one| Some(one.at) == round_base && one.at > newest.at);
+            replay::roll_back(&mut writer, repaired.unwrap_or(newest), transfer).await?;
         }
         if resume_schedules {
             failback::resume_schedules(&writer).await?;

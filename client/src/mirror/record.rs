@@ -63,6 +63,8 @@ pub(super) struct Writer {
     pub id: u64,
     pub dir: InodeId,
     pub token: u64,
+    /// Whether it promotes the target, so that no later round can repair a file.
+    pub is_promoting: bool,
 }
 
 impl Writer {
@@ -73,6 +75,7 @@ impl Writer {
             id,
             dir,
             token: rand::random(),
+            is_promoting: false,
         };
         writer.client = writer.owned_by(Uid(0), Gid(0));
         writer

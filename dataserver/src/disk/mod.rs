@@ -332,7 +332,7 @@ impl Disk {
     pub fn tidy(&self) -> Result<()> {
         let shared = &self.0.shared;
         shared.check_in_place()?;
-        self.save_hold()?;
+
         let too_old = shared.trash.now().checked_sub(TRASH_AGE_MAX);
         too_old.map_or(Ok(()), |time| shared.trash.remove_older(time))?;
         shared.reclaim_space()?;

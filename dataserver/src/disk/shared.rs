@@ -7,12 +7,15 @@ use super::directory::data_file::Buffers;
 use super::directory::health::Health;
 use super::directory::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
 use super::directory::preallocation::Preallocated;
-use super::directory::space::{COLLECT_FREE_PERMILLE, INDEX_FREE_LEN, REPAIR_FREE_PERMILLE, Space};
+use super::directory::space::{
+    COLLECT_FREE_PERMILLE, MERGE_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space,
+};
 use super::format::chunk_format::Owner;
 use super::format::entry::Entry;
 use super::format::name::ChunkName;
 use super::format::segment_format::SegmentId;
 use super::index::Index;
+use super::reclaim::ballast;
 use super::reclaim::trash::Trash;
 use super::writes::bulk::BulkWrites;
 use super::writes::open_chunks::OpenChunks;
@@ -198,6 +201,16 @@ impl Shared {
             .map(drop)
     }
 
+    /// `DiskFull` if a merge may not write `len` bytes, of which `inline_len` come from the metadata. One that mostly adds
+    /// such data has the limit of the clients that wrote it.
+    pub fn check_merge_space(&self, len: u64, inline_len: u64) -> Result<()> {
+        if inline_len > len / 2 {
+            return self.check_space(len).map(drop);
+        }
+        self.check_free(self.reserve(MERGE_FREE_PERMILLE), len, 0)
+            .map(drop)
+    }
+
     /// `DiskFull` if compaction may not write `len` bytes more.
     pub fn check_collect_space(&self, len: u64) -> Result<()> {
         self.check_free(self.reserve(COLLECT_FREE_PERMILLE), len, 0)
@@ -220,12 +233,14 @@ impl Shared {
     /// Those need a margin above the clients' reserve until the next call, unless clients cannot write anyway.
     pub fn reclaim_space(&self) -> Result<()> {
         let (space, permille) = (self.file_system()?, u16::from(self.free_percent) * 10);
-        let mut lacking = space.lacking(0, INDEX_FREE_LEN);
+        ballast::make_index_space(&self.paths.root, space, &self.trash)?;
+        ballast::restore(&self.paths.root, self.space()?);
         if space.lacking(permille, 0) < self.trash.len() && !self.trash.hold.keeps_old_trash() {
             let margin = u64::from(CHUNK_LEN_MAX).clamp(space.total / 100, space.total / 20);
-            lacking = lacking.max(space.lacking(permille, margin));
+            self.trash
+                .free(self.file_system()?.lacking(permille, margin))?;
         }
-        self.trash.free(lacking)
+        Ok(())
     }
 
     /// The segment that is being written.

@@ -8,7 +8,7 @@ use super::directory::health::Health;
 use super::directory::identity::{self, DiskIdentity, DiskPaths, State};
 use super::directory::space::{INDEX_FREE_LEN, Space};
 use super::directory::volume::Volume;
-use super::reclaim::hold;
+use super::reclaim::ballast;
 use super::reclaim::trash::Trash;
 use super::recovery::{Recovered, Recovery};
 use super::shared::Shared;
@@ -50,9 +50,9 @@ impl Disk {
         let lock = identity::lock(path)?;
         let paths = DiskPaths::of(path);
         // Free space first, because opening the index writes to the disk.
-        let lacking = Space::of(path)?.lacking(0, INDEX_FREE_LEN);
-        if lacking > 0 && !hold::is_saved(path) {
-            Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
+        let space = Space::of(path)?;
+        if space.free < INDEX_FREE_LEN {
+            ballast::make_index_space(path, space, &Trash::open(&paths.trash, OpenNumber(0))?)?;
         }
         // 0 is reserved for a disk that was never opened.
         let opens = identity::start(path, OpenNumber(rand::random::<u64>().max(1)))?;

@@ -29,6 +29,7 @@ impl State {
         let Some(orders) = &self.orders else { return };
         for (disk, hold) in &self.holds {
             // A disk that returns after the confirmation may still have referenced chunks in its trash.
+            hold.set_searched(!orders.must_search(*disk));
             hold.set_restore(orders.held || orders.must_search(*disk));
         }
     }

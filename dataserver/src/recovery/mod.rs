@@ -102,9 +102,6 @@ async fn rejoin(
     // Chunks that the lost history deleted may be referenced again.
     node.doomed.clear();
     let save = move |disk: &Disk| {
-        if let Err(error) = disk.save_hold() {
-            tracing::warn!("{error}");
-        }
         if let Err(error) = saved::write(disk.path(), incarnation) {
             tracing::warn!(
                 "cannot save the incarnation on {}: {error}",

@@ -185,7 +185,7 @@ impl Probe {
             }
             let fits = self.shrink(&file, path, || report(Event::Blocked));
             let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(PageUse::finish);
-            self.returned.cancel();
+
             report(Event::Returned(fits));
             has_zeroed
         });
@@ -230,6 +230,8 @@ impl Probe {
                     // That read may be the caller, or be waiting for it.
                     Event::Blocked if is_reading() => answer(Ok(true)),
                     Event::Returned(fits) => {
+                        // Waking a task takes a descriptor, which the other thread lacks.
+                        self.returned.cancel();
                         on_returned();
                         answer(fits);
                     }

@@ -13,6 +13,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
+/// The limit on the pauses of [`Zeroings::delay_unlock`].
+const UNLOCK_CHECKS_MAX: u32 = 25;
+
 /// The zeroings and writes in progress.
 #[derive(Debug, Default)]
 pub struct Zeroings(Mutex<Entries>);
@@ -72,6 +75,19 @@ impl Zeroings {
             if *state == State::Done {
                 *state = State::Cancelled;
             }
+        }
+    }
+
+    /// Keeps a request that holds the file's lock from letting a writer in during a zeroing, unless that is slow.
+    pub async fn delay_unlock(&self, inode: InodeId) {
+        for _ in 0..UNLOCK_CHECKS_MAX {
+            if !lock(&self.0)
+                .range((inode, 0)..=(inode, u64::MAX))
+                .any(|(_, (_, state))| *state == State::Sent)
+            {
+                return;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 

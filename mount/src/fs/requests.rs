@@ -475,8 +475,14 @@ impl Filesystem for FileSystem {
             }
             // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
             // (libaio, io_uring) or appends.
+            let inode = open.file.inode();
             if is_direct && open_flags & libc::O_DSYNC != 0 {
                 state.fsync(open).await?;
+            }
+            // Only with `O_DIRECT` can a write run without the file's lock.
+            if is_direct && open_flags & libc::O_DIRECT == 0 {
+                state.probes.zeroings.delay_unlock(inode).await;
+                state.probes.zeroings.handle_locked(inode);
             }
             Ok(written)
         };
@@ -596,8 +602,13 @@ impl Filesystem for FileSystem {
         reply: ReplyEmpty,
     ) {
         let work = move |state: Arc<MountState>| async move {
-            let open = state.files.get(handle)?;
-            state.fsync(open).await
+            let synced = state.fsync(state.files.get(handle)?).await;
+            state
+                .probes
+                .zeroings
+                .delay_unlock(state.inodes.inode(number))
+                .await;
+            synced
         };
         self.answer(request, "fsync", reply, work, move |state, reply, ()| {
             state

@@ -137,6 +137,15 @@ impl Host {
         with_kernel(|kernel| kernel.hosts[self.0].write_error = errno);
     }
 
+    /// Gives its disk a size, beyond which writes fail with `ENOSPC`.
+    pub fn set_disk_size(self, bytes: u64) {
+        with_kernel(|kernel| {
+            kernel
+                .files
+                .set_capacity(&kernel.hosts[self.0].mount_point(), bytes)
+        });
+    }
+
     /// Sets its wall clock ahead by this much.
     pub fn set_clock_offset(self, millis: i64) {
         with_kernel(|kernel| kernel.hosts[self.0].wall_offset = millis * 1_000_000);

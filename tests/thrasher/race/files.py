@@ -317,7 +317,7 @@ class Zeros(File):
         return 0
 
     def check_size(self, mark, size, at_most=False):
-        assert size in (0, 65, 500, 5000), f"wrong size {size}"
+        assert size in (0, 65, 500, 5000) or at_most and size < 5000, f"wrong size {size}"
 
     def check_data(self, mark, offset, data, padded):
         assert not any(data), f"nobody wrote {show(data)}"

@@ -47,6 +47,15 @@ impl Unreadable {
         Ok(Unreadable { client, chunks })
     }
 
+    /// Whether a file has a chunk that cannot be read.
+    pub async fn is_in(client: &Client, file: &Attr) -> Result<bool> {
+        let may_have_chunks = file.kind == FileKind::File && file.stored > 0;
+        Ok(may_have_chunks
+            && !Box::pin(Unreadable::find(client, file.inode, false))
+                .await?
+                .is_empty())
+    }
+
     pub fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }

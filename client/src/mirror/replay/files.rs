@@ -1,11 +1,12 @@
 //! Gives the target a name for anything but a directory: by a rename, a hard link or a copy.
 
 use super::{Entry, Replay, if_found};
+use crate::client::fsck::Unreadable;
 use crate::client::namespace::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::tree::local::Mismatch;
-use crate::tree::{Turn, path_of};
+use crate::tree::{TransferEvent, Turn, path_of};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -76,10 +77,36 @@ impl Replay {
             .map(drop)
     }
 
+    /// Whether a promotion leaves the file `there` as it is, because it can be read and its old version cannot.
+    pub(super) async fn keeps_readable(
+        &self,
+        path: &[u8],
+        old: &Attr,
+        there: &Attr,
+    ) -> Result<bool> {
+        let keeps = self.writer.is_promoting
+            && there.kind == FileKind::File
+            && Unreadable::is_in(&self.source.client, old).await?
+            && !Unreadable::is_in(&self.writer.client, there).await?;
+        if keeps {
+            let text = "not rolled back, because its data in the snapshot cannot be read: it may be newer, or partly updated";
+            self.transfer
+                .notify(TransferEvent::Warning(path_of(path), text));
+        }
+        Ok(keeps)
+    }
+
     async fn copy(&self, entry: &Entry, there: Option<Attr>) -> Result<InodeId> {
         let copy = match there {
             // A file gets its name only when its contents are complete.
             Some(there) if Some(there.inode) != entry.replaces => there,
+            Some(there)
+                if self
+                    .keeps_readable(&entry.path, &entry.attr, &there)
+                    .await? =>
+            {
+                return Ok(there.inode);
+            }
             there => {
                 Progress::add(&self.transfer.progress().files, 1);
                 Box::pin(self.create(entry, there.is_some())).await?

@@ -121,7 +121,9 @@ pub(super) async fn roll_back(
     let Writer {
         client, dir, id, ..
     } = &writer.clone();
-    snapshots::delete_temporary(client, *dir, *id).await?;
+    if snapshots::mirror_of(to, TEMPORARY).is_none() {
+        snapshots::delete_temporary(client, *dir, *id).await?;
+    }
     let now = snapshots::take(client, *dir, &snapshots::name(TEMPORARY, *id, Nanos::now())).await?;
     let base = Base {
         source: now.clone(),
@@ -373,6 +375,9 @@ impl Replay {
                 && file.old.data_version != file.new.data_version
                 && !is_done
             {
+                if self.keeps_readable(&file.path, &file.new, &now).await? {
+                    return Ok(());
+                }
                 now = Box::pin(self.patch(&file.new, now.inode)).await?;
             }
             self.copy_attributes(&file.new, &now).await

@@ -1,6 +1,7 @@
 //! Restores from a snapshot. The client builds copies that share the snapshot's chunks under a temporary name, then
 //! swaps them into place atomically.
 
+mod losses;
 mod reopened;
 mod staying;
 
@@ -201,6 +202,9 @@ impl Client {
                 Err(error) if error.code == Code::NotFound => None,
                 there => Some(there?),
             };
+            if let Some(there) = &there {
+                Box::pin(self.check_no_loss(&attr, to, there)).await?;
+            }
             if attr.kind == FileKind::Directory
                 && let Some(there) = &there
                 && there.kind == FileKind::Directory

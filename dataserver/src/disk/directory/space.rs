@@ -7,6 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// Merging stops when free space falls below this many per mille. It may free nothing, because a snapshot or a checkpoint
+/// keeps the old chunks, so it gets only half of the space between the limits of clients and of repair.
+pub(in crate::disk) const MERGE_FREE_PERMILLE: u16 = 35;
+
 /// Urgent repair stops when free space falls below this many per mille.
 pub const REPAIR_FREE_PERMILLE: u16 = 20;
 

@@ -1,5 +1,6 @@
 //! Deletes chunks and reclaims their space, or brings them back.
 
+pub(super) mod ballast;
 pub(super) mod compaction;
 pub(super) mod delete;
 pub(super) mod hold;

@@ -118,11 +118,12 @@ impl Trash {
         Ok(())
     }
 
-    /// Bytes on the disk that emptying would free.
+    /// The bytes on the disk that writes may take from the trash.
     pub fn len(&self) -> u64 {
-        match self.hold.keeps_all() {
-            true => 0,
-            false => self.state().len,
+        if self.hold.awaits_search() {
+            0
+        } else {
+            self.state().len
         }
     }
 
@@ -157,7 +158,7 @@ impl Trash {
     /// Pops the oldest item if `wanted` accepts it. The caller then removes its file without holding the lock.
     fn take_if(&self, wanted: impl FnOnce(&Item) -> bool) -> Option<Item> {
         let mut state = self.state();
-        let is_wanted = !self.hold.keeps_all() && state.items.front().is_some_and(wanted);
+        let is_wanted = state.items.front().is_some_and(wanted);
         let item = is_wanted.then(|| state.items.pop_front()).flatten()?;
         state.len -= item.len;
         Some(item)

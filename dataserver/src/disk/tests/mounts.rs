@@ -192,18 +192,24 @@ async fn the_trash_goes_only_if_that_lets_a_write_succeed_and_never_during_a_hol
     disk.tidy().unwrap();
     assert!(disk.trash_len() > 0);
 
+    host.run("rm small/other");
+    leave_free("other", 20);
     disk.hold().set_restore(true);
+    assert!(disk.0.shared.check_space(500_000).is_err());
+    disk.hold().set_searched(true);
+    disk.tidy().unwrap();
+    assert!(disk.trash_len() > 0);
+    disk.0.shared.check_space(500_000).unwrap();
+    assert_eq!(disk.trash_len(), 0);
+
+    // Without any trash or free block, the disk still starts and deletes.
+    host.run("rm small/other");
+    write(&disk, 2, &bytes(2, 1 << 20)).await.unwrap();
     disk.tidy().unwrap();
     disk.stop().unwrap();
     drop(disk);
-    leave_free("more", 12);
-    let disk = open();
-    assert!(disk.trash_len() > 0);
-
-    host.run("rm small/other small/more");
-    leave_free("other", 20);
-    disk.0.shared.check_space(500_000).unwrap();
-    assert_eq!(disk.trash_len(), 0);
+    leave_free("other", 0);
+    assert!(open().delete(POOL, ChunkId(2), || true).unwrap());
 }
 
 #[tokio::test]

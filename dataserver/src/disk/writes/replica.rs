@@ -36,6 +36,18 @@ enum Kind {
 }
 
 impl Disk {
+    /// Like [`Disk::create_copy`] for the result of a merge, which gets less of the reserve than repair does.
+    pub(crate) fn create_merged(
+        &self,
+        pool: PoolId,
+        chunk: ChunkId,
+        len: u32,
+        inline_len: u64,
+    ) -> Result<CopyWriter> {
+        self.0.shared.check_merge_space(len.into(), inline_len)?;
+        self.create_copy(pool, chunk, len)
+    }
+
     /// Begins to write a copy of a chunk of `len` bytes. The disk may already have the chunk, unless it is open.
     /// Blocks to check the free space and the index, and to empty the trash if needed.
     ///

@@ -1,6 +1,7 @@
 //! The leader's budget for staged writes, which keeps file data from crowding out the metadata.
 
 use crate::serve::ShardService;
+use crate::serve::shards::Pressure;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::INLINE_LEN_MAX;
 use quarry_common::sync::lock;
@@ -75,6 +76,13 @@ impl ShardService {
         let writes = staged_writes(op);
         if writes.is_empty() {
             return Ok(None);
+        }
+        if self.pressure() == Some(Pressure::Critical) {
+            // Only the disks can say whether the data still fits.
+            return Ok(Some(Error::new(
+                Code::TooBig,
+                "the disks are nearly full: write the data to a chunk",
+            )));
         }
         let backlog = staged::total(&*self.kv)?;
         Ok(lock(&self.handlers.staging)

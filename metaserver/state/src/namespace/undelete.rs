@@ -19,12 +19,13 @@ use crate::format::hidden::{self, hidden_directory, kept_directory};
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::place::Place;
-use crate::format::records::InodeRecord;
+use crate::format::records::{InodeRecord, Record};
 use crate::format::removed_record::RemovedRecord;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, first_key, read_all, try_scan};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 /// How long a removed directory waits for its shadows to be dropped before it is examined again.
@@ -281,6 +282,40 @@ pub(crate) fn expire_early(txn: &mut Txn<'_>, expiries: &[Vec<u8>]) -> OpResult<
         }
     }
     Ok(())
+}
+
+/// The keys in the list of expiries that this shard must purge for those of `chosen`, in order. Otherwise `undelete` would
+/// take an earlier version of a name for its last one. An emptied directory comes after its entries.
+#[doc(hidden)]
+pub fn with_earlier_versions(state: &dyn KvRead, chosen: &[Vec<u8>]) -> Result<Vec<Vec<u8>>> {
+    let mut newest: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
+    for expiry in chosen {
+        let (dir, name, at) = keys::parse_removed(keys::parse_expiry(expiry)?.1)?;
+        let end = newest
+            .entry(keys::removed(dir, name, Version(0)))
+            .or_default();
+        *end = after_prefix(&keys::removed(dir, name, at)).max(std::mem::take(end));
+    }
+    let (mut ranges, mut found) = (Vec::from_iter(newest), Vec::new());
+    while let Some((from, to)) = ranges.pop() {
+        let first = found.len();
+        try_scan(
+            state,
+            Family::Removed,
+            &from,
+            to.as_deref(),
+            |key, value| {
+                let removed = RemovedRecord::from_bytes(value)?;
+                found.push(keys::expiry(removed.until, key));
+                let entries = keys::inode(removed.inode);
+                ranges.push((entries.to_vec(), after_prefix(&entries)));
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        found[first..].reverse();
+    }
+    found.reverse();
+    Ok(found)
 }
 
 /// The removed name that goes first, and when.

@@ -24,13 +24,27 @@ pub struct Inode {
     pub modified: u64,
     pub contents: Contents,
     pub entries: BTreeMap<Vec<u8>, Node>,
+    /// For the top of a disk that can fill up: its size in blocks.
+    capacity: Option<u64>,
     synced: Contents,
     /// The sequence numbers of the newest finished sync, and of the change that the next one commits.
     last_sync: u64,
     last_change: u64,
 }
 
+pub const BLOCK_LEN: u64 = 4_096;
+
+pub fn blocks_for(len: usize) -> u64 {
+    (len as u64).div_ceil(BLOCK_LEN)
+}
+
 impl Inode {
+    /// The blocks of this inode and all below it. Holes count, so that a test can fill a disk cheaply.
+    fn blocks(&self) -> u64 {
+        let below = self.entries.values().map(|node| node.borrow().blocks());
+        blocks_for(self.contents.len()) + below.sum::<u64>()
+    }
+
     pub fn is_directory(&self) -> bool {
         self.mode & libc::S_IFMT == libc::S_IFDIR
     }
@@ -95,6 +109,19 @@ impl Files {
 
     pub fn root(&self) -> Node {
         Rc::clone(&self.disks[0].top)
+    }
+
+    pub fn set_capacity(&self, mount_point: &str, bytes: u64) {
+        self.root().borrow().entries[mount_point.as_bytes()]
+            .borrow_mut()
+            .capacity = Some(bytes / BLOCK_LEN);
+    }
+
+    /// The total and the free blocks of an inode's disk, if that has a size.
+    pub fn space(&self, node: &Node) -> Option<(u64, u64)> {
+        let top = self.disks[node.borrow().disk].top.borrow();
+        top.capacity
+            .map(|total| (total, total.saturating_sub(top.blocks())))
     }
 
     /// Creates an inode, which the next change must link.

@@ -3,7 +3,7 @@
 
 use super::descriptors::Object;
 use super::{Answer, Call, Kernel, SECOND, Stop, errno};
-use crate::disk::{Entry, Inode, Node};
+use crate::disk::{Entry, Inode, Node, blocks_for};
 use libc::*;
 use rand::Rng;
 use std::cell::{Cell, RefCell};
@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 const CWD: usize = AT_FDCWD as usize;
 
-/// Every disk has 100 GiB, of which nine tenths are free.
+/// A disk without a size has 100 GiB, of which nine tenths are free.
 const BLOCKS: u64 = 100 << 18;
 
 pub struct OpenFile {
@@ -87,12 +87,13 @@ fn write_stat(call: &Call, at: usize, inode: &Inode) -> Answer {
     })
 }
 
-fn write_statfs(call: &Call, at: usize) -> Answer {
+fn write_statfs(call: &Call, at: usize, space: Option<(u64, u64)>) -> Answer {
+    let (total, free) = space.unwrap_or((BLOCKS, BLOCKS / 10 * 9));
     call.output(at, |out: &mut statfs| {
         (out.f_type, out.f_bsize, out.f_frsize, out.f_namelen) =
             (EXT4_SUPER_MAGIC, 4_096, 4_096, 255);
-        [out.f_blocks, out.f_files] = [BLOCKS; 2];
-        [out.f_bfree, out.f_bavail, out.f_ffree] = [BLOCKS / 10 * 9; 3];
+        [out.f_blocks, out.f_files] = [total, BLOCKS];
+        [out.f_bfree, out.f_bavail, out.f_ffree] = [free, free, BLOCKS / 10 * 9];
     })
 }
 
@@ -162,8 +163,12 @@ impl Kernel {
             // Rust's standard library probes for this call with null pointers.
             SYS_statx if e == 0 => errno(EFAULT),
             SYS_statx => write_stat(call, e, &node(a, b)?.borrow()),
-            SYS_statfs => node(CWD, a).and_then(|_| write_statfs(call, b)),
-            SYS_fstatfs => write_statfs(call, b),
+            SYS_statfs => write_statfs(call, b, self.files.space(&node(CWD, a)?)),
+            SYS_fstatfs => write_statfs(
+                call,
+                b,
+                node(a, 0).ok().and_then(|node| self.files.space(&node)),
+            ),
             SYS_access => node(CWD, a).and(Ok(0)),
             SYS_faccessat => node(a, b).and(Ok(0)),
             SYS_readlink => node(CWD, a).and(errno(EINVAL)),
@@ -274,7 +279,7 @@ impl Kernel {
 
     fn write(&self, descriptor: usize, at: Option<usize>, bytes: &[u8]) -> Answer {
         let file = self.file(descriptor)?;
-        let mut inode = file.node.borrow_mut();
+        let len = file.node.borrow().contents.len();
         if file.flags & O_ACCMODE == O_RDONLY {
             return errno(EBADF);
         }
@@ -282,8 +287,19 @@ impl Kernel {
             return errno(error);
         }
         if file.flags & O_APPEND != 0 {
-            file.position.set(inode.contents.len());
+            file.position.set(len);
         }
+        let more = blocks_for(at.unwrap_or(file.position.get()) + bytes.len())
+            .saturating_sub(blocks_for(len));
+        if more > 0
+            && self
+                .files
+                .space(&file.node)
+                .is_some_and(|(_, free)| free < more)
+        {
+            return errno(ENOSPC);
+        }
+        let mut inode = file.node.borrow_mut();
         let at = at.unwrap_or_else(|| file.position.replace(file.position.get() + bytes.len()));
         inode.contents.write(at, bytes);
         inode.modified = self.clock(CLOCK_REALTIME);

@@ -30,7 +30,7 @@ pub struct Kernel {
     pub hosts: Vec<hosts::HostState>,
     pub network: network::Network,
     calls_in_turn: u32,
-    files: Files,
+    pub files: Files,
     threads: threads::Threads,
     descriptors: Vec<Option<descriptors::Object>>,
 }

@@ -3,6 +3,7 @@
 mod clocks;
 mod failover;
 mod flipped_bits;
+mod full;
 mod gc;
 mod history;
 mod leaders;

@@ -57,7 +57,7 @@ impl ShardService {
     }
 
     /// How short of space the pools are, if at all.
-    pub(super) fn pressure(&self) -> Option<Pressure> {
+    pub(in crate::serve) fn pressure(&self) -> Option<Pressure> {
         let (pressure, since) = self.reclaim_state().pressure?;
         (since.elapsed() < PRESSURE_LASTS).then_some(pressure)
     }

@@ -10,9 +10,10 @@ use crate::serve::ShardService;
 use crate::serve::shards::{Call, LONG_CALL};
 use crate::serve::workers::maintenance::RECORDS_PER_COMMAND;
 use quarry_common::Result;
-use quarry_common::ids::{DiskId, Version};
+use quarry_common::ids::{DiskId, ShardId, Version};
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_state::machine::command::Action;
+use quarry_metaserver_state::namespace::undelete;
 use quarry_metaserver_state::read::census::reclaimable::{Cursor, Page, Query};
 use quarry_metaserver_store::blocking;
 use std::collections::BTreeSet;
@@ -37,7 +38,8 @@ impl ShardService {
         if coming >= shortage.wanted || purging.rests_until.is_some_and(|until| now < until) {
             return Ok(());
         }
-        let (begun, mut survey) = unfinished.unwrap_or_else(|| (now, Survey::default()));
+        let first = Cursor::first(self.level()?);
+        let (begun, mut survey) = unfinished.unwrap_or_else(|| (now, Survey::new(first)));
         let mut is_complete = true;
         while survey.shard.0 < shard_table::count(&*self.kv)? {
             if now.elapsed() >= PURGE_WITHIN {
@@ -80,6 +82,15 @@ impl ShardService {
             for batch in entries.chunks(RECORDS_PER_COMMAND as usize) {
                 let (keys, sizes): (Vec<_>, Vec<u64>) = batch.iter().cloned().unzip();
                 let bytes = sizes.into_iter().fold(0, u64::saturating_add);
+                // Earlier versions of these names may be stored in other shards. One that is down must not keep the cluster full.
+                for other in (0..shard_table::count(&*self.kv)?)
+                    .map(ShardId)
+                    .filter(|other| *other != shard)
+                {
+                    self.ask_shard::<()>(other, Call::PurgeDeleted(keys.clone()), ANSWER_WITHIN)
+                        .await
+                        .ok();
+                }
                 let done = self
                     .ask_shard(shard, Call::PurgeDeleted(keys), LONG_CALL)
                     .await;
@@ -112,7 +123,11 @@ impl ShardService {
     /// Answers [`Call::PurgeDeleted`].
     pub(in crate::serve) async fn purge_deleted(&self, keys: Vec<Vec<u8>>) -> Result<()> {
         self.check_may_purge()?;
-        let purged = self.propose(Version::default(), Action::PurgeDeleted(keys));
-        purged.await.map(drop)
+        let keys = blocking(|| undelete::with_earlier_versions(&*self.kv.view(), &keys))?;
+        for batch in keys.chunks(RECORDS_PER_COMMAND as usize) {
+            self.propose(Version::default(), Action::PurgeDeleted(batch.to_vec()))
+                .await?;
+        }
+        Ok(())
     }
 }

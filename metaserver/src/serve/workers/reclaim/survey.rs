@@ -1,4 +1,4 @@
-//! Collects from all shards the retained chunks and deleted files that would relieve a shortage, and picks the oldest.
+//! Collects from all shards what would relieve a shortage, and decides the order in which it is given up.
 
 use super::watermarks::Shortage;
 use quarry_common::ids::ShardId;
@@ -6,11 +6,23 @@ use quarry_common::time::Nanos;
 use quarry_metaserver_state::read::census::reclaimable::{Cursor, Page};
 use std::collections::BTreeMap;
 
-/// The limit on the deleted entries that one survey purges.
+/// The limit on the candidates that one survey gives up.
 const ENTRIES_MAX: usize = 50_000;
 
 /// Times of rewrites are rounded up to this, plus as much again for the delay of messages between shards.
 const ROUNDING_NANOS: i64 = 250_000_000;
+
+/// Something that may be given up. **The order of this type is the order of giving up space:** what only saves time, and
+/// then what protects least, each oldest first. Garbage and the disks' trash go before all of it, and snapshots never.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Candidate {
+    /// The part of an interrupted upload, whose source still exists.
+    UploadPart(Vec<u8>, ShardId),
+    /// The chunks that the checkpoints before this time need. A new checkpoint makes up for them.
+    Retained(Nanos),
+    /// A deleted file or tree, which may be the last copy.
+    Deleted(Vec<u8>, ShardId),
+}
 
 /// A pass over the shards, one after the other. All sizes are in the units of [`Shortage`].
 #[derive(Debug)]
@@ -21,8 +33,8 @@ pub(super) struct Survey {
     /// The bytes that were found, in all and in the current shard.
     pub found: u64,
     found_in_shard: u64,
-    retained: BTreeMap<Nanos, u64>,
-    deleted: BTreeMap<(Vec<u8>, ShardId), u64>,
+    first: Cursor,
+    candidates: BTreeMap<Candidate, u64>,
 }
 
 /// The safety nets to give up.
@@ -34,20 +46,19 @@ pub(super) struct Choice {
     pub purge: BTreeMap<ShardId, Vec<(Vec<u8>, u64)>>,
 }
 
-impl Default for Survey {
-    fn default() -> Survey {
+impl Survey {
+    /// Starts a survey that reads each shard from `first` on.
+    pub fn new(first: Cursor) -> Survey {
         Survey {
             shard: ShardId::FIRST,
-            cursor: Cursor::Retained(None),
+            cursor: first.clone(),
             found: 0,
             found_in_shard: 0,
-            retained: BTreeMap::new(),
-            deleted: BTreeMap::new(),
+            first,
+            candidates: BTreeMap::new(),
         }
     }
-}
 
-impl Survey {
     /// Adds the page at the cursor, and advances.
     pub fn handle_page(&mut self, page: Page, shortage: &Shortage, now: Nanos) {
         let mut count = |stored| {
@@ -59,13 +70,20 @@ impl Survey {
         for (age, stored) in page.retained {
             let time = now.0 - i64::try_from(age.as_nanos()).unwrap_or(now.0);
             let time = Nanos((time / ROUNDING_NANOS + 2) * ROUNDING_NANOS);
-            *self.retained.entry(time).or_default() += count(stored);
+            *self
+                .candidates
+                .entry(Candidate::Retained(time))
+                .or_default() += count(stored);
         }
         for (key, stored) in page.deleted {
-            self.deleted.insert((key, self.shard), count(stored));
-            if self.deleted.len() > ENTRIES_MAX {
-                self.deleted.pop_last();
-            }
+            let candidate = match self.cursor {
+                Cursor::Parts(_) => Candidate::UploadPart(key, self.shard),
+                _ => Candidate::Deleted(key, self.shard),
+            };
+            self.candidates.insert(candidate, count(stored));
+        }
+        while self.candidates.len() > ENTRIES_MAX {
+            self.candidates.pop_last();
         }
         // Deleted entries come oldest first, but retained chunks in no order.
         let has_enough = self.found_in_shard >= shortage.wanted.max(shortage.to_next_mark);
@@ -76,25 +94,28 @@ impl Survey {
             Some(next) => self.cursor = next,
             None => {
                 self.shard.0 += 1;
-                (self.cursor, self.found_in_shard) = (Cursor::Retained(None), 0);
+                (self.cursor, self.found_in_shard) = (self.first.clone(), 0);
             }
         }
     }
 
-    /// Picks `wanted` bytes. Retained chunks go first, because a new checkpoint makes up for them.
-    pub fn choose(self, wanted: u64) -> Choice {
-        let (mut choice, mut freed) = (Choice::default(), 0u64);
-        for (time, bytes) in self.retained {
-            if freed < wanted {
-                freed += bytes;
-                choice.release = Some((time, freed));
+    /// Picks `wanted` bytes.
+    pub fn choose(self, mut wanted: u64) -> Choice {
+        let mut choice = Choice::default();
+        for (candidate, bytes) in self.candidates {
+            match candidate {
+                _ if wanted == 0 => break,
+                Candidate::Retained(time) => {
+                    choice.release = Some((
+                        time,
+                        bytes + choice.release.map_or(0, |(_, earlier)| earlier),
+                    ))
+                }
+                Candidate::UploadPart(key, shard) | Candidate::Deleted(key, shard) => {
+                    choice.purge.entry(shard).or_default().push((key, bytes))
+                }
             }
-        }
-        for ((key, shard), bytes) in self.deleted {
-            if freed < wanted {
-                freed = freed.saturating_add(bytes);
-                choice.purge.entry(shard).or_default().push((key, bytes));
-            }
+            wanted = wanted.saturating_sub(bytes);
         }
         choice
     }
@@ -112,7 +133,14 @@ mod tests {
         let shortage = PoolSpace::new(&disks, vec![vec![DiskId(1)]])
             .shortage()
             .unwrap();
-        let mut survey = Survey::default();
+        let mut survey = Survey::new(Cursor::Retained(None));
+        survey.cursor = Cursor::Parts(Vec::new());
+        let part = Page {
+            deleted: vec![(vec![9], 5)],
+            next: Some(Cursor::Retained(None)),
+            ..Page::default()
+        };
+        survey.handle_page(part, &shortage, Nanos(0));
         for (age, keys) in [(10, [1, 4]), (50, [2, 3])] {
             let page = Page {
                 retained: vec![(Duration::from_secs(age), 10)],
@@ -123,13 +151,17 @@ mod tests {
         }
         let choice = survey.choose(wanted);
         let purged = choice.purge.values().flatten().map(|(key, _)| key[0]);
-        (choice.release.unwrap().0.seconds(), purged.collect())
+        (
+            choice.release.map_or(0, |(time, _)| time.seconds()),
+            purged.collect(),
+        )
     }
 
     #[test]
     fn the_oldest_of_all_shards_go_first_and_no_more_than_needed() {
-        assert_eq!(choose(10), (50, vec![]));
-        assert_eq!(choose(20), (90, vec![]));
-        assert_eq!(choose(41), (90, vec![1, 2, 3]));
+        assert_eq!(choose(5), (0, vec![9]));
+        assert_eq!(choose(15), (50, vec![9]));
+        assert_eq!(choose(25), (90, vec![9]));
+        assert_eq!(choose(46), (90, vec![9, 1, 2, 3]));
     }
 }

@@ -16,6 +16,7 @@ use quarry_common::Result;
 use quarry_common::ids::{ChunkId, DiskId, InodeId, PoolId};
 use quarry_common::map::{ClusterMap, Row};
 use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,18 +26,36 @@ use std::time::Duration;
 /// The limit on the deleted entries of a page, which must fit into a message.
 const ENTRIES_MAX: usize = 1_000;
 
-/// A page ends after about this many records. A larger file or tree is extrapolated from as many.
+/// A page ends after about this many records. Of a larger file or tree, the rest counts in full.
 const RECORDS_MAX: usize = 20_000;
+
+/// The start of the names under which clients keep the parts of resumable uploads.
+const PART_PREFIX: &[u8] = b".quarry-released-part-";
 
 type Chunk = (PoolId, ChunkId);
 
-/// The start of a page. The retained chunks come first.
+/// The start of a page. A survey reads the parts of uploads, then the retained chunks, and then the deleted entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cursor {
     /// In the list of unreferenced chunks.
     Retained(Option<Chunk>),
     /// At this key of the list of expiries.
     Deleted(Vec<u8>),
+    /// The same for the parts of uploads, from feature level 5 on. Below that they count as deleted entries.
+    #[doc(hidden)]
+    Parts(Vec<u8>),
+}
+
+impl Cursor {
+    /// The start of a survey.
+    #[doc(hidden)]
+    pub fn first(level: FeatureLevel) -> Cursor {
+        if level >= FeatureLevel::V5 {
+            Cursor::Parts(keys::expiries())
+        } else {
+            Cursor::Retained(None)
+        }
+    }
 }
 
 /// Items that would free space, each with its bytes on the disks in question.
@@ -88,7 +107,15 @@ impl Query<'_> {
     pub fn page(&self, from: &Cursor) -> Result<Page> {
         match from {
             Cursor::Retained(from) => self.retained(*from),
-            Cursor::Deleted(from) => self.deleted(from),
+            Cursor::Deleted(from) => self.deleted(from, false),
+            Cursor::Parts(from) => {
+                let mut page = self.deleted(from, true)?;
+                page.next = Some(match page.next {
+                    Some(Cursor::Deleted(next)) => Cursor::Parts(next),
+                    _ => Cursor::Retained(None),
+                });
+                Ok(page)
+            }
         }
     }
 
@@ -115,7 +142,7 @@ impl Query<'_> {
         Ok(page)
     }
 
-    fn deleted(&self, from: &[u8]) -> Result<Page> {
+    fn deleted(&self, from: &[u8], of_parts: bool) -> Result<Page> {
         // It only caches the snapshots of directories, and is never committed.
         let mut txn = Txn::new(self.state);
         txn.load_level()?;
@@ -128,7 +155,11 @@ impl Query<'_> {
                 return Ok(ControlFlow::Break(()));
             }
             let (_, name) = keys::parse_expiry(key)?;
-            if let Some(removed) = load::<RemovedRecord>(self.state, Family::Removed, name)?
+            let is_part = txn.level() >= FeatureLevel::V5
+                && keys::parse_removed(name)?.1.starts_with(PART_PREFIX);
+            if is_part != of_parts {
+                records += 1;
+            } else if let Some(removed) = load::<RemovedRecord>(self.state, Family::Removed, name)?
                 && !retired_directories::is_retired(self.state, removed.inode)?
             {
                 let contents = self.contents(&mut txn, removed.inode)?;
@@ -142,7 +173,9 @@ impl Query<'_> {
             *deleted.entry(*chunk).or_default() += len;
         }
         // Only the whole list shows that a chunk's other references are not deleted too.
-        let is_whole = from == keys::expiries() && page.next.is_none() && records < RECORDS_MAX;
+        // A part shares its chunks only with its running upload.
+        let is_whole =
+            of_parts || from == keys::expiries() && page.next.is_none() && records < RECORDS_MAX;
         for (key, removed, contents) in entries {
             let mut bytes = 0;
             for (chunk, len) in contents.chunks {
@@ -154,7 +187,8 @@ impl Query<'_> {
             }
             if contents.records >= RECORDS_MAX {
                 let size = u64::try_from(removed.bytes).unwrap_or(u64::MAX);
-                bytes = bytes.max(share(bytes, size, contents.examined));
+                // The examined part says nothing about the rest: it may be the small files beside large ones.
+                bytes = bytes.saturating_add(self.estimate(size.saturating_sub(contents.examined)));
             }
             if let Some(elsewhere) = spanning_trees::bytes_elsewhere(self.state, removed.inode)? {
                 bytes = bytes.saturating_add(self.estimate(elsewhere));

@@ -1,0 +1,54 @@
+//! Keeps a restore from replacing readable files with versions whose data is lost.
+
+use crate::client::Client;
+use crate::client::fsck::Unreadable;
+use crate::client::namespace::{child_path, shown};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::wire::meta::{Attr, FileKind};
+
+impl Client {
+    /// Fails if restoring `old` from this client's snapshot over `there` would make a file unreadable. It looks only while
+    /// the cluster reports lost chunks, and only for admins, since nobody else may ask the disks.
+    pub(super) async fn check_no_loss(&self, old: &Attr, to: &[u8], there: &Attr) -> Result<()> {
+        let present = self.live();
+        if !present.user().await?.admin {
+            return Ok(());
+        }
+        let status = present.polled_status().await?;
+        if status
+            .servers
+            .iter()
+            .flat_map(|server| &server.disks)
+            .all(|disk| disk.report.lost == 0)
+        {
+            return Ok(());
+        }
+        let lost = Unreadable::find(self, old.inode, false).await?;
+        let mut pairs =
+            Vec::from_iter((!lost.is_empty()).then(|| (old.clone(), to.to_vec(), there.clone())));
+        while let Some((old, path, there)) = pairs.pop() {
+            if (old.kind, there.kind) == (FileKind::Directory, FileKind::Directory) {
+                let mut current = present.entries(there.inode).await?;
+                pairs.extend(self.entries(old.inode).await?.into_iter().filter_map(
+                    |(name, old)| {
+                        Some((
+                            old.attr?,
+                            child_path(&path, &name),
+                            current.remove(&name)?.attr?,
+                        ))
+                    },
+                ));
+            } else if lost.state_of(&old).await?.is_some()
+                && !Unreadable::is_in(&present, &there).await?
+            {
+                let text = format!(
+                    "{}: its data in the snapshot cannot be read, so nothing was changed: move the file away first, or \
+                     restore to another path",
+                    shown(&path)
+                );
+                return Err(Error::new(Code::Io, text));
+            }
+        }
+        Ok(())
+    }
+}
