@@ -379,3 +379,23 @@ def test_lost_data_is_copied_only_from_the_end_that_has_it(primary, standby):
     primary.mirror(standby, "/lost", "--resync")
     assert not verify(primary, standby, "/lost", "--deep")
     assert (primary.root / "lost/there").read_bytes() == data["there"] + b"more"
+
+
+def test_no_rollback_puts_lost_data_over_a_readable_file(primary, tmp_path):
+    (top := primary.root / "repaired").mkdir()
+    (top / "ledger").write_bytes(data := os.urandom(MIB))
+    with Dev(tmp_path / "standby") as standby:
+        standby.mirror(primary, "/repaired")
+        ledger = standby.root / "repaired/ledger"
+        damaged = ledger.stat().st_ino
+        lose(standby, data)
+        standby("mirror", "verify", "/repaired", "--deep", "--from", primary.file, fails=True)
+        (top / "video").write_bytes(os.urandom(20 * MIB))
+        with standby.running("mirror", "run", "/repaired", "/repaired", "--from", primary.file, "--bwlimit=1M"):
+            eventually(lambda: ledger.stat().st_ino != damaged)
+        snapshot = standby.json("mirror", "promote", "/repaired")["snapshot"]
+        assert ledger.read_bytes() == data
+
+        eventually(lambda: b"lost" in subprocess.run(standby.command("status"), capture_output=True).stdout)
+        assert "nothing was changed" in standby("snapshot", "restore", "/repaired", "--at", snapshot, fails=True)
+        assert ledger.read_bytes() == data

@@ -206,7 +206,8 @@ impl RequestContext {
                 caller.incarnation = self.incarnation.or(Some(self.shared.meta.incarnation()));
             }
             let sessions = &self.shared.shards.enter(shard).await.sessions;
-            self.shared.data.space_wait.handle_mutation(&op); let written = written_by(&op);
+            self.shared.data.space_wait.handle_mutation(&op);
+            let written = written_by(&op);
             if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
                 return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
             }

@@ -3,7 +3,8 @@
 use crate::meta::MetaLink;
 use quarry_common::error::Code;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply};
-use quarry_common::wire::meta::{MetaBody, MetaReply, Op}; use std::sync::atomic::{AtomicBool, Ordering};
+use quarry_common::wire::meta::{MetaBody, MetaReply, Op};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -18,7 +19,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// The leader's latest answer.
 #[derive(Debug, Default)]
-pub(crate) struct SpaceWait { latest: Mutex<Option<Answer>>, is_outdated: AtomicBool }
+pub(crate) struct SpaceWait {
+    latest: Mutex<Option<Answer>>,
+    is_outdated: AtomicBool,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Answer {
@@ -27,20 +31,34 @@ struct Answer {
 }
 
 fn frees_space(op: &Op) -> bool {
- match op {
-  Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().any(frees_space),
-  
-  _ => matches!(op, Op::Unlink { .. } | Op::RemoveTree { .. } | Op::PurgeRemoved { .. } | Op::ChangeSnapshot { .. }),
- }
+    match op {
+        Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().any(frees_space),
+
+        _ => matches!(
+            op,
+            Op::Unlink { .. }
+                | Op::RemoveTree { .. }
+                | Op::PurgeRemoved { .. }
+                | Op::ChangeSnapshot { .. }
+        ),
+    }
 }
 
 impl SpaceWait {
-/// Lets a program that deletes something after a refusal wait for that space.
-pub fn handle_mutation(&self, op: &Op) { if frees_space(op) { self.is_outdated.store(true, Ordering::Relaxed); } }
+    /// Lets a program that deletes something after a refusal wait for that space.
+    pub fn handle_mutation(&self, op: &Op) {
+        if frees_space(op) {
+            self.is_outdated.store(true, Ordering::Relaxed);
+        }
+    }
 
     /// Returns whether space may be freed soon.
     pub async fn is_worthwhile(&self, meta: &MetaLink) -> bool {
-        let mut latest = self.latest.lock().await; let is_outdated = self.is_outdated.swap(false, Ordering::Relaxed); latest.take_if(|answer| is_outdated && answer.at >= answer.wait_until || answer.at.elapsed() > NOTICED_WITHIN);
+        let mut latest = self.latest.lock().await;
+        let is_outdated = self.is_outdated.swap(false, Ordering::Relaxed);
+        latest.take_if(|answer| {
+            is_outdated && answer.at >= answer.wait_until || answer.at.elapsed() > NOTICED_WITHIN
+        });
         if latest.is_none_or(|answer| answer.at.elapsed() >= RETRY_EVERY) {
             let body = MetaBody::Admin(AdminOp::Reclaiming);
             let is_reclaiming = match meta.call(None, body, Instant::now() + ANSWER_WITHIN).await {

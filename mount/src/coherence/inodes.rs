@@ -83,7 +83,7 @@ struct CachedInode {
     invalidations: (i16, bool),
     /// When a dentry of the inode was last sent, and what its name suggests.
     named_in: Option<NameEpoch>,
-    shared_memory: Option<SharedMemory>,
+    shared_memory: Option<Box<SharedMemory>>,
 }
 
 impl CachedInode {
@@ -207,7 +207,9 @@ impl InodeTable {
             return is_new;
         };
         entry.named_in = Some(epoch);
-        entry.shared_memory = entry.shared_memory.or(SharedMemory::named(name));
+        entry.shared_memory = SharedMemory::named(name)
+            .map(Box::new)
+            .or(entry.shared_memory.take());
         if attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
             entry.place = Some(Box::new((parent, name.into())));
         }
@@ -237,7 +239,7 @@ impl InodeTable {
 
     /// What kind of shared memory a file may be.
     pub fn shared_memory(&self, inode: InodeId) -> Option<SharedMemory> {
-        self.cached().get(&inode)?.shared_memory
+        self.cached().get(&inode)?.shared_memory.as_deref().cloned()
     }
 
     /// Adds an inode that the kernel got from an earlier process. Anything may be cached of it.

@@ -385,6 +385,11 @@ impl Invalidator {
         let is_leased = names
             .iter()
             .any(|(_, name)| state.restart.names.lease(dir, name).is_some());
+        // A change across shards also notifies its own client, whose request then waits for this.
+        let is_own = names
+            .iter()
+            .all(|(_, name)| state.name_leases.is_changing(dir, name))
+            && state.client.metadata_caches().count() > 1;
         let (mark, (_pending, mut removed)) = (Arc::new(OnceLock::new()), mpsc::channel(1));
         let sending = self.invalidate_dentries(
             names,
@@ -393,6 +398,13 @@ impl Invalidator {
                 _mark: mark.clone(),
             },
         );
+        if is_own {
+            if is_leased {
+                mark.get_or_init(|| state.stale_dirs.mark(dir, None));
+                self.invalidate_attrs(state, dir).await;
+            }
+            return;
+        }
         state.note_change(dir, Side::Elsewhere);
         if !is_leased {
             if let Some(sending) = sending {

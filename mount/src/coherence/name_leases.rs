@@ -3,6 +3,7 @@
 //! Removing a dentry takes the lock that a local change of its directory holds. If two mounts change each other's cached
 //! names at once, neither can acknowledge. So a directory is not cached while it is changed both here and elsewhere.
 
+use super::inodes::Place;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use std::collections::HashMap;
@@ -28,6 +29,17 @@ pub struct NameLeases {
     changed_at: Mutex<HashMap<InodeId, [Option<Instant>; 2]>>,
     /// The number of late invalidations, and the time of the last.
     late: Mutex<(u32, Option<Instant>)>,
+    /// The names that local requests are changing.
+    changing: Mutex<Vec<Place>>,
+}
+
+/// Marks a name as being changed here until it is dropped.
+pub struct Changing<'a>(&'a NameLeases, Place);
+
+impl Drop for Changing<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.changing).retain(|place| *place != self.1);
+    }
 }
 
 fn are_recent(times: &[Option<Instant>], now: Instant) -> bool {
@@ -37,6 +49,19 @@ fn are_recent(times: &[Option<Instant>], now: Instant) -> bool {
 }
 
 impl NameLeases {
+    /// Marks a name that a request may change across shards.
+    pub fn mark(&self, dir: InodeId, name: &[u8]) -> Changing<'_> {
+        lock(&self.changing).push((dir, name.into()));
+        Changing(self, (dir, name.into()))
+    }
+
+    /// Whether a name is marked.
+    pub fn is_changing(&self, dir: InodeId, name: &[u8]) -> bool {
+        lock(&self.changing)
+            .iter()
+            .any(|place| (place.0, &*place.1) == (dir, name))
+    }
+
     /// Records a change. Returns whether the directory's dentries must be expired.
     pub fn handle_changed(&self, dir: InodeId, side: Side, now: Instant) -> bool {
         let mut dirs = lock(&self.changed_at);

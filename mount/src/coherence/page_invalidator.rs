@@ -29,6 +29,16 @@ pub fn page_len() -> u64 {
     unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u64 }
 }
 
+/// The part of a write in its last page, unless it fills that page. The kernel may keep that page locked until the reply.
+pub fn locked_part(Range { start, end }: Range<u64>) -> Range<u64> {
+    let from = start.max(end.saturating_sub(1) / page_len() * page_len());
+    if end - from == page_len() {
+        end..end
+    } else {
+        from..end
+    }
+}
+
 /// An invalidation does not wait for a read that is older than this, but discards its result.
 const SLOW_AFTER: Duration = Duration::from_millis(200);
 
@@ -256,13 +266,11 @@ impl PageInvalidator {
         }
     }
 
-    /// Registers a write through the page cache that ends at `end`.
-    pub fn write(self: &Arc<Self>, inode: InodeId, end: u64) -> Option<ReadGuard> {
-        if end.is_multiple_of(page_len()) {
-            return None;
-        }
+    /// Registers a write through the page cache.
+    pub fn write(self: &Arc<Self>, inode: InodeId, range: Range<u64>) -> Option<ReadGuard> {
+        let last = locked_part(range).next()?;
         let mut reads = self.reads();
-        let number = reads.begin(inode, end - 1, 1);
+        let number = reads.begin(inode, last, 1);
         reads.of(inode).last()?.is_write = true;
         Some(ReadGuard {
             page_invalidator: self.clone(),

@@ -15,7 +15,7 @@
 
 use crate::coherence::inodes::{ContentVersion, Padding, PageState};
 use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
-use crate::coherence::page_invalidator::{ALL, page_len};
+use crate::coherence::page_invalidator::{ALL, locked_part};
 use crate::coherence::sizes::RETRY_INTERVAL;
 use crate::state::MountState;
 use fuser::Generation;
@@ -270,7 +270,7 @@ impl MountState {
         }
         let (pages, last) = (
             self.page_invalidator.clone(),
-            offset.max(end - end % page_len()),
+            locked_part(offset..end).start,
         );
         if offset < last {
             // Before Linux 5.13, the write keeps these locked too.

@@ -70,7 +70,7 @@ impl MountState {
         if admitted.as_ref().is_some_and(PageUse::may_be_damaged) {
             return Err(Errno::EINTR.into());
         }
-        let _last_page = is_buffered.then(|| self.page_invalidator.write(inode, end));
+        let _last_page = is_buffered.then(|| self.page_invalidator.write(inode, offset..end));
         if let Some(cache) = &self.writeback {
             open.file.check()?;
             // The cache takes only data at the end of a file that has no set-id bits and was never

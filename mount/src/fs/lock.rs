@@ -163,6 +163,13 @@ impl MountState {
             }
         };
         let attr = got.ok_or(refused)?;
+        // Another machine may have created the database meanwhile.
+        if let Err(refusal) = self.claim_for(handle, &open, &lock).await {
+            open.file
+                .unlock(lock.kind, lock.owner, lock.start..lock.end)
+                .await?;
+            return Err(refusal);
+        }
         self.mark_risk(&open, Risk::Locks);
         if lock.kind == LockKind::Ranges {
             self.add_locker(handle, lock.owner);

@@ -185,6 +185,7 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
+        let _changing = self.name_leases.mark(parent, name);
         Ok(match &self.writeback {
             Some(cache) => Box::pin(cache.mkdir(&client, (parent, name), mode)).await?,
             None => client.mkdir_in(parent, name, mode).await?,
@@ -250,6 +251,7 @@ impl MountState {
             self.hand_over(inode, false).await?;
         }
         let temporary = self.temporary.find_unwritten(parent, name).await;
+        let _changing = self.name_leases.mark(parent, name);
         let op = || Op::Unlink {
             parent,
             name: name.to_vec(),
@@ -293,6 +295,7 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
+        let _changing = self.name_leases.mark(parent, name);
         let op = || Op::Rmdir {
             parent,
             name: name.to_vec(),
@@ -333,6 +336,7 @@ impl MountState {
             }
             Box::pin(self.commit_named(dir, name)).await?;
         }
+        let _changing = [source, target].map(|(dir, name)| self.name_leases.mark(dir, name));
         let mut op = Op::Rename {
             from,
             from_name: from_name.to_vec(),

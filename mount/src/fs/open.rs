@@ -238,19 +238,28 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        let (made, _queued) = match self.create_delegated(&client, (parent, name), mode).await? {
-            Some((file, attr, queued)) => (Ok((file, attr)), Some(queued)),
-            None => {
-                let made = self
-                    .client
-                    .make_shared_as(&client, parent, Some(name), mode);
-                (made.await, None)
+        let made = loop {
+            if let Some((file, attr, queued)) =
+                self.create_delegated(&client, (parent, name), mode).await?
+            {
+                break Ok((file, attr, Some(queued)));
+            }
+            match self
+                .client
+                .make_shared_as(&client, parent, Some(name), mode)
+                .await
+            {
+                Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {}
+                made => break Ok(made.map(|(file, attr)| (file, attr, None))?),
+            }
+            // Another client has created the file after the kernel's lookup, and may have removed it again.
+            match self.client.lookup(parent, name).await {
+                Err(error) if error.code == Code::NotFound => {}
+                existing => break Err(existing?),
             }
         };
-        let (file, attr) = match made {
-            Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {
-                // Another client created the file after the kernel's lookup.
-                let attr = self.client.lookup(parent, name).await?;
+        let (file, attr, _queued) = match made {
+            Err(attr) => {
                 let want = AccessMask::of_open(flags).bits();
                 let is_owners =
                     attr.uid.0 == requester.uid && (attr.mode >> 6) as u8 & want == want;
@@ -279,7 +288,7 @@ impl MountState {
                 open.version = self.contents(&attr);
                 return Ok((attr, open));
             }
-            made => made?,
+            Ok(made) => made,
         };
         let version = self.contents(&attr);
         let like_mkstemp = flags & (libc::O_EXCL | libc::O_ACCMODE) == libc::O_EXCL | libc::O_RDWR;

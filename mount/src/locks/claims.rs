@@ -22,11 +22,15 @@ pub const CLAIM: LockOwner = LockOwner(u64::MAX);
 /// The interval between log lines about one file, whose program may keep retrying.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
+/// The unit of an LMDB lock table, in bytes.
+const LMDB_SLOT_LEN: u64 = 64;
+
 /// A file that a database shares as memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum SharedMemory {
     SqliteWalIndex,
-    LmdbLockTable,
+    /// With the name of its data file.
+    LmdbLockTable(Box<[u8]>),
 }
 
 impl SharedMemory {
@@ -35,7 +39,12 @@ impl SharedMemory {
         if name.ends_with(b"-shm") {
             return Some(SharedMemory::SqliteWalIndex);
         }
-        (name == b"lock.mdb").then_some(SharedMemory::LmdbLockTable)
+        let data = if name == b"lock.mdb" {
+            b"data.mdb"
+        } else {
+            name.strip_suffix(b"-lock")?
+        };
+        Some(SharedMemory::LmdbLockTable(data.into()))
     }
 }
 
@@ -73,7 +82,9 @@ impl MountState {
                 "an SQLite database in WAL mode",
                 "run 'PRAGMA journal_mode=DELETE'",
             ),
-            (Some(SharedMemory::LmdbLockTable), 0, 1) if !self.is_lmdb_reader(open).await? => {
+            (Some(SharedMemory::LmdbLockTable(data)), 0, 1)
+                if wanted.mode == LockMode::Shared && self.is_lmdb_writer(open, &data).await? =>
+            {
                 ("an LMDB environment", "open it read-only")
             }
             _ => return Ok(()),
@@ -109,13 +120,16 @@ impl MountState {
         Err(Errno::EAGAIN.into())
     }
 
-    /// Whether this machine only reads an LMDB environment, as many may do at once. A reader opens the data file before it
-    /// locks the table, and a writer afterwards.
-    async fn is_lmdb_reader(&self, table: &OpenFile) -> FsResult<bool> {
-        let dir = self.inodes.number(table.file.attr_placed().await?.parent);
-        let data = Box::pin(self.lookup(dir, b"data.mdb")).await?;
+    /// Whether a file is the lock table of an LMDB environment that this machine is opening for writing. Readers, of which
+    /// there may be many, have opened the data file read-only by now.
+    async fn is_lmdb_writer(&self, table: &OpenFile, data: &[u8]) -> FsResult<bool> {
+        let table = table.file.attr_placed().await?;
+        if data.is_empty() || table.size == 0 || !table.size.is_multiple_of(LMDB_SLOT_LEN) {
+            return Ok(false);
+        }
+        let data = Box::pin(self.lookup(self.inodes.number(table.parent), data)).await?;
         Ok(data.is_some_and(|data| {
-            self.readable.contains(data.inode) && !self.mappable.contains(data.inode)
+            self.mappable.contains(data.inode) || !self.readable.contains(data.inode)
         }))
     }
 }

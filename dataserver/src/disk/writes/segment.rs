@@ -289,8 +289,14 @@ impl Active {
             zeros.push(&[0; SECTOR_LEN]);
             zeros.pad_to(BUFFER_LEN);
             // Zeros must take neither the reserve for repair nor the last space of the clients.
-let is_tight = shared.space().is_ok_and(|space| space.lacking(u16::from(shared.free_percent) * 10, 4 * AHEAD_LEN) > 0);
-let until = if is_tight { end } else { (self.zeroed_until + AHEAD_LEN).min(SEGMENT_LEN_MAX) };
+            let is_tight = shared.space().is_ok_and(|space| {
+                space.lacking(u16::from(shared.free_percent) * 10, 4 * AHEAD_LEN) > 0
+            });
+            let until = if is_tight {
+                end
+            } else {
+                (self.zeroed_until + AHEAD_LEN).min(SEGMENT_LEN_MAX)
+            };
             let mut result = Ok(());
             while self.zeroed_until < until && result.is_ok() {
                 let len = (until - self.zeroed_until).min(BUFFER_LEN as u64);

@@ -39,6 +39,8 @@ scripted! { "sharing.py":
     a_name_never_arrives_before_its_data
     a_lock_is_free_once_its_file_is_closed
     a_database_in_wal_mode_stays_on_one_machine
+    only_one_machine_writes_an_lmdb_environment
+    a_file_is_created_while_others_remove_it
     an_outage_keeps_no_killed_writer_and_no_old_page
 }
 

@@ -192,14 +192,14 @@ def a_lock_outlasts_a_slow_restart():
 
 
 def recovery_depends_on_no_path():
-    (home := Path("home").absolute()).mkdir()
+    (home := Path("own").absolute()).mkdir()
     os.environ["XDG_STATE_HOME"] = str(home)
     file, here = shutil.copy(os.environ["QUARRY_CLUSTER"], home), mountpoint("here")
     quarry("--cluster", file, "mount", "-o", f"log={home}/log,cache_dir={home}/cache:1M", here)
     shutil.move(home, here)
     crash(here)
     shutil.rmtree(home, ignore_errors=True)
-    home.symlink_to(here / "home")
+    home.symlink_to(here / "own")
     crash(here)
     assert "client.toml" in os.listdir(home)
 

@@ -130,6 +130,33 @@ def a_database_in_wal_mode_stays_on_one_machine():
     assert connect(there).execute("select sum(row) from rows").fetchone() == (3,)
 
 
+def only_one_machine_writes_an_lmdb_environment():
+    here, there = mount("here"), mount("there")
+
+    def join(file, _=None):
+        fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1)
+
+    for data, table in (("data.mdb", "lock.mdb"), ("single", "single-lock")):
+        opened(here / data)
+        os.ftruncate(file := opened(here / table), 8192)
+        join(file)
+        assert is_locked(there / table, join)
+        os.open(there / data, os.O_RDONLY)
+        assert not is_locked(there / table, join)
+    join(opened(here / "other-lock"))
+    assert not is_locked(there / "other-lock", join)
+
+
+def a_file_is_created_while_others_remove_it():
+    def repeat(path):
+        for _ in range(150):
+            os.close(opened(path))
+            path.unlink(missing_ok=True)
+
+    for job in [background(repeat, place / "file") for place in [mount("here"), mount("there")] * 2]:
+        job.result()
+
+
 def an_outage_keeps_no_killed_writer_and_no_old_page():
     quarry("dev", "--dir", "own", "--dataservers", "1", "--processes", "--no-dashboard", "--detach")
     cleanup.callback(quarry, "dev", "stop", "--dir", "own")

@@ -191,8 +191,8 @@ impl Run<'_> {
             "a restored cluster refuses a write with {room} bytes free"
         );
         self.admin.confirm_restore(false).await?;
-// The shards and the disks learn of it within this time.
-sleep(5 * SECOND).await;
+        // The shards and the disks learn of it within this time.
+        sleep(5 * SECOND).await;
         Ok(())
     }
 
