@@ -79,6 +79,8 @@ impl MountState {
         files.retain(|file| file.inode() == inode);
         for file in files {
             file.sync().await?;
+            // A crash after the publication must not report these writes as lost.
+            self.settle_all();
         }
         Ok(())
     }

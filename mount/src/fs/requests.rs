@@ -160,7 +160,9 @@ impl Filesystem for FileSystem {
             mtime,
         };
         let work = move |state: Arc<MountState>| async move {
-            state.setattr(requester, number, handle, change).await
+            let attr = state.setattr(requester, number, handle, change).await?;
+            state.probes.zeroings.delay_unlock(attr.inode).await;
+            Ok(attr)
         };
         let operation = match size {
             Some(_) => Operation::bypassing_pages("setattr", number),
