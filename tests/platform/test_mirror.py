@@ -396,6 +396,5 @@ def test_no_rollback_puts_lost_data_over_a_readable_file(primary, tmp_path):
         snapshot = standby.json("mirror", "promote", "/repaired")["snapshot"]
         assert ledger.read_bytes() == data
 
-        eventually(lambda: b"lost" in subprocess.run(standby.command("status"), capture_output=True).stdout)
         assert "nothing was changed" in standby("snapshot", "restore", "/repaired", "--at", snapshot, fails=True)
         assert ledger.read_bytes() == data

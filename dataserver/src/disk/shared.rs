@@ -8,7 +8,7 @@ use super::directory::health::Health;
 use super::directory::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
 use super::directory::preallocation::Preallocated;
 use super::directory::space::{
-    COLLECT_FREE_PERMILLE, MERGE_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space,
+    COLLECT_FREE_PERMILLE, INDEX_FREE_LEN, MERGE_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space,
 };
 use super::format::chunk_format::Owner;
 use super::format::entry::Entry;
@@ -233,7 +233,8 @@ impl Shared {
     /// Those need a margin above the clients' reserve until the next call, unless clients cannot write anyway.
     pub fn reclaim_space(&self) -> Result<()> {
         let (space, permille) = (self.file_system()?, u16::from(self.free_percent) * 10);
-        ballast::make_index_space(&self.paths.root, space, &self.trash)?;
+        // The ballast stays until the next start, since a program that is filling the file system would take it.
+        self.trash.free(space.lacking(0, INDEX_FREE_LEN))?;
         ballast::restore(&self.paths.root, self.space()?);
         if space.lacking(permille, 0) < self.trash.len() && !self.trash.hold.keeps_old_trash() {
             let margin = u64::from(CHUNK_LEN_MAX).clamp(space.total / 100, space.total / 20);

@@ -8,6 +8,7 @@ mod opening;
 use super::startup::Opening;
 use super::{blocking, monitor, removal};
 use crate::config::DataserverConfig;
+use crate::disk::directory::space::{INDEX_FREE_LEN, Space};
 use crate::disk::{Disk, Fingerprint, check_mounted};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
@@ -107,7 +108,7 @@ struct Slot {
     config: watch::Receiver<DataserverConfig>,
     /// Whether the slot has yet to act on a reload.
     is_reloaded: bool,
-    /// The directory that could not be used. It is tried again when it changes, or on a reload.
+    /// The directory that could not be used. It is tried again when it changes or regains space, or on a reload.
     tried: Option<Fingerprint>,
     /// The mount point of the slot's latest disk.
     mount_point: Option<PathBuf>,
@@ -182,7 +183,7 @@ impl Slot {
     async fn wait_for_disk(&mut self) -> Result<Disk> {
         // Shows in `quarry status` why the directory is not in use.
         let mut _failure = None;
-        let mut may_format = false;
+        let (mut may_format, mut was_full) = (false, false);
         loop {
             if !self.is_configured() {
                 (_failure, self.mount_point, may_format) = (None, None, false);
@@ -195,6 +196,13 @@ impl Slot {
             }
             if std::mem::take(&mut self.is_reloaded) {
                 (self.tried, may_format) = (None, true);
+            }
+            let path = self.path.clone();
+            let is_full = blocking(move || Space::of(&path))
+                .await
+                .is_ok_and(|space| space.free < INDEX_FREE_LEN.min(space.total / 100));
+            if std::mem::replace(&mut was_full, is_full) && !is_full {
+                self.tried = None;
             }
             let found = self.fingerprint().await?;
             // With a lease, the cluster map is recent.

@@ -1,29 +1,23 @@
 //! Keeps a restore from replacing readable files with versions whose data is lost.
 
 use crate::client::Client;
-use crate::client::fsck::Unreadable;
+use crate::client::fsck::{FileState, Unreadable};
 use crate::client::namespace::{child_path, shown};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::{Attr, FileKind};
 
 impl Client {
-    /// Fails if restoring `old` from this client's snapshot over `there` would make a file unreadable. It looks only while
-    /// the cluster reports lost chunks, and only for admins, since nobody else may ask the disks.
+    /// Fails if restoring `old` from this client's snapshot over `there` would make a file unreadable. It looks only for
+    /// admins, since nobody else may ask the disks.
     pub(super) async fn check_no_loss(&self, old: &Attr, to: &[u8], there: &Attr) -> Result<()> {
         let present = self.live();
         if !present.user().await?.admin {
             return Ok(());
         }
-        let status = present.polled_status().await?;
-        if status
-            .servers
-            .iter()
-            .flat_map(|server| &server.disks)
-            .all(|disk| disk.report.lost == 0)
-        {
+        // A restore changes only metadata, so it must also work when the disks cannot be asked.
+        let Ok(lost) = Unreadable::find(self, old.inode, false).await else {
             return Ok(());
-        }
-        let lost = Unreadable::find(self, old.inode, false).await?;
+        };
         let mut pairs =
             Vec::from_iter((!lost.is_empty()).then(|| (old.clone(), to.to_vec(), there.clone())));
         while let Some((old, path, there)) = pairs.pop() {
@@ -38,7 +32,7 @@ impl Client {
                         ))
                     },
                 ));
-            } else if lost.state_of(&old).await?.is_some()
+            } else if lost.state_of(&old).await? == Some(FileState::Lost)
                 && !Unreadable::is_in(&present, &there).await?
             {
                 let text = format!(

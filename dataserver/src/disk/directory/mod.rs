@@ -6,6 +6,6 @@ pub(super) mod health;
 pub(super) mod identity;
 pub(super) mod new_directory;
 pub(super) mod preallocation;
-pub(super) mod space;
+pub(crate) mod space;
 pub(crate) mod volume;
 pub(crate) mod watchdog;

@@ -18,7 +18,7 @@ pub const REPAIR_FREE_PERMILLE: u16 = 20;
 pub const COLLECT_FREE_PERMILLE: u16 = 5;
 
 /// The space that the index may need for new files.
-pub(in crate::disk) const INDEX_FREE_LEN: u64 = 16 << 20;
+pub(crate) const INDEX_FREE_LEN: u64 = 16 << 20;
 
 /// Space for a background copy in progress, so that concurrent copies do not all count on the same free bytes.
 pub struct Reservation {

@@ -1,5 +1,4 @@
-//! Keeps space for the index when another program fills the file system. Without it, the disk could neither start nor
-//! delete a chunk.
+//! Keeps space for the index when another program fills the file system. Without it, the disk could not start.
 
 use super::trash::Trash;
 use crate::disk::directory::space::{INDEX_FREE_LEN, Space};

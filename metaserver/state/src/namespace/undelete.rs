@@ -291,10 +291,19 @@ pub fn with_earlier_versions(state: &dyn KvRead, chosen: &[Vec<u8>]) -> Result<V
     let mut newest: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
     for expiry in chosen {
         let (dir, name, at) = keys::parse_removed(keys::parse_expiry(expiry)?.1)?;
-        let end = newest
-            .entry(keys::removed(dir, name, Version(0)))
-            .or_default();
-        *end = after_prefix(&keys::removed(dir, name, at)).max(std::mem::take(end));
+        // An earlier version of a directory on its path can contain the name too.
+        let mut next = Some((dir, name.to_vec()));
+        while let Some((dir, name)) = next {
+            let end = newest
+                .entry(keys::removed(dir, &name, Version(0)))
+                .or_default();
+            let until = after_prefix(&keys::removed(dir, &name, at));
+            if until <= *end {
+                break;
+            }
+            *end = until;
+            next = last_name(state, dir)?;
+        }
     }
     let (mut ranges, mut found) = (Vec::from_iter(newest), Vec::new());
     while let Some((from, to)) = ranges.pop() {
@@ -316,6 +325,20 @@ pub fn with_earlier_versions(state: &dyn KvRead, chosen: &[Vec<u8>]) -> Result<V
     }
     found.reverse();
     Ok(found)
+}
+
+/// The parent and the name that a directory has, or had when it was removed.
+fn last_name(state: &dyn KvRead, dir: InodeId) -> Result<Option<(InodeId, Vec<u8>)>> {
+    let Some(record) = txn::load::<InodeRecord>(state, Family::Inodes, &keys::inode(dir))? else {
+        return Ok(None);
+    };
+    Ok(Some(match record.removed_name() {
+        Some(key) => {
+            let (parent, name, _) = keys::parse_removed(key)?;
+            (parent, name.to_vec())
+        }
+        None => (record.parent, record.name),
+    }))
 }
 
 /// The removed name that goes first, and when.

@@ -6,7 +6,7 @@ use crate::machine::command::Action;
 use crate::namespace::undelete;
 use crate::testing::data::{POOL, commit};
 use crate::testing::{World, on_both, root};
-use quarry_common::ids::{DiskId, FileOffset, InodeId};
+use quarry_common::ids::{DiskId, FileOffset, InodeId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{CloneRange, Op, View};
@@ -214,4 +214,31 @@ fn only_deleted_files_that_free_space_on_the_full_disks_are_purged() {
         world.act(Action::PurgeDeleted(entries.clone())).unwrap();
         assert_eq!(undelete::next_to_expire(&*world.kv, 9).unwrap().len(), 5);
     }
+}
+
+#[test]
+fn a_purge_includes_earlier_trees_on_the_path() {
+    on_both(|world| {
+        let (dir, seconds) = (ROOT, Some(3_600));
+        world.op(&root(), Op::SetUndelete { dir, seconds }).unwrap();
+        for name in ["other", "top"] {
+            let top = world.mkdir(&root(), ROOT, name, 0o755).unwrap().inode;
+            world.put(top, "file", b"old");
+            let remove = Op::RemoveTree {
+                parent: ROOT,
+                name: name.into(),
+                snapshots: false,
+            };
+            world.op(&root(), remove).unwrap();
+        }
+        let top = world.mkdir(&root(), ROOT, "top", 0o755).unwrap().inode;
+        world.put(top, "file", b"new");
+        world.unlink(&root(), top, "file").unwrap();
+
+        let chosen = keys::expiry(Nanos(0), &keys::removed(top, b"file", Version(1 << 40)));
+        let purged = undelete::with_earlier_versions(&*world.kv, &[chosen]).unwrap();
+        let removed = purged.iter().map(|key| keys::parse_expiry(key).unwrap().1);
+        let names = removed.map(|key| keys::parse_removed(key).unwrap().1);
+        assert_eq!(Vec::from_iter(names), [&b"top"[..], b"file"]);
+    });
 }

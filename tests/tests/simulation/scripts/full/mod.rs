@@ -26,11 +26,14 @@ struct Versions {
     deleted: Vec<Vec<u8>>,
 }
 
+/// Paths and their data.
+type Contents = Vec<(String, Vec<u8>)>;
+
 struct Run<'a> {
     world: &'a World,
     admin: &'a Client,
     files: BTreeMap<String, Versions>,
-    snapshot: Option<(Snapshot, Vec<(String, Vec<u8>)>)>,
+    snapshot: Option<(Snapshot, Contents)>,
 }
 
 /// Returns whether a write has succeeded. It may fail only for lack of space.
