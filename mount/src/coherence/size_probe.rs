@@ -64,6 +64,8 @@ pub struct Probe {
     zeroing: Mutex<Option<PageUse>>,
     /// Whether the probe has got the kernel's lock of the file, which it keeps until `returned`.
     is_locked: AtomicBool,
+    /// Whether an earlier probe has waited for that lock in vain.
+    is_contended: bool,
     returned: CancellationToken,
     /// The mount's unanswered requests, and its number for the file.
     pending: (Arc<PendingRequests>, INodeNo),
@@ -175,7 +177,7 @@ impl Probe {
             while !self.is_locked.load(Ordering::SeqCst)
                 && locker.as_ref().is_ok_and(|locker| !locker.is_finished())
                 && begun.elapsed()
-                    < if pending.may_block_writers(*number) {
+                    < if self.is_contended || pending.may_block_writers(*number) {
                         LOCK_WAIT.0
                     } else {
                         LOCK_WAIT.1
@@ -257,6 +259,7 @@ impl MountState {
             step: Mutex::new(Step::Open),
             limit: Mutex::default(),
             is_locked: AtomicBool::new(false),
+            is_contended: self.probes.zeroings.awaits_lock(inode),
             returned: CancellationToken::new(),
             pending: (self.pending.clone(), self.inodes.number(inode)),
             zeroing: Mutex::new(Some(self.probes.zeroings.plan(inode, size))),

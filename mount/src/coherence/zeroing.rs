@@ -69,6 +69,17 @@ impl Zeroings {
             })
     }
 
+    /// Whether an earlier probe is still waiting for the file's lock.
+    pub fn awaits_lock(&self, inode: InodeId) -> bool {
+        self.any_is(inode, State::Done)
+    }
+
+    fn any_is(&self, inode: InodeId, wanted: State) -> bool {
+        lock(&self.0)
+            .range((inode, 0)..=(inode, u64::MAX))
+            .any(|(_, (_, state))| *state == wanted)
+    }
+
     /// Records that an unanswered request holds the file's lock, so that no earlier write is left.
     pub fn handle_locked(&self, inode: InodeId) {
         for (_, (_, state)) in lock(&self.0).range_mut((inode, 0)..=(inode, u64::MAX)) {
@@ -81,10 +92,7 @@ impl Zeroings {
     /// Keeps a request that holds the file's lock from letting a writer in during a zeroing, unless that is slow.
     pub async fn delay_unlock(&self, inode: InodeId) {
         for _ in 0..UNLOCK_CHECKS_MAX {
-            if !lock(&self.0)
-                .range((inode, 0)..=(inode, u64::MAX))
-                .any(|(_, (_, state))| *state == State::Sent)
-            {
+            if !self.any_is(inode, State::Sent) {
                 return;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

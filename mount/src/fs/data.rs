@@ -68,6 +68,9 @@ impl MountState {
         let is_buffered = !is_page && !is_direct;
         let admitted = is_buffered.then(|| self.probes.zeroings.write(inode, offset..end));
         if admitted.as_ref().is_some_and(PageUse::may_be_damaged) {
+            // This write holds the file's lock, so it is the last that a finished zeroing can have damaged.
+            self.probes.zeroings.delay_unlock(inode).await;
+            self.probes.zeroings.handle_locked(inode);
             return Err(Errno::EINTR.into());
         }
         let _last_page = is_buffered.then(|| self.page_invalidator.write(inode, offset..end));

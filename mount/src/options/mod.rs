@@ -95,6 +95,7 @@ impl CacheDir {
         if let Some((_, size)) = text.rsplit_once(':')
             && size.starts_with(|first: char| first.is_ascii_digit())
             && !size.contains('/')
+            && cache.size.is_none()
             && !cache.dir.is_dir()
         {
             parse_size(size).map_err(|error| format!("cache directory '{text}': {error}"))?;
