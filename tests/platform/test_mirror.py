@@ -389,6 +389,9 @@ def test_no_rollback_puts_lost_data_over_a_readable_file(primary, tmp_path):
         ledger = standby.root / "repaired/ledger"
         damaged = ledger.stat().st_ino
         lose(standby, data)
+        # A read makes the disk record the damage. A check changes nothing.
+        standby("cat", "/repaired/ledger", fails=True)
+        eventually(lambda: b"lost file" in subprocess.run(standby.command("fsck"), capture_output=True).stdout)
         standby("mirror", "verify", "/repaired", "--deep", "--from", primary.file, fails=True)
         (top / "video").write_bytes(os.urandom(20 * MIB))
         with standby.running("mirror", "run", "/repaired", "/repaired", "--from", primary.file, "--bwlimit=1M"):

@@ -60,7 +60,8 @@ async fn a_held_disk_deletes_nothing() {
     disk.hold().set_outage(false);
     disk.hold().set_restore(true);
     trash.remove_older(in_a_year).unwrap();
-    trash.free(u64::MAX).unwrap();
+    disk.0.shared.reclaim_space().unwrap();
+    assert_eq!(trash.len(), 0, "writes may take none of it");
     assert_eq!(in_trash(), 1);
     let refused = disk.delete(POOL, ChunkId(2), || true).unwrap_err();
     assert_eq!(refused.code, Code::Busy);
