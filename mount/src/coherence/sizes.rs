@@ -37,6 +37,9 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// The attempts to lower the size for a read of one page, and for readahead, which the kernel repeats page by page.
 const ATTEMPTS_MAX: (u32, u32) = (40, 3);
 
+/// The limit on the time of those attempts, each of which can run into a timeout.
+const ATTEMPTS_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The attempts to lower the size after an invalidation.
 const REFRESH_ATTEMPTS_MAX: u32 = 20;
 
@@ -151,6 +154,7 @@ impl MountState {
             true => ATTEMPTS_MAX.0,
             false => ATTEMPTS_MAX.1,
         };
+        let mut spent = Duration::ZERO;
         let found = loop {
             let found = self.read(open, offset, len).await?;
             let found_len: u64 = found.0.iter().map(|piece| piece.len() as u64).sum();
@@ -162,6 +166,7 @@ impl MountState {
             if found_len == u64::from(len) || self.size_bound(inode) <= end {
                 break (found, None);
             }
+            let begun = Instant::now();
             match Box::pin(self.shrink(&open.file, end)).await? {
                 Shrink::Done(limit) => break (found, limit),
                 // The short read itself must lower the size, so nothing may be invalidated.
@@ -172,9 +177,12 @@ impl MountState {
                     self.busy_dirs.cleared(inode).await;
                 }
                 // A write that extends the file is waiting for these pages.
-                Shrink::Ignored if attempts == attempts_max => return Err(Errno::EINTR.into()),
+                Shrink::Ignored if attempts == attempts_max || spent > ATTEMPTS_TIMEOUT => {
+                    return Err(Errno::EINTR.into());
+                }
                 Shrink::Ignored => {
                     attempts += 1;
+                    spent += begun.elapsed();
                     sleep(RETRY_INTERVAL * attempts).await;
                 }
             }

@@ -161,6 +161,8 @@ impl Filesystem for FileSystem {
         };
         let work = move |state: Arc<MountState>| async move {
             let attr = state.setattr(requester, number, handle, change).await?;
+            // The reply sets the size, so an unsent probe could only get the next write refused.
+            let _resizing = size.map(|_| state.probes.zeroings.write(attr.inode, 0..u64::MAX));
             state.probes.zeroings.delay_unlock(attr.inode).await;
             Ok(attr)
         };
