@@ -237,7 +237,7 @@ impl InodeTable {
         self.cached().get(&inode)?.named_in
     }
 
-    /// What kind of shared memory a file may be.
+    /// The kind of shared memory that a file may hold.
     pub fn shared_memory(&self, inode: InodeId) -> Option<SharedMemory> {
         self.cached().get(&inode)?.shared_memory.as_deref().cloned()
     }

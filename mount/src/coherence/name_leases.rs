@@ -16,7 +16,7 @@ const RECENT: Duration = Duration::from_secs(5);
 /// The limit on remembered directories.
 const DIRS_MAX: usize = 1 << 14;
 
-/// Who has changed a directory.
+/// The origin of the changes to a directory.
 #[derive(Clone, Copy)]
 pub enum Side {
     Here,

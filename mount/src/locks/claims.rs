@@ -34,7 +34,7 @@ pub enum SharedMemory {
 }
 
 impl SharedMemory {
-    /// What a file of this name may be.
+    /// Classifies a file by its name.
     pub fn named(name: &[u8]) -> Option<SharedMemory> {
         if name.ends_with(b"-shm") {
             return Some(SharedMemory::SqliteWalIndex);

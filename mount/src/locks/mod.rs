@@ -1,4 +1,4 @@
-//! What locks need beyond the handlers of their requests.
+//! Lock state that outlives a single request.
 
 pub mod claims;
 pub mod closes;

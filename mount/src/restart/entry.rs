@@ -63,7 +63,7 @@ pub enum Paused {
     Client(SavedPart),
     /// The kernel's cache state for a batch of inodes.
     Inodes(Vec<SavedInode>),
-    /// What release 0.4.0 writes in place of [`Entry::Locker`].
+    /// The entry that release 0.4.0 writes in place of [`Entry::Locker`].
     Lockers(u64, Vec<LockOwner>),
     /// The rest of the listing of a handle, from the first page that it keeps.
     Listing(u64, SavedListing),
