@@ -81,25 +81,16 @@ impl DirCache {
         }
         let kept = state.take_closed(dir);
         let kept = kept.and_then(|(stamp, entries)| (stamp == now).then_some(entries));
-        let pages = kept
-            .clone()
-            .map_or(ListingState::None, |kept| ListingState::Whole(now, kept));
+        let pages = kept.clone().map(|kept| ListingState::Whole(now, kept));
+        let (cache, pages) = (self.clone(), pages.unwrap_or(ListingState::None));
         state.claimed.insert(dir, pages);
-        Some((
-            Claim {
-                cache: self.clone(),
-                dir,
-            },
-            kept,
-        ))
+        Some((Claim { cache, dir }, kept))
     }
 
     /// Continues the claim of an earlier process. The caller must invalidate the pages.
     pub fn inherit(self: &Arc<Self>, dir: InodeId) -> Claim {
-        self.state()
-            .claimed
-            .insert(dir, ListingState::Filling(None));
-        let cache = self.clone();
+        let (cache, pages) = (self.clone(), ListingState::Filling(None));
+        self.state().claimed.insert(dir, pages);
         Claim { cache, dir }
     }
 
@@ -124,11 +115,8 @@ impl DirCache {
 impl Claim {
     /// Records that the kernel starts a listing. Returns whether it has pages to invalidate first.
     pub fn handle_begun(&self, now: Option<DirVersion>) -> bool {
-        let before = self
-            .cache
-            .state()
-            .claimed
-            .insert(self.dir, ListingState::Filling(now));
+        let mut state = self.cache.state();
+        let before = state.claimed.insert(self.dir, ListingState::Filling(now));
         !matches!(before, Some(ListingState::None))
     }
 

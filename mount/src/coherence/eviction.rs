@@ -153,18 +153,13 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
 pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usize) {
     loop {
         sleep(COUNT_EVERY).await;
-        let mut eviction_candidates = state.inodes.eviction_candidates(most);
-        eviction_candidates.extend(
-            state
-                .snapshots
-                .inodes
-                .eviction_candidates(most / SNAPSHOT_DIVISOR),
-        );
-        if eviction_candidates.is_empty() {
+        let (mut inodes, snapshots) = (state.inodes.eviction_candidates(most), &state.snapshots);
+        inodes.extend((snapshots.inodes).eviction_candidates(most / SNAPSHOT_DIVISOR));
+        if inodes.is_empty() {
             continue;
         }
         let notifier = notifier.clone();
-        let pruned = spawn_blocking(move || notifier.prune(&eviction_candidates)).await;
+        let pruned = spawn_blocking(move || notifier.prune(&inodes)).await;
         if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
             return tracing::info!(
                 "this kernel cannot evict inodes on request, only under memory pressure: {error}"

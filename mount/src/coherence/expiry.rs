@@ -18,10 +18,10 @@ pub fn can_expire(config: &KernelConfig) -> bool {
     capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) && !emulates_old_kernel()
 }
 
-/// Makes the kernel revalidate a dentry on its next use. Requires [`can_expire`].
-pub fn expire(notifier: &Notifier, parent: INodeNo, name: &OsStr) -> std::io::Result<()> {
-    match emulates_old_kernel() {
-        true => notifier.inval_entry(parent, name),
-        false => notifier.expire_entry(parent, name),
+/// Removes a dentry, or makes the kernel revalidate it on its next use. Requires [`can_expire`].
+pub fn expire(kernel: &Notifier, dir: INodeNo, name: &OsStr, removes: bool) -> std::io::Result<()> {
+    if removes || emulates_old_kernel() {
+        return kernel.inval_entry(dir, name);
     }
+    kernel.expire_entry(dir, name)
 }

@@ -71,6 +71,8 @@ struct CachedInode {
     size_bound: u64,
     /// The largest size that the kernel was given, or left with, since the pages were last refreshed.
     recent_size: u64,
+    /// The size of the last local truncation, the bound before it, and the time of its reply.
+    truncated: Option<Box<(u64, u64, Instant)>>,
     /// The padding of the last short read, until its page has been invalidated.
     padding: Option<Padding>,
     /// Whether the kernel has ever read pages of the file.
@@ -87,6 +89,14 @@ struct CachedInode {
 }
 
 impl CachedInode {
+    /// The new size and the old bound of a truncation whose caller may not have processed the reply yet.
+    fn truncation(&self) -> (u64, u64) {
+        match self.truncated.as_deref() {
+            Some((size, bound, at)) if at.elapsed() < REPLY_GRACE => (*size, *bound),
+            _ => (u64::MAX, 0),
+        }
+    }
+
     fn note(&mut self, attr: &Attr) {
         (self.mode, self.xattrs) = (attr.mode, HasXattrs::of(attr));
         self.reported_at = Some(Instant::now());
@@ -166,6 +176,11 @@ impl InodeTable {
         lock(&self.cached)
     }
 
+    /// Reads or changes the record of an inode. Returns the default value if the kernel does not have it.
+    fn with<T: Default>(&self, inode: InodeId, work: impl FnOnce(&mut CachedInode) -> T) -> T {
+        self.cached().get_mut(&inode).map(work).unwrap_or_default()
+    }
+
     fn swapped(&self, number: u64) -> u64 {
         match number {
             1 => self.root.0,
@@ -207,9 +222,9 @@ impl InodeTable {
             return is_new;
         };
         entry.named_in = Some(epoch);
-        entry.shared_memory = SharedMemory::named(name)
-            .map(Box::new)
-            .or(entry.shared_memory.take());
+        if let Some(memory) = SharedMemory::named(name) {
+            entry.shared_memory = Some(Box::new(memory));
+        }
         if attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
             entry.place = Some(Box::new((parent, name.into())));
         }
@@ -218,13 +233,8 @@ impl InodeTable {
 
     /// Records that the kernel has renamed an inode.
     pub fn handle_renamed(&self, inode: InodeId, Dentry { parent, name }: Dentry<'_>) {
-        if let Some(place) = self
-            .cached()
-            .get_mut(&inode)
-            .and_then(|it| it.place.as_mut())
-        {
-            **place = (parent, name.into());
-        }
+        let place = Box::new((parent, name.into()));
+        self.with(inode, |it| it.place = it.place.take().and(Some(place)));
     }
 
     /// The kernel's dentry of a directory.
@@ -288,16 +298,12 @@ impl InodeTable {
 
     /// Records that another client has changed an inode.
     pub fn record_shared(&self, inode: InodeId) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.is_shared = true;
-        }
+        self.with(inode, |it| it.is_shared = true);
     }
 
     /// Whether another client has changed an inode since the kernel cached it.
     pub fn is_shared(&self, inode: InodeId) -> bool {
-        self.cached()
-            .get(&inode)
-            .is_some_and(|cached| cached.is_shared)
+        self.with(inode, |it| it.is_shared)
     }
 
     /// The key of a dentry. It changes with the invalidation stream and with each dentry eviction.
@@ -315,18 +321,13 @@ impl InodeTable {
     /// Records that the kernel caches this inode and dentry with a long TTL, or with `None` that it
     /// no longer does.
     pub fn set_cached_dentry(&self, inode: InodeId, by: Option<DentryKey>) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.cached_dentry = by;
-        }
+        self.with(inode, |it| it.cached_dentry = by);
     }
 
     /// Whether the kernel still caches the inode under this dentry, unless it evicted it under
     /// memory pressure.
     pub fn is_dentry_cached(&self, inode: InodeId, by: DentryKey) -> bool {
-        let cached = self.cached();
-        cached
-            .get(&inode)
-            .is_some_and(|cached| cached.cached_dentry == Some(by))
+        self.with(inode, |it| it.cached_dentry == Some(by))
     }
 
     /// Records that the kernel caches a dentry of an inode.
@@ -340,29 +341,19 @@ impl InodeTable {
     }
 
     /// Returns and forgets the dentries that [`InodeTable::add_name`] has recorded.
-    pub fn take_names(&self, inode: InodeId) -> Vec<(INodeNo, Vec<u8>)> {
-        let names = self
-            .cached()
-            .get_mut(&inode)
-            .map(|cached| std::mem::take(&mut cached.names));
-        let names = names.into_iter().flatten();
-        names
-            .map(|(parent, name)| (self.number(parent), name.into()))
-            .collect()
+    pub fn take_names(&self, inode: InodeId) -> Vec<Place> {
+        self.with(inode, |it| std::mem::take(&mut it.names))
     }
 
     /// Records attributes that are reported to the kernel for a cached inode.
     pub fn note(&self, attr: &Attr) {
-        if let Some(cached) = self.cached().get_mut(&attr.inode) {
-            cached.note(attr);
-        }
+        self.with(attr.inode, |it| it.note(attr));
     }
 
     /// Records the owner and group in a `setattr` reply, which the kernel never ignores.
     pub fn note_owners(&self, attr: &Attr) {
-        if let Some(cached) = self.cached().get_mut(&attr.inode) {
-            cached.owners = Some(((attr.uid, attr.gid), attr.modified_at));
-        }
+        let owners = Some(((attr.uid, attr.gid), attr.modified_at));
+        self.with(attr.inode, |it| it.owners = owners);
     }
 
     /// The owner and group that the kernel has cached, if that is certain.
@@ -372,17 +363,12 @@ impl InodeTable {
 
     /// Whether the kernel was never sent attributes of contents older than `contents`.
     pub fn has_seen_only(&self, inode: InodeId, contents: Version) -> bool {
-        let cached = self.cached();
-        cached
-            .get(&inode)
-            .is_none_or(|cached| cached.contents == contents)
+        !self.with(inode, |it| it.contents != contents)
     }
 
     /// Marks the recorded mode and extended-attribute flags as outdated.
     pub fn expire_reported(&self, inode: InodeId) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.reported_at = None;
-        }
+        self.with(inode, |it| it.reported_at = None);
     }
 
     /// The permission bits last reported to the kernel, if that was at most `at_most` ago.
@@ -401,15 +387,6 @@ impl InodeTable {
         (cached.reported_at?.elapsed() <= at_most).then_some((cached.mode, cached.xattrs))
     }
 
-    /// Whether the inode was reported so recently that the kernel may not have instantiated it yet,
-    /// because the caller has not woken up.
-    pub fn was_just_reported(&self, inode: InodeId) -> bool {
-        let cached = self.cached();
-        let cached = cached.get(&inode);
-        let reported_at = cached.and_then(|cached| cached.reported_at);
-        reported_at.is_some_and(|at| at.elapsed() < REPLY_GRACE)
-    }
-
     /// Whether the kernel has an inode.
     pub fn contains(&self, inode: InodeId) -> bool {
         inode == self.root || self.cached().get(&inode).is_some()
@@ -423,25 +400,18 @@ impl InodeTable {
     /// The state of a file's page cache. Pages read before the last open are no newer than the
     /// contents at that open, so that version counts, whatever was read or written since.
     pub fn pages(&self, inode: InodeId) -> PageState {
-        let cached = self.cached();
-        cached
-            .get(&inode)
-            .map_or(PageState::None, |cached| cached.pages)
+        self.with(inode, |it| it.pages)
     }
 
     /// Records the state of the page cache after the kernel was told to keep or invalidate it.
     pub fn set_page_state(&self, inode: InodeId, pages: PageState) {
-        let mut all = self.cached();
-        all.handle_opened(&inode);
-        if let Some(cached) = all.get_mut(&inode) {
-            cached.pages = pages;
-        }
+        self.cached().handle_opened(&inode);
+        self.with(inode, |it| it.pages = pages);
     }
 
     /// The largest size that the kernel may have for a file, apart from growths in progress.
     pub fn size_bound(&self, inode: InodeId) -> u64 {
-        let cached = self.cached();
-        cached.get(&inode).map_or(0, |cached| cached.size_bound)
+        self.with(inode, |it| it.size_bound.max(it.truncation().1))
     }
 
     /// Records that the kernel may raise its size of a file.
@@ -452,21 +422,22 @@ impl InodeTable {
         }
     }
 
-    /// Records that the kernel replaces its size of a file, and discards the pages.
-    pub fn set_size_bound(&self, inode: InodeId, size: u64) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            (cached.size_bound, cached.recent_size) = (size, size);
-            cached.padding = None;
-        }
+    /// Records the reply to a local truncation. The kernel always takes its size, and discards the pages.
+    pub fn handle_truncated(&self, inode: InodeId, size: u64) {
+        self.with(inode, |it| {
+            it.truncated = Some(Box::new((size, it.size_bound, Instant::now())));
+            if it.size_bound > size {
+                (it.size_bound, it.recent_size, it.padding) = (size, size, None);
+            }
+        });
     }
 
-    /// Whether a reply with this size could lower the kernel's size of a file that others change, or expose its padding.
+    /// Whether the mount must set this size of a file that others change itself. A reply could lower the kernel's size or
+    /// expose its padding, and a local truncation may have undone an earlier growth.
     pub fn is_unsafe_size(&self, inode: InodeId, size: u64) -> bool {
-        let cached = self.cached();
-        let cached = cached.get(&inode);
-        cached.is_some_and(|cached| {
-            let exposes = cached.padding.is_some_and(|padding| padding.offset < size);
-            cached.is_shared && (exposes || size < cached.recent_size)
+        self.with(inode, |it| {
+            let exposes = it.padding.is_some_and(|padding| padding.offset < size);
+            it.is_shared && (exposes || size < it.recent_size || it.truncation().0 < size)
         })
     }
 
@@ -481,24 +452,19 @@ impl InodeTable {
 
     /// Records that the kernel reads pages of a file. Returns whether it is the first time.
     pub fn record_read(&self, inode: InodeId) -> bool {
-        let mut cached = self.cached();
-        let cached = cached.get_mut(&inode);
-        cached.is_some_and(|cached| !std::mem::replace(&mut cached.was_read, true))
+        self.with(inode, |it| !std::mem::replace(&mut it.was_read, true))
     }
 
     /// Whether the kernel has read pages of a file since it cached the inode.
     pub fn was_read(&self, inode: InodeId) -> bool {
-        let cached = self.cached();
-        cached.get(&inode).is_some_and(|cached| cached.was_read)
+        self.with(inode, |it| it.was_read)
     }
 
     /// Records that the kernel pads a page with zeros from `offset` on.
     pub fn record_padding(&self, inode: InodeId, offset: u64) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            let read =
-                NonZeroU64::MIN.saturating_add(self.short_reads.fetch_add(1, Ordering::Relaxed));
-            cached.padding = Some(Padding { offset, read });
-        }
+        let read = self.short_reads.fetch_add(1, Ordering::Relaxed);
+        let read = NonZeroU64::MIN.saturating_add(read);
+        self.with(inode, |it| it.padding = Some(Padding { offset, read }));
     }
 
     /// The padding in the pages that `range` touches.
@@ -509,10 +475,8 @@ impl InodeTable {
     }
 
     /// Records that the page with this padding was invalidated.
-    pub fn forget_padding(&self, inode: InodeId, padding: Padding) {
-        if let Some(cached) = self.cached().get_mut(&inode) {
-            cached.padding.take_if(|known| *known == padding);
-        }
+    pub fn forget_padding(&self, inode: InodeId, padding: Option<Padding>) {
+        self.with(inode, |it| it.padding.take_if(|it| Some(*it) == padding));
     }
 
     /// Records that an invalidation of a file's pages begins (1) or ends (-1), or that the kernel runs one itself (0).
@@ -533,9 +497,7 @@ impl InodeTable {
 
     /// Whether the kernel has ever had pages of a file.
     pub fn may_have_pages(&self, inode: InodeId) -> bool {
-        self.cached()
-            .get(&inode)
-            .is_some_and(|cached| cached.was_read || cached.was_written)
+        self.with(inode, |it| it.was_read || it.was_written)
     }
 
     /// Advances the cached version after a write through this mount's page cache, provided that no
@@ -558,10 +520,8 @@ impl InodeTable {
 
     /// See [`InodeCache::eviction_candidates`].
     pub fn eviction_candidates(&self, most: usize) -> Vec<INodeNo> {
-        let eviction_candidates = self.cached().eviction_candidates(most).into_iter();
-        eviction_candidates
-            .map(|inode| self.number(inode))
-            .collect()
+        let inodes = self.cached().eviction_candidates(most);
+        inodes.into_iter().map(|it| self.number(it)).collect()
     }
 }
 
@@ -582,6 +542,21 @@ mod tests {
         assert_eq!(part.inode(INodeNo::ROOT), InodeId(77));
         assert_eq!(part.inode(part.number(InodeId::ROOT)), InodeId::ROOT);
         assert_eq!(part.number(InodeId(5)), INodeNo(5));
+    }
+
+    #[test]
+    fn a_size_above_a_local_truncation_is_set_again_if_others_change_the_file() {
+        let (inodes, file) = (
+            InodeTable::new(InodeId::ROOT, Store::new().unwrap()),
+            attr(9),
+        );
+        inodes.add_lookup(&file, None);
+        inodes.raise_size_bound(file.inode, 9_000);
+        inodes.handle_truncated(file.inode, 10);
+        assert!(!inodes.is_unsafe_size(file.inode, 9_000));
+        inodes.record_shared(file.inode);
+        assert!(!inodes.is_unsafe_size(file.inode, 10));
+        assert!(inodes.is_unsafe_size(file.inode, 9_000));
     }
 
     #[test]

@@ -13,10 +13,8 @@ use quarry_common::wire::meta::Attr;
 impl MountState {
     /// The files that may have dirty pages.
     pub fn maybe_mapped(&self) -> impl Iterator<Item = InodeId> {
-        self.mappable
-            .all()
-            .into_iter()
-            .filter(|inode| self.inodes.was_read(*inode))
+        let mappable = self.mappable.all().into_iter();
+        mappable.filter(|inode| self.inodes.was_read(*inode))
     }
 
     /// Whether a program may have stored to a mapping of the file.
@@ -68,9 +66,7 @@ impl MountState {
 
     /// Makes the kernel write back the dirty pages of a hole, by invalidating them. Its other pages stay cached.
     async fn write_back_hole(&self, open: &OpenFile, start: u64, end: Option<u64>) {
-        let hole = start..end.unwrap_or(ALL.end);
-        self.page_invalidator
-            .invalidate_pages(open.file.inode(), hole, true)
-            .await;
+        let (pages, hole) = (&self.page_invalidator, start..end.unwrap_or(ALL.end));
+        pages.invalidate_pages(open.file.inode(), hole, true).await;
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! docs/internals/metadata/caching.md describes the protocol. A reply gets a long TTL only if it matches the client's
 //! metadata cache ([`ttl`], [`name_leases`]), and [`inodes`] records what the kernel was sent. [`invalidator`] applies
-//! the leader's invalidations to dentries and attributes, [`pages`] and [`sizes`] to open files, and [`dir_cache`] to
+//! the leader's invalidations to attributes and [`dentries`], [`pages`] and [`sizes`] to open files, and [`dir_cache`] to
 //! listings. With `-o ttl` or `-o strict` there are no invalidations, and entries simply expire.
 //!
 //! # Races, and how each is closed
@@ -29,14 +29,16 @@
 //!    the mount sets the kernel's size itself before the change is acknowledged, in order with the
 //!    reads in flight ([`sizes`]).
 
+pub mod dentries;
 pub mod dir_cache;
-pub mod dir_refs;
 pub mod eviction;
 pub mod expiry;
+pub mod in_flight;
 pub mod inodes;
 pub mod invalidator;
 pub mod lookup_stats;
 pub mod mappings;
+pub mod marks;
 pub mod name_leases;
 pub mod page_invalidator;
 pub mod pages;

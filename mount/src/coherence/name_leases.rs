@@ -3,7 +3,6 @@
 //! Removing a dentry takes the lock that a local change of its directory holds. If two mounts change each other's cached
 //! names at once, neither can acknowledge. So a directory is not cached while it is changed both here and elsewhere.
 
-use super::inodes::Place;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
 use std::collections::HashMap;
@@ -29,39 +28,13 @@ pub struct NameLeases {
     changed_at: Mutex<HashMap<InodeId, [Option<Instant>; 2]>>,
     /// The number of late invalidations, and the time of the last.
     late: Mutex<(u32, Option<Instant>)>,
-    /// The names that local requests are changing.
-    changing: Mutex<Vec<Place>>,
-}
-
-/// Marks a name as being changed here until it is dropped.
-pub struct Changing<'a>(&'a NameLeases, Place);
-
-impl Drop for Changing<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.changing).retain(|place| *place != self.1);
-    }
 }
 
 fn are_recent(times: &[Option<Instant>], now: Instant) -> bool {
-    times
-        .iter()
-        .all(|at| at.is_some_and(|at| now < at + RECENT))
+    (times.iter()).all(|at| at.is_some_and(|at| now < at + RECENT))
 }
 
 impl NameLeases {
-    /// Marks a name that a request may change across shards.
-    pub fn mark(&self, dir: InodeId, name: &[u8]) -> Changing<'_> {
-        lock(&self.changing).push((dir, name.into()));
-        Changing(self, (dir, name.into()))
-    }
-
-    /// Whether a name is marked.
-    pub fn is_changing(&self, dir: InodeId, name: &[u8]) -> bool {
-        lock(&self.changing)
-            .iter()
-            .any(|place| (place.0, &*place.1) == (dir, name))
-    }
-
     /// Records a change. Returns whether the directory's dentries must be expired.
     pub fn handle_changed(&self, dir: InodeId, side: Side, now: Instant) -> bool {
         let mut dirs = lock(&self.changed_at);
@@ -87,9 +60,7 @@ impl NameLeases {
 
     /// Whether dentries in a directory may get a long TTL.
     pub fn allows(&self, dir: InodeId, now: Instant) -> bool {
-        let is_shared = lock(&self.changed_at)
-            .get(&dir)
-            .is_some_and(|times| are_recent(times, now));
-        !is_shared && !are_recent(&[lock(&self.late).1], now)
+        let times = lock(&self.changed_at).get(&dir).copied();
+        !are_recent(&times.unwrap_or_default(), now) && !are_recent(&[lock(&self.late).1], now)
     }
 }

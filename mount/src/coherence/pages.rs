@@ -14,8 +14,8 @@
 //! The kernel's size of an open file changes right after such an invalidation ([`super::sizes`]).
 
 use crate::coherence::inodes::{ContentVersion, Padding, PageState};
-use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
-use crate::coherence::page_invalidator::{ALL, locked_part};
+use crate::coherence::invalidator::{INVALIDATE_TIMEOUT, briefly};
+use crate::coherence::page_invalidator::locked_part;
 use crate::coherence::sizes::RETRY_INTERVAL;
 use crate::state::MountState;
 use fuser::Generation;
@@ -25,11 +25,11 @@ use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 
 /// How often open files are polled while there is no invalidation stream.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
@@ -72,30 +72,23 @@ impl MountState {
     /// The kernel ignores attributes that it requested before an invalidation, because they may be
     /// older, and requests them again.
     pub async fn revalidate_pages(&self, attr: &Attr) {
-        if self
-            .restart
-            .unless_paused(self.revalidate_for_ack(attr))
-            .await
-            .is_none()
-        {
-            self.refresh_later(attr.inode);
+        let revalidating = self.revalidate_for_ack(attr);
+        self.now_or_later(attr.inode, revalidating).await;
+    }
+
+    /// Waits for a revalidation, or leaves it to the background if the mount pauses.
+    pub async fn now_or_later(&self, inode: InodeId, revalidating: impl Future<Output = ()>) {
+        if self.restart.unless_paused(revalidating).await.is_none() {
+            self.refresh_later(inode);
         }
     }
 
     /// Always waits for the pages. If a slow request keeps the size from changing, that follows in the background, and
     /// the calls that ask for it wait in [`MountState::revalidate_fully`].
     pub async fn revalidate_for_ack(&self, attr: &Attr) {
-        if !self.pages_match(attr)
-            && timeout(INVALIDATE_TIMEOUT, Box::pin(self.refresh_pages(attr)))
-                .await
-                .is_err()
-        {
+        if !self.pages_match(attr) && briefly(Box::pin(self.refresh_pages(attr))).await.is_none() {
             self.refresh_later(attr.inode);
-            Box::pin(
-                self.page_invalidator
-                    .invalidate_pages(attr.inode, ALL, true),
-            )
-            .await;
+            Box::pin(self.page_invalidator.invalidate_all(attr.inode)).await;
         }
     }
 
@@ -108,36 +101,25 @@ impl MountState {
 
     /// Whether the changes of a file are not reported, although the mount relies on that.
     fn lacks_stream(&self, inode: InodeId) -> bool {
-        self.uses_invalidations
-            && self
-                .client
-                .metadata_cache_of(inode)
-                .stream_id(Instant::now())
-                .is_none()
+        let cached = self.client.metadata_cache_of(inode);
+        self.uses_invalidations && cached.stream_id(Instant::now()).is_none()
     }
 
     /// Drops the pages of the open files whose stream has ended. The kernel would use them without a request.
-    pub async fn drop_unleased_pages(self: &Arc<Self>) {
+    pub async fn drop_unleased_pages(&self) {
         let mut dropping = Vec::new();
         for inode in self.readable.all() {
             if self.lacks_stream(inode) && self.inodes.may_have_pages(inode) {
-                let state = self.clone();
-                dropping.push(task::spawn(async move {
-                    state
-                        .page_invalidator
-                        .invalidate_pages(inode, ALL, true)
-                        .await
-                }));
+                let pages = self.page_invalidator.clone();
+                let invalidating = async move { pages.invalidate_all(inode).await };
+                dropping.push(task::spawn(invalidating));
             }
         }
         // A dirty page may wait for the cluster, which must not delay the next stream.
-        timeout(INVALIDATE_TIMEOUT, async {
-            for task in dropping {
-                task.await.ok();
-            }
-        })
-        .await
-        .ok();
+        let deadline = tokio::time::Instant::now() + INVALIDATE_TIMEOUT;
+        for task in dropping {
+            timeout_at(deadline, task).await.ok();
+        }
     }
 
     /// Holds back a read for the page cache until the file's changes are reported again. If the leader answers but keeps no
@@ -165,11 +147,10 @@ impl MountState {
     /// Brings an open file's pages and size up to date in the background. splice(2) and page faults
     /// would not ask for its attributes.
     pub fn refresh_later(&self, inode: InodeId) {
-        let is_running = lock(&self.refreshing).insert(inode, true).is_some();
-        let Some(state) = self.itself.upgrade().filter(|_| !is_running) else {
+        if lock(&self.refreshing).insert(inode, true).is_some() {
             return;
-        };
-        task::spawn(async move {
+        }
+        self.spawn(|state| async move {
             let take_request = || {
                 let mut refreshing = lock(&state.refreshing);
                 let is_wanted = refreshing.remove(&inode) == Some(true);
@@ -179,9 +160,8 @@ impl MountState {
             while take_request() {
                 if let Some(file) = state.client.shared_if_open(inode)
                     && let Ok(attr) = file.attr_placed().await
-                    && !state.pages_match(&attr)
                 {
-                    state.refresh_pages(&attr).await;
+                    state.revalidate_fully(&attr).await;
                 }
             }
         });
@@ -194,7 +174,7 @@ impl MountState {
         let (mut size, mut contents) = (attr.size, self.contents(attr));
         loop {
             let growth = self.resizes.growth(inode, size);
-            if !pages.invalidate_pages(inode, ALL, true).await {
+            if !pages.invalidate_all(inode).await {
                 return false;
             }
             self.inodes.begin_shrink(inode, size);
@@ -217,7 +197,7 @@ impl MountState {
             {
                 (size, contents) = (attr.size, self.contents(&attr));
             } else {
-                return pages.invalidate_pages(inode, ALL, true).await;
+                return pages.invalidate_all(inode).await;
             }
         }
     }
@@ -232,11 +212,11 @@ impl MountState {
 
     /// Invalidates all pages of a file. Returns false if that is left to the next process.
     pub async fn invalidate_pages(&self, inode: InodeId) -> bool {
-        if self.invalidator.get().is_none() {
+        if !self.uses_invalidations {
             // The kernel invalidates pages by itself (`FUSE_AUTO_INVAL_DATA`).
             return true;
         }
-        let dropping = self.page_invalidator.invalidate_pages(inode, ALL, true);
+        let dropping = self.page_invalidator.invalidate_all(inode);
         self.restart.unless_paused(dropping).await.unwrap_or(false)
     }
 
@@ -253,102 +233,71 @@ impl MountState {
 
     /// Invalidates the range of a buffered write that raced with an invalidation. A reader may have
     /// refilled the pages with old data before the write reached the mount.
-    pub async fn after_buffered_write(
-        &self,
-        inode: InodeId,
-        Range { start: offset, end }: Range<u64>,
-    ) {
+    pub async fn after_buffered_write(&self, inode: InodeId, range: Range<u64>) {
         if !self.inodes.record_buffered_write(inode) || !self.inodes.was_read(inode) {
             return;
         }
-        if let Some(Padding { offset: at, .. }) = self.inodes.padding(inode, &(offset..end)) {
+        let (pages, last) = (self.page_invalidator.clone(), locked_part(range.clone()));
+        if let Some(Padding { offset, .. }) = self.inodes.padding(inode, &range) {
             // The reply raises the kernel's size, which would expose the padding.
-            let dropping = self
-                .page_invalidator
-                .invalidate_pages(inode, at..at + 1, false);
+            let dropping = pages.invalidate_pages(inode, offset..offset + 1, false);
             timeout(PADDING_TIMEOUT, dropping).await.ok();
         }
-        let (pages, last) = (
-            self.page_invalidator.clone(),
-            locked_part(offset..end).start,
-        );
-        if offset < last {
+        if range.start < last.start {
             // Before Linux 5.13, the write keeps these locked too.
-            timeout(
-                INVALIDATE_TIMEOUT,
-                pages.invalidate_pages(inode, offset..last, false),
-            )
-            .await
-            .ok();
+            briefly(pages.invalidate_pages(inode, range.start..last.start, false)).await;
         }
-        if last < end {
+        if !last.is_empty() {
             // A partially written page may stay locked until the write's reply arrives.
-            task::spawn(async move { pages.invalidate_pages(inode, last..end, false).await });
+            task::spawn(async move { pages.invalidate_pages(inode, last, false).await });
         }
+    }
+
+    /// Revalidates an open file. Returns false if the leader has not answered.
+    async fn poll_file(&self, file: &Arc<SharedFile>) -> bool {
+        // A shared file gets no estimated size, and its appends must not delay the other files.
+        let attr = if self.may_be_shared(file.inode()) {
+            timeout(POLL_TIMEOUT, file.attr_placed()).await
+        } else {
+            timeout(POLL_TIMEOUT, file.attr()).await
+        };
+        match attr {
+            // The kernel cuts some reads (splice, libaio, io_uring) at its cached size without revalidating it.
+            Ok(Ok(attr)) => self.revalidate_pages(&attr).await,
+            // The file is no longer readable, and its cached pages must not be either.
+            Ok(Err(_)) if file.check().is_err() => self.invalidate_stale_pages(file.inode()).await,
+            Ok(Err(error)) if error.code == Code::Stale => {}
+            Ok(Err(_)) | Err(_) => return false,
+        }
+        true
     }
 }
 
 /// Polls open files for changes while their shard has no invalidation stream, and once more when a
-/// new stream starts.
+/// new stream starts, which does not report earlier changes.
 pub async fn poll_open_files(state: Arc<MountState>) {
-    // For each shard, the stream under which all of its open files were polled.
-    let mut polled_under: HashMap<ShardId, u64> = HashMap::new();
-    let (mut polled_at, mut known) = (Instant::now(), HashMap::new());
+    // For each shard, its stream at the last poll, and when the next is due unless that stream covers all open files.
+    let mut polled: HashMap<ShardId, (Option<u64>, Option<Instant>)> = HashMap::new();
     loop {
         sleep(STREAM_CHECK_INTERVAL).await;
-        let streams: HashMap<ShardId, Option<u64>> = (state.client.metadata_caches())
-            .map(|cache| (cache.shard(), cache.stream_id(Instant::now())))
-            .collect();
-        if streams == known && polled_at.elapsed() < POLL_INTERVAL {
-            continue;
-        }
-        (polled_at, known) = (Instant::now(), streams.clone());
-        let mut due: HashSet<ShardId> = streams.keys().copied().collect();
-        due.retain(|shard| {
-            streams[shard].is_none_or(|stream| polled_under.get(shard) != Some(&stream))
-        });
-        // The streams are suspended only while no file is open for reading.
-        if state.activity.is_suspended() || due.is_empty() {
-            continue;
-        }
-        let mut missed = HashSet::new();
-        for (_, open) in state.files.all() {
-            let inode = open.file.inode();
-            if open.in_snapshot
-                || !due.contains(&inode.shard())
-                || state.inodes.pages(inode) == PageState::None
+        let (now, caches) = (Instant::now(), state.client.metadata_caches());
+        let streams = Vec::from_iter(caches.map(|cache| (cache.shard(), cache.stream_id(now))));
+        for (shard, stream) in streams {
+            let (known, due_at) = polled.get(&shard).copied().unwrap_or((None, Some(now)));
+            // The streams are suspended only while no file is open for reading.
+            if known == stream && due_at.is_none_or(|at| now < at) || state.activity.is_suspended()
             {
                 continue;
             }
-            let mut is_seen = true;
-            // A shared file gets no estimated size, and its appends must not delay the other files.
-            let attr = async {
-                match state.may_be_shared(inode) {
-                    true => open.file.attr_placed().await,
-                    false => open.file.attr().await,
+            let mut is_covered = stream.is_some();
+            for (_, open) in state.files.all() {
+                let inode = open.file.inode();
+                let has_pages = state.inodes.pages(inode) != PageState::None;
+                if has_pages && inode.shard() == shard && !open.in_snapshot {
+                    is_covered &= state.poll_file(&open.file).await;
                 }
-            };
-            match timeout(POLL_TIMEOUT, attr).await {
-                // The kernel cuts some reads (splice, libaio, io_uring) at its cached size without
-                // revalidating it.
-                Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
-                // The file is no longer readable, and its cached pages must not be either.
-                Ok(Err(_)) if open.file.check().is_err() => {
-                    state.invalidate_stale_pages(inode).await;
-                }
-                Ok(Err(error)) if error.code == Code::Stale => {}
-                // Poll again: the stream does not report changes from before it started.
-                Ok(Err(_)) | Err(_) => is_seen = false,
             }
-            if !is_seen {
-                missed.insert(inode.shard());
-            }
-        }
-        for shard in due {
-            match streams[&shard].filter(|_| !missed.contains(&shard)) {
-                Some(stream) => polled_under.insert(shard, stream),
-                None => polled_under.remove(&shard),
-            };
+            polled.insert(shard, (stream, (!is_covered).then(|| now + POLL_INTERVAL)));
         }
     }
 }

@@ -4,104 +4,66 @@
 //! about to raise it. Neither can wait for the other, because a growth needs the pages that a limit keeps locked. So a
 //! limit cancels every growth beyond it, and that growth starts again from current attributes.
 
+use crate::coherence::in_flight::{InFlight, Ticket};
 use quarry_common::ids::InodeId;
-use quarry_common::sync::lock;
-use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex};
 
 /// The limits and growths in progress.
-#[derive(Debug, Default)]
-pub struct Resizes(Mutex<BTreeMap<Key, Entry>>);
+pub type Resizes = InFlight<SizeChange>;
 
-type Key = (InodeId, u64);
+/// A limit or a growth, which ends when this is dropped.
+pub type Resize = Ticket<SizeChange>;
 
+/// The state of a limit or a growth.
 #[derive(Debug, Default)]
-struct Entry {
+pub struct SizeChange {
     size: u64,
     is_limit: bool,
     is_sent: bool,
     is_cancelled: bool,
 }
 
-/// A limit or a growth, which ends when this is dropped.
-#[derive(Debug)]
-pub struct Resize {
-    all: Arc<Resizes>,
-    key: Key,
-}
-
-fn keys(inode: InodeId) -> RangeInclusive<Key> {
-    (inode, 0)..=(inode, u64::MAX)
-}
-
 impl Resizes {
     /// Begins a limit.
-    pub fn limit(self: &Arc<Self>, inode: InodeId, size: u64) -> Resize {
-        self.begin(inode, size, true)
+    pub fn limit(&self, inode: InodeId, size: u64) -> Resize {
+        self.resize(inode, size, true)
     }
 
     /// Begins a growth.
-    pub fn growth(self: &Arc<Self>, inode: InodeId, size: u64) -> Resize {
-        self.begin(inode, size, false)
+    pub fn growth(&self, inode: InodeId, size: u64) -> Resize {
+        self.resize(inode, size, false)
     }
 
-    fn begin(self: &Arc<Self>, inode: InodeId, size: u64, is_limit: bool) -> Resize {
-        let mut new = Entry {
-            size,
-            is_limit,
-            ..Entry::default()
-        };
-        let (mut entries, mut key) = (lock(&self.0), (inode, 0));
-        for ((_, number), other) in entries.range_mut(keys(inode)) {
-            other.is_cancelled |= is_limit && size < other.size;
-            new.is_cancelled |= other.is_limit && other.size < size;
-            key.1 = number + 1;
-        }
-        entries.insert(key, new);
-        let all = self.clone();
-        Resize { all, key }
-    }
-
-    fn largest(&self, inode: InodeId, counts: fn(&Entry) -> bool) -> u64 {
-        let entries = lock(&self.0);
-        let counted = entries
-            .range(keys(inode))
-            .filter(|(_, entry)| counts(entry));
-        counted.map(|(_, entry)| entry.size).max().unwrap_or(0)
+    fn resize(&self, inode: InodeId, size: u64, is_limit: bool) -> Resize {
+        let mut new = SizeChange::default();
+        (new.size, new.is_limit) = (size, is_limit);
+        self.begin(inode, new, |new, other| {
+            other.is_cancelled |= new.is_limit && new.size < other.size;
+            new.is_cancelled |= other.is_limit && other.size < new.size;
+        })
     }
 
     /// The size of the largest growth, or zero.
     pub fn largest_growth(&self, inode: InodeId) -> u64 {
-        self.largest(inode, |entry| !entry.is_limit)
+        let sizes = self.visit(inode, |change| (!change.is_limit).then_some(change.size));
+        sizes.into_iter().max().unwrap_or(0)
     }
 
-    /// The size of the largest growth that is on its way to the kernel, or zero.
-    pub fn largest_sent(&self, inode: InodeId) -> u64 {
-        self.largest(inode, |entry| entry.is_sent)
+    /// Whether a growth beyond `size` is on its way to the kernel.
+    pub fn is_growing_past(&self, inode: InodeId, size: u64) -> bool {
+        self.any(inode, |change| change.is_sent && change.size > size)
     }
 }
 
 impl Resize {
-    fn update<T>(&self, update: impl FnOnce(&mut Entry) -> T) -> T {
-        let mut entries = lock(&self.all.0);
-        update(entries.get_mut(&self.key).expect("only drop removes it"))
-    }
-
-    /// Records that a growth is about to be sent. Check [`Resize::is_cancelled`] after this call.
-    pub fn mark_sent(&self) {
-        self.update(|entry| entry.is_sent = true);
+    /// Records that a growth is about to be sent. Returns false if it was cancelled.
+    pub fn try_send(&self) -> bool {
+        self.update(|change| change.is_sent = true);
+        !self.is_cancelled()
     }
 
     /// Whether a lower limit has overlapped this growth.
     pub fn is_cancelled(&self) -> bool {
-        self.update(|entry| entry.is_cancelled)
-    }
-}
-
-impl Drop for Resize {
-    fn drop(&mut self) {
-        lock(&self.all.0).remove(&self.key);
+        self.update(|change| change.is_cancelled)
     }
 }
 
@@ -111,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_limit_cancels_the_larger_growths_of_its_file_that_it_overlaps() {
-        let (all, file) = (Arc::<Resizes>::default(), InodeId(7));
+        let (all, file) = (Resizes::default(), InodeId(7));
         let (earlier, equal) = (all.growth(file, 11), all.growth(file, 10));
         let limit = all.limit(file, 10);
         let (during, elsewhere) = (all.growth(file, 12), all.growth(InodeId(8), 99));
@@ -119,7 +81,8 @@ mod tests {
         let later = all.growth(file, 13);
         let cancelled = [&earlier, &equal, &during, &elsewhere, &later].map(Resize::is_cancelled);
         assert_eq!(cancelled, [true, false, true, false, false]);
-        earlier.mark_sent();
-        assert_eq!((all.largest_sent(file), all.largest_growth(file)), (11, 13));
+        assert!(!earlier.try_send());
+        assert!(all.is_growing_past(file, 10) && !all.is_growing_past(file, 11));
+        assert_eq!(all.largest_growth(file), 13);
     }
 }

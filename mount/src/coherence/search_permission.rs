@@ -4,7 +4,7 @@
 //! cache dentries only in directories where the metaserver has confirmed search permission, and
 //! they expire when that permission may have changed ([`SEARCH_RIGHT`]).
 
-use crate::coherence::invalidator::DentryAction;
+use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
 use crate::permissions::access::AccessMask;
 use crate::state::MountState;
 use quarry_client::MetadataCache;
@@ -30,11 +30,9 @@ impl MountState {
             let cached = self.client.metadata_cache_of(dir);
             !self.caches_dentries_in(&cached, dir) && cached.stream_id(Instant::now()).is_some()
         };
+        let search = AccessMask::SEARCH.bits();
         if is_wanted
-            && let Err(error) = self
-                .client
-                .check_access(dir, AccessMask::SEARCH.bits())
-                .await
+            && let Err(error) = self.client.check_access(dir, search).await
             && error.code != Code::AccessDenied
         {
             return Err(error);
@@ -48,23 +46,13 @@ impl MountState {
     /// after the reply. That is safe: the kernel looks a directory up again after changing its
     /// mode, and that lookup waits for the same expiry.
     pub async fn recheck_search_permission(&self, dir: InodeId) {
-        let Some(invalidator) = self.invalidator.get().filter(|_| self.caches_dentries()) else {
-            return;
-        };
-        let names: Vec<_> = {
-            let (cached, parent) = (self.client.metadata_cache_of(dir), self.inodes.number(dir));
-            if self.caches_dentries_in(&cached, dir) {
+        let names = {
+            let cached = self.client.metadata_cache_of(dir);
+            if !self.caches_dentries() || self.caches_dentries_in(&cached, dir) {
                 return;
             }
-            cached
-                .names_in(dir)
-                .map(|name| (parent, name.to_vec()))
-                .collect()
+            vec![(dir, cached.names_in(dir).map(Box::from).collect())]
         };
-        if !names.is_empty() {
-            invalidator
-                .invalidate_dentries_in(self, dir, names, DentryAction::Expire)
-                .await;
-        }
+        self.expire_and_wait(names, INVALIDATE_TIMEOUT).await;
     }
 }

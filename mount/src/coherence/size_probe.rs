@@ -4,12 +4,15 @@
 //! in the root's `.snapshot`, and the mount answers with the file. That directory is read-only, so no call keeps it
 //! locked. The descriptor that the thread gets shows the size that the kernel has.
 
+use crate::coherence::page_invalidator::ALL;
 use crate::coherence::resizes::Resize;
-use crate::coherence::zeroing::{PageUse, Zeroings};
+use crate::coherence::sizes::RETRY_INTERVAL;
+use crate::coherence::zeroing::{Zeroing, Zeroings};
 use crate::fuse::errno::FsResult;
 use crate::fuse::pending::PendingRequests;
 use crate::state::MountState;
 use fuser::{Errno, INodeNo};
+use libc::{CLOSE_RANGE_UNSHARE, SYS_close_range};
 use quarry_client::{SNAPSHOT_FOLDER, SharedFile};
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
@@ -27,20 +30,18 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// The number of files that can be probed at once.
 const TURNS: usize = 32;
 
-/// How often the size is checked while the lookup that sets it waits for a locked page.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
 /// The longest wait for a probe. Its path leads through the root, which may be locked or in a shard that is down.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a probe waits for the file's lock: while a request that may hold it is unanswered, and otherwise. That
+/// How long a probe waits for the file's lock: normally, and while a request that may hold it is unanswered. That
 /// request may be waiting for the probe.
-const LOCK_WAIT: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
+const LOCK_WAIT: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(10)];
 
 /// The prefix of the attribute that a probe removes. The kernel checks no permissions in this namespace.
 const XATTR_PREFIX: &str = "system";
@@ -50,7 +51,7 @@ pub struct SizeProbes {
     dir: PathBuf,
     running: Arc<Mutex<HashMap<Vec<u8>, Arc<Probe>>>>,
     turns: [tokio::sync::Mutex<()>; TURNS],
-    pub zeroings: Arc<Zeroings>,
+    pub zeroings: Zeroings,
 }
 
 /// One attempt to lower a size.
@@ -61,7 +62,7 @@ pub struct Probe {
     /// Set once the size was sent. The kernel may zero the page at that size until the lookup returns.
     limit: Mutex<Option<Resize>>,
     /// Kept until every write that the kernel may have zeroed has arrived.
-    zeroing: Mutex<Option<PageUse>>,
+    zeroing: Mutex<Option<Zeroing>>,
     /// Whether the probe has got the kernel's lock of the file, which it keeps until `returned`.
     is_locked: AtomicBool,
     /// Whether an earlier probe has waited for that lock in vain.
@@ -95,7 +96,7 @@ impl SizeProbes {
             dir: place.join(OsStr::from_bytes(SNAPSHOT_FOLDER)),
             running: Arc::default(),
             turns: Default::default(),
-            zeroings: Arc::default(),
+            zeroings: Zeroings::default(),
         }
     }
 
@@ -116,10 +117,7 @@ impl SizeProbes {
             return false;
         };
         probe.is_locked.store(true, Ordering::SeqCst);
-        if tokio::time::timeout(TIMEOUT, probe.returned.cancelled())
-            .await
-            .is_ok()
-        {
+        if timeout(TIMEOUT, probe.returned.cancelled()).await.is_ok() {
             lock(&probe.zeroing).take();
         }
         true
@@ -145,7 +143,7 @@ impl Probe {
             let (done, ended) = mpsc::channel();
             let shrink = move || done.send(self.look_up(path, Step::Shrink).is_ok());
             thread::Builder::new().spawn_scoped(scope, shrink)?;
-            while ended.recv_timeout(POLL_INTERVAL).is_err() {
+            while ended.recv_timeout(RETRY_INTERVAL).is_err() {
                 if self.fits(file)? {
                     on_blocked();
                 }
@@ -174,20 +172,15 @@ impl Probe {
             let locker =
                 thread::Builder::new().spawn_scoped(scope, || Probe::wait_for_writers(&file, path));
             let (begun, (pending, number)) = (Instant::now(), &self.pending);
+            let may_deadlock = || self.is_contended || pending.may_block_writers(*number);
             while !self.is_locked.load(Ordering::SeqCst)
                 && locker.as_ref().is_ok_and(|locker| !locker.is_finished())
-                && begun.elapsed()
-                    < if self.is_contended || pending.may_block_writers(*number) {
-                        LOCK_WAIT.0
-                    } else {
-                        LOCK_WAIT.1
-                    }
+                && begun.elapsed() < LOCK_WAIT[usize::from(may_deadlock())]
             {
-                thread::sleep(POLL_INTERVAL / 4);
+                thread::sleep(RETRY_INTERVAL / 4);
             }
             let fits = self.shrink(&file, path, || report(Event::Blocked));
-            let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(PageUse::finish);
-
+            let has_zeroed = lock(&self.zeroing).as_ref().is_some_and(Zeroing::finish);
             report(Event::Returned(fits));
             has_zeroed
         });
@@ -209,14 +202,7 @@ impl Probe {
         let run = move || {
             // SAFETY: the call gives this thread a descriptor table of its own before it closes anything, and the
             // thread uses no descriptor that it has not opened. It fails without effect before Linux 5.9.
-            unsafe {
-                libc::syscall(
-                    libc::SYS_close_range,
-                    3,
-                    u32::MAX,
-                    libc::CLOSE_RANGE_UNSHARE,
-                )
-            };
+            unsafe { libc::syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE) };
             self.run(path, |event| drop(send.send(event)));
             self.look_up(path, Step::Remove).ok();
         };
@@ -267,7 +253,7 @@ impl MountState {
         lock(&running).insert(name.clone().into_bytes(), probe.clone());
         let ((send, result), pages) = (oneshot::channel(), self.page_invalidator.clone());
         task::spawn_blocking(move || {
-            let is_reading = || pages.is_reading(inode);
+            let is_reading = || pages.is_reading(inode, ALL);
             probe.run_isolated(&path, send, is_reading, || {
                 if lock(&probe.limit).take().is_some() {
                     // The kernel may have zeroed what a read had just added to the last page.
@@ -277,10 +263,8 @@ impl MountState {
             });
             lock(&running).remove(name.as_bytes());
         });
-        match tokio::time::timeout(TIMEOUT, result).await {
-            Ok(result) => result.map_err(io::Error::other)?,
-            Err(_) => Ok(false),
-        }
+        let result = timeout(TIMEOUT, result).await.unwrap_or(Ok(Ok(false)));
+        result.map_err(io::Error::other)?
     }
 
     /// Answers a probe's lookup.
@@ -293,7 +277,7 @@ impl MountState {
         let attr = probe.file.attr_placed().await?;
         if step == Step::Shrink
             && attr.size == probe.size
-            && lock(&probe.zeroing).as_ref().is_some_and(PageUse::try_send)
+            && lock(&probe.zeroing).as_ref().is_some_and(Zeroing::try_send)
         {
             *lock(&probe.limit) = Some(self.resizes.limit(attr.inode, attr.size));
         } else {

@@ -9,11 +9,10 @@
 //! - Another client's change of size is not left to a program's own `getattr`. The kernel may ignore that reply, or
 //!   zero the last page for it when the file has long grown again (`fuse_change_attributes_i` in fs/fuse/inode.c).
 
-use crate::coherence::inodes::{PageState, REPLY_GRACE};
-use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
-use crate::coherence::page_invalidator::{ALL, page_len};
+use crate::coherence::inodes::PageState;
+use crate::coherence::invalidator::briefly;
+use crate::coherence::page_invalidator::page_len;
 use crate::coherence::resizes::Resize;
-
 use crate::fs::data::BytesRead;
 use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
@@ -26,7 +25,7 @@ use quarry_common::task;
 use quarry_common::wire::meta::Attr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// The time within which a growth that was sent takes effect. A notification may wait longer, for a locked page.
 const GROWTH_DELAY: Duration = Duration::from_millis(50);
@@ -35,7 +34,7 @@ const GROWTH_DELAY: Duration = Duration::from_millis(50);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The attempts to lower the size for a read of one page, and for readahead, which the kernel repeats page by page.
-const ATTEMPTS_MAX: (u32, u32) = (40, 3);
+const ATTEMPTS_MAX: [u32; 2] = [40, 3];
 
 /// The limit on the time of those attempts, each of which can run into a timeout.
 const ATTEMPTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,12 +94,11 @@ impl MountState {
             return Ok(Shrink::Done(None));
         }
         let (limit, begun) = (self.resizes.limit(inode, size), Instant::now());
-        while self.resizes.largest_sent(inode) > size && begun.elapsed() < GROWTH_DELAY {
+        while self.resizes.is_growing_past(inode, size) && begun.elapsed() < GROWTH_DELAY {
             sleep(RETRY_INTERVAL).await;
         }
         // The kernel clears the rest of the last page in place, even while a reader or a pipe holds it.
-        let detaching = self.page_invalidator.invalidate_unless_read(inode, size);
-        timeout(INVALIDATE_TIMEOUT, detaching).await.ok();
+        briefly(self.page_invalidator.invalidate_unless_read(inode, size)).await;
         Ok(match self.probe_size(file.clone(), size).await {
             Ok(true) => Shrink::Done(Some(limit)),
             Ok(false) => Shrink::Ignored,
@@ -130,13 +128,9 @@ impl MountState {
             && let Ok(attr) = file.attr_placed().await
             && (self.inodes.is_shared(attr.inode) || attr.size != self.size_bound(attr.inode))
             && !self.can_refresh_at_open(attr.inode)
-            && self
-                .restart
-                .unless_paused(self.revalidate_fully(&attr))
-                .await
-                .is_none()
         {
-            self.refresh_later(attr.inode);
+            self.now_or_later(attr.inode, self.revalidate_fully(&attr))
+                .await;
         }
     }
 
@@ -150,10 +144,7 @@ impl MountState {
         let (inode, mut attempts) = (open.file.inode(), 0);
         let is_first = self.inodes.record_read(inode);
         self.wait_for_stream(&open.file).await?;
-        let attempts_max = match u64::from(len) <= page_len() {
-            true => ATTEMPTS_MAX.0,
-            false => ATTEMPTS_MAX.1,
-        };
+        let attempts_max = ATTEMPTS_MAX[usize::from(u64::from(len) > page_len())];
         let mut spent = Duration::ZERO;
         let found = loop {
             let found = self.read(open, offset, len).await?;
@@ -174,7 +165,7 @@ impl MountState {
                 Shrink::Outdated => {}
                 // A local truncation sets the size when it returns.
                 Shrink::Ignored if self.busy_dirs.contains(inode) => {
-                    self.busy_dirs.cleared(inode).await;
+                    self.busy_dirs.until(inode, false).await;
                 }
                 // A write that extends the file is waiting for these pages.
                 Shrink::Ignored if attempts == attempts_max || spent > ATTEMPTS_TIMEOUT => {
@@ -209,41 +200,34 @@ impl MountState {
         if self.may_be_shared(inode)
             && let Ok(attr) = self.attr_of(file).await
         {
-            timeout(INVALIDATE_TIMEOUT, self.refresh_pages(&attr))
-                .await
-                .ok();
+            briefly(self.refresh_pages(&attr)).await;
         } else {
-            timeout(INVALIDATE_TIMEOUT, pages.invalidate_pages(inode, ALL, true))
-                .await
-                .ok();
+            briefly(pages.invalidate_all(inode)).await;
         }
-        growth.mark_sent();
-        if growth.is_cancelled() {
+        if !growth.try_send() {
             self.inodes.set_page_state(inode, PageState::Mixed);
-            let invalidating = pages.invalidate_pages(inode, ALL, true);
-            timeout(INVALIDATE_TIMEOUT, invalidating).await.ok();
+            briefly(pages.invalidate_all(inode)).await;
         }
         task::spawn(async move {
             sleep(GROWTH_DELAY).await;
             let is_cancelled = growth.is_cancelled();
             drop(growth);
             if is_cancelled {
-                pages.invalidate_pages(inode, ALL, true).await;
+                pages.invalidate_all(inode).await;
             }
         });
     }
 
-    /// Lowers the bound before the reply to a local truncation, whose size the kernel always takes.
-    pub fn handle_truncated(&self, inode: InodeId, size: u64) {
-        let before = self.inodes.size_bound(inode);
-        if before > size {
-            // The old size holds until the caller has processed the reply.
-            let old = self.resizes.growth(inode, before);
-            self.inodes.set_size_bound(inode, size);
-            task::spawn(async move {
-                sleep(REPLY_GRACE).await;
-                drop(old);
-            });
+    /// Repeats a growth that the reply to a local truncation has undone, because another client has extended the file since.
+    pub fn after_truncation(&self, inode: InodeId, size: u64) {
+        if self.inodes.is_shared(inode) {
+            self.refresh_later(inode);
         }
+        self.after_replies(move |state| async move {
+            if state.inodes.is_shared(inode) && state.size_bound(inode) > size {
+                state.invalidate_stale_pages(inode).await;
+                state.refresh_later(inode);
+            }
+        });
     }
 }

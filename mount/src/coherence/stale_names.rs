@@ -1,6 +1,6 @@
 //! Repairs stale dentries that the kernel still has, because their invalidation is late or the mount got none.
 
-use crate::coherence::invalidator::INVALIDATE_TIMEOUT;
+use crate::coherence::invalidator::briefly;
 use crate::fuse::errno::FsResult;
 use crate::state::{Dentry, MountState};
 use fuser::Errno;
@@ -60,14 +60,9 @@ impl MountState {
     }
 
     /// Records a reply that names an inode. Returns whether the inode is new to the kernel.
-    pub fn add_lookup(
-        &self,
-        cached: &MetadataCache,
-        attr: &Attr,
-        named: Option<Dentry<'_>>,
-    ) -> bool {
-        self.inodes
-            .add_lookup(attr, named.map(|named| (named, self.name_epoch(cached))))
+    pub fn add_lookup(&self, cached: &MetadataCache, attr: &Attr, named: Option<Dentry>) -> bool {
+        let named = named.map(|named| (named, self.name_epoch(cached)));
+        self.inodes.add_lookup(attr, named)
     }
 
     /// Whether the kernel may have reached an inode through a stale dentry. `ESTALE` makes it look the path up again.
@@ -76,12 +71,8 @@ impl MountState {
             return is_for_change && self.ttl.caches_dentries();
         }
         let is_current = |epoch: NameEpoch| {
-            epoch
-                == self.name_epoch(
-                    &self
-                        .client
-                        .metadata_cache_of(InodeId::new(epoch.shard.slot(), 0)),
-                )
+            let in_shard = InodeId::new(epoch.shard.slot(), 0);
+            epoch == self.name_epoch(&self.client.metadata_cache_of(in_shard))
         };
         !self.stale_dirs.is_empty() || !self.inodes.named_in(inode).is_some_and(is_current)
     }
@@ -120,7 +111,7 @@ impl MountState {
                 notifier.inval_entry(parent, OsStr::from_bytes(&name))
             });
             // If the caller has locked `parent`, the removal runs before the kernel retries the call.
-            let _either = tokio::time::timeout(INVALIDATE_TIMEOUT, removal).await;
+            briefly(removal).await;
         }
     }
 }

@@ -64,11 +64,8 @@ impl MountState {
     /// Hold `cached` until the reply is written, so that a concurrent invalidation reaches the
     /// kernel after the reply.
     pub fn ttl_for(&self, cached: &MetadataCache, named: Option<Dentry<'_>>, attr: &Attr) -> Ttl {
-        if self
-            .snapshots
-            .inodes
-            .contains(self.inodes.number(attr.inode))
-        {
+        let number = self.inodes.number(attr.inode);
+        if self.snapshots.inodes.contains(number) {
             return Ttl::of(SNAPSHOT_TTL);
         }
         if self.activity.is_suspended() || self.restart.is_draining() {
@@ -124,11 +121,7 @@ impl MountState {
     }
 
     /// Whether the kernel may cache a negative dentry for this name.
-    pub fn caches_negative(
-        &self,
-        cached: &MetadataCache,
-        Dentry { parent, name }: Dentry<'_>,
-    ) -> bool {
+    pub fn caches_negative(&self, cached: &MetadataCache, Dentry { parent, name }: Dentry) -> bool {
         self.leases_names_in(cached, parent)
             && cached.name(parent, name, Instant::now()) == Some(None)
             && !self.is_delegated(parent)

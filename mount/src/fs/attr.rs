@@ -95,7 +95,7 @@ impl MountState {
         handle: Option<FileHandle>,
         change: Change,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(number, None);
+        let _busy = self.mark_busy(number);
         let inode = self.live_inode(number)?;
         self.check_name_of(inode, requester.pid).await?;
         let set = self.permissions.to_cluster_ids(change.attributes());

@@ -2,7 +2,7 @@
 
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
-use crate::coherence::zeroing::PageUse;
+use crate::coherence::page_invalidator::locked_part;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
@@ -67,13 +67,14 @@ impl MountState {
         let (inode, end) = (open.file.inode(), offset + u64::from(len));
         let is_buffered = !is_page && !is_direct;
         let admitted = is_buffered.then(|| self.probes.zeroings.write(inode, offset..end));
-        if admitted.as_ref().is_some_and(PageUse::may_be_damaged) {
+        if is_buffered && self.probes.zeroings.threatens(inode, offset..end) {
             // This write holds the file's lock, so it is the last that a finished zeroing can have damaged.
             self.probes.zeroings.delay_unlock(inode).await;
             self.probes.zeroings.handle_locked(inode);
             return Err(Errno::EINTR.into());
         }
-        let _last_page = is_buffered.then(|| self.page_invalidator.write(inode, offset..end));
+        let last = Some(locked_part(offset..end)).filter(|last| is_buffered && !last.is_empty());
+        let _last_page = last.map(|last| self.page_invalidator.begin(inode, last, true));
         if let Some(cache) = &self.writeback {
             open.file.check()?;
             // The cache takes only data at the end of a file that has no set-id bits and was never

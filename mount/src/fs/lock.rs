@@ -152,7 +152,7 @@ impl MountState {
                     }
                 };
                 let inode = open.file.inode();
-                let awaiting = (!open.is_read).then(|| self.awaiting_lock.mark(inode, None));
+                let awaiting = (!open.is_read).then(|| self.awaiting_lock.mark(inode));
                 let got = open.file.lock(lock, given_up).await;
                 drop(awaiting);
                 if !open.is_read && self.uses_invalidations && !matches!(got, Ok(Some(_))) {

@@ -19,6 +19,7 @@ pub use xattr::PROCESS;
 use self::data::BytesRead;
 use self::lock::LockRequest;
 use self::open::OpenFile;
+use crate::coherence::dentries::by_dir;
 use crate::coherence::inodes::PageState;
 use crate::coherence::ttl::{LEASED, Ttl};
 use crate::fuse::attributes::no_attr;
@@ -210,38 +211,36 @@ impl FileSystem {
             };
             tokio::pin!(work);
             tokio::select! {
-                biased;
-                done = &mut work => match done {
-                    Ok(done) => {
-                        state.record_trees();
-                        finish(&state, reply, done);
-                        state.metrics.record(what, began_at, None);
-                    }
-                    Err(failure) => {
-                        let errno = failure.errno(what);
-                        reply.refuse(errno);
-                        state.metrics.record(what, began_at, Some(errno));
-                    }
-                },
-                () = asked.is_given_up() => {
-                    reply.refuse(Errno::EINTR);
-                    state.metrics.record(what, began_at, Some(Errno::EINTR));
-                    // Release whatever `finish` holds until the reply.
-                    drop(finish);
-                    if !survives_caller {
-                        return;
-                    }
-                    if let Err(failure) = work.await {
-                        failure.errno(what);
-                    }
-                    if let Some(invalidator) = state.invalidator.get() {
-                        invalidator.expire_dentries(names);
-                    }
-                    if let Some(number) = contents {
-                        state.invalidate_stale_pages(state.inodes.inode(number)).await;
-                    }
-                }
-            }
+                            biased;
+                            done = &mut work => match done {
+                                Ok(done) => {
+                                    state.record_trees();
+                                    finish(&state, reply, done);
+                                    state.metrics.record(what, began_at, None);
+                                }
+                                Err(failure) => {
+                                    let errno = failure.errno(what);
+                                    reply.refuse(errno);
+                                    state.metrics.record(what, began_at, Some(errno));
+                                }
+                            },
+                            () = asked.is_given_up() => {
+                                reply.refuse(Errno::EINTR);
+                                state.metrics.record(what, began_at, Some(Errno::EINTR));
+                                // Release whatever `finish` holds until the reply.
+                                drop(finish);
+                                if !survives_caller {
+                                    return;
+                                }
+                                if let Err(failure) = work.await {
+                                    failure.errno(what);
+                                }
+            expire(&state, names);
+                                if let Some(number) = contents {
+                                    state.invalidate_stale_pages(state.inodes.inode(number)).await;
+                                }
+                            }
+                        }
         });
     }
 
@@ -402,8 +401,13 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
         !is_covered && !state.is_delegated(dir)
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
-    if let Some(invalidator) = state.invalidator.get() {
-        invalidator.expire_dentries(unknown);
+    expire(state, unknown);
+}
+
+fn expire(state: &MountState, names: Vec<(INodeNo, Vec<u8>)>) {
+    if !names.is_empty() {
+        let place = |(dir, name): (_, Vec<u8>)| (state.inodes.inode(dir), name.into());
+        state.expire_dentries(by_dir(names.into_iter().map(place)));
     }
 }
 

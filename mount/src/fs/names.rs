@@ -149,7 +149,7 @@ impl MountState {
         (mode, bits): (u32, NewMode),
         device: u32,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let kind = node_kind(mode, device);
@@ -182,10 +182,10 @@ impl MountState {
         (parent, name): (INodeNo, &[u8]),
         mode: NewMode,
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        let _changing = self.name_leases.mark(parent, name);
+        let _changing = self.changing_names.mark((parent, name.into()));
         Ok(match &self.writeback {
             Some(cache) => Box::pin(cache.mkdir(&client, (parent, name), mode)).await?,
             None => client.mkdir_in(parent, name, mode).await?,
@@ -198,7 +198,7 @@ impl MountState {
         (parent, name): (INodeNo, &[u8]),
         target: &[u8],
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let op = || Op::Symlink {
@@ -219,7 +219,7 @@ impl MountState {
         number: INodeNo,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<Attr> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
@@ -243,7 +243,7 @@ impl MountState {
         requester: Requester,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<()> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
@@ -251,7 +251,7 @@ impl MountState {
             self.hand_over(inode, false).await?;
         }
         let temporary = self.temporary.find_unwritten(parent, name).await;
-        let _changing = self.name_leases.mark(parent, name);
+        let _changing = self.changing_names.mark((parent, name.into()));
         let op = || Op::Unlink {
             parent,
             name: name.to_vec(),
@@ -292,10 +292,10 @@ impl MountState {
         requester: Requester,
         (parent, name): (INodeNo, &[u8]),
     ) -> FsResult<()> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        let _changing = self.name_leases.mark(parent, name);
+        let _changing = self.changing_names.mark((parent, name.into()));
         let op = || Op::Rmdir {
             parent,
             name: name.to_vec(),
@@ -313,7 +313,7 @@ impl MountState {
         (to, to_name): (INodeNo, &[u8]),
         flags: RenameFlags,
     ) -> FsResult<()> {
-        let _busy = self.mark_busy(from, Some(to));
+        let _busy = [from, to].map(|dir| self.mark_busy(dir));
         let client = self.permissions.client(&self.client, requester);
         let from = self.live_dir(from, from_name)?;
         let to = self.live_dir(to, to_name)?;
@@ -336,7 +336,8 @@ impl MountState {
             }
             Box::pin(self.commit_named(dir, name)).await?;
         }
-        let _changing = [source, target].map(|(dir, name)| self.name_leases.mark(dir, name));
+        let _changing =
+            [source, target].map(|(dir, name)| self.changing_names.mark((dir, name.into())));
         let mut op = Op::Rename {
             from,
             from_name: from_name.to_vec(),

@@ -1,7 +1,7 @@
 //! Opens, syncs and closes files.
 
-use crate::coherence::dir_refs::DirRef;
 use crate::coherence::inodes::{ContentVersion, PageState};
+use crate::coherence::marks::Mark;
 
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
@@ -52,9 +52,9 @@ pub struct OpenFile {
     /// Whether it has appended since its last sync.
     pub has_appended: AtomicBool,
     /// Set if the file can be mapped for writing through this open.
-    _mappable: Option<DirRef>,
+    _mappable: Option<Mark>,
     /// Set if the live file can be read through this open.
-    _readable: Option<DirRef>,
+    _readable: Option<Mark>,
     /// Set if this open created the file as mkstemp(3) does.
     _new: Option<NewFile>,
     /// Set if this open created the file in a delegated tree.
@@ -146,8 +146,8 @@ impl MountState {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         let is_mappable = open.is_read && open.is_written;
         OpenFile {
-            _mappable: is_mappable.then(|| self.mappable.mark(attr.inode, None)),
-            _readable: open.is_read.then(|| self.readable.mark(attr.inode, None)),
+            _mappable: is_mappable.then(|| self.mappable.mark(attr.inode)),
+            _readable: open.is_read.then(|| self.readable.mark(attr.inode)),
             is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
             reading: counts.then(|| self.client.begin_read(attr)),
             ..open
@@ -179,7 +179,7 @@ impl MountState {
         let inode = self.inodes.inode(number);
         // Before the attributes are fetched, so that any later invalidation refreshes the pages.
         let _readable =
-            (flags & libc::O_ACCMODE != libc::O_WRONLY).then(|| self.readable.mark(inode, None));
+            (flags & libc::O_ACCMODE != libc::O_WRONLY).then(|| self.readable.mark(inode));
         let is_for_change = AccessMask::of_open(flags) != AccessMask::READ;
         if may_retry && self.may_have_stale_name(inode, is_for_change) {
             return Err(Errno::ESTALE.into());
@@ -235,7 +235,7 @@ impl MountState {
         mode: NewMode,
         flags: i32,
     ) -> FsResult<(Attr, OpenFile)> {
-        let _busy = self.mark_busy(parent, None);
+        let _busy = self.mark_busy(parent);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         let made = loop {

@@ -1,6 +1,5 @@
 //! Keeps a name from reaching other machines before its data, and data from going where no name leads.
 
-use crate::coherence::page_invalidator::ALL;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use quarry_common::error::{Code, Result};
@@ -72,7 +71,7 @@ impl MountState {
     /// The file has lost writes, so it must not take the place of another.
     pub(super) async fn commit_file(&self, inode: InodeId) -> FsResult<()> {
         if self.may_have_dirty_pages(inode) {
-            let writing = self.page_invalidator.invalidate_pages(inode, ALL, true);
+            let writing = self.page_invalidator.invalidate_all(inode);
             self.restart.unless_paused(writing).await;
         }
         let mut files = self.written_files();

@@ -10,7 +10,7 @@ use super::{
     found, made, nothing, probed, read, renamed, under, written, xattr,
 };
 use crate::coherence::inodes::PageState;
-use crate::coherence::page_invalidator::ReadGuard;
+use crate::coherence::page_invalidator::repeat_read;
 use crate::fuse::interrupts::has_ended;
 use crate::restart::entry::Risk;
 use crate::snapshots;
@@ -176,11 +176,12 @@ impl Filesystem for FileSystem {
             reply,
             work,
             move |state, reply, attr| {
-                if size.is_some() {
-                    state.handle_truncated(attr.inode, attr.size);
-                }
-                state.probes.zeroings.handle_locked(attr.inode);
+                let inode = attr.inode;
+                let truncated = size.map(|_| attr.size);
+                truncated.inspect(|size| state.inodes.handle_truncated(inode, *size));
+                state.probes.zeroings.handle_locked(inode);
                 attributes_set(state, reply, attr);
+                truncated.inspect(|size| state.after_truncation(inode, *size));
             },
         );
     }
@@ -411,13 +412,10 @@ impl Filesystem for FileSystem {
         // Only direct reads have a lock owner. The open flags are not enough, because any file may
         // be mapped.
         let has_pages = !open.in_snapshot && owner.is_none();
-        let begin = || {
-            self.state
-                .page_invalidator
-                .read(open.file.inode(), offset, len)
-        };
+        let (inode, range) = (open.file.inode(), offset..offset + u64::from(len));
+        let begin = || Arc::new(self.state.page_invalidator.begin(inode, range, false));
         let under_way = has_pages.then(begin);
-        let pages = under_way.as_ref().map(ReadGuard::ticket);
+        let pages = under_way.as_ref().map(Arc::downgrade);
         let reader = request.pid();
         let work = move |state: Arc<MountState>| async move {
             let Some(pages) = pages else {
@@ -427,7 +425,7 @@ impl Filesystem for FileSystem {
             };
             tokio::select! {
                 biased;
-                found = pages.read(|| state.read_pages(&open, offset, len)) => found,
+                found = repeat_read(pages, || state.read_pages(&open, offset, len)) => found,
                 // Readahead is never interrupted and keeps its pages locked, so it ends when its
                 // process exits. Other waiters read the pages again.
                 () = has_ended(reader) => Err(Errno::EINTR.into()),

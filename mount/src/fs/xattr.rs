@@ -212,7 +212,7 @@ impl MountState {
         if name.starts_with(OWNER_XATTRS) {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        let _busy = self.mark_busy(number, None);
+        let _busy = self.mark_busy(number);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
@@ -250,7 +250,7 @@ impl MountState {
         if self.probes.handle_removexattr(name).await {
             return Err(Errno::ENODATA.into());
         }
-        let _busy = self.mark_busy(number, None);
+        let _busy = self.mark_busy(number);
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;
         let op = || Op::RemoveXattr {

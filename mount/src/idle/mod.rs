@@ -17,7 +17,6 @@ pub mod activity;
 mod timer;
 
 use self::timer::{IdleTimer, Sample};
-use crate::coherence::invalidator::Invalidator;
 use crate::state::MountState;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,10 +37,10 @@ const CHECK_IN_INTERVAL: Duration = Duration::from_secs(300);
 const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Suspends the invalidation stream whenever the mount is idle, and resumes it on demand.
-pub async fn suspend_when_idle(state: Arc<MountState>, invalidator: Invalidator) {
+pub async fn suspend_when_idle(state: Arc<MountState>) {
     loop {
         let requests = until_idle(&state).await;
-        invalidator.empty_caches(&state).await;
+        state.empty_caches().await;
         if !state.activity.try_suspend(requests) {
             continue;
         }

@@ -188,16 +188,10 @@ impl Mounted {
         syncs: Option<SyncGuard>,
     ) -> Mounted {
         state.notifier.get_or_init(|| dispatcher.notifier());
-        state.page_invalidator.begin(dispatcher.notifier());
+        let pages = &state.page_invalidator;
+        pages.notifier.get_or_init(|| dispatcher.notifier());
         if state.uses_invalidations {
-            let new = || {
-                Invalidator::new(
-                    Arc::downgrade(&state),
-                    dispatcher.notifier(),
-                    Handle::current(),
-                )
-            };
-            let invalidator = state.invalidator.get_or_init(new).clone();
+            let invalidator = Invalidator(Arc::downgrade(&state), Instant::now().into());
             state.client.subscribe_invalidations(Arc::new(invalidator));
         }
         Mounted {
@@ -249,8 +243,8 @@ impl Mounted {
     pub(crate) async fn begin(&mut self, settings: &MountSettings, exporter: Option<Exporter>) {
         let state = &self.state;
         state.resume(&self.device).await;
-        if let Some(invalidator) = state.invalidator.get() {
-            task::spawn(suspend_when_idle(state.clone(), invalidator.clone()));
+        if state.uses_invalidations {
+            task::spawn(suspend_when_idle(state.clone()));
         }
         if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
             task::spawn(poll_open_files(state.clone()));

@@ -2,6 +2,7 @@
 
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::lookup_stats::LookupStats;
+use crate::coherence::marks::Marks;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::size_probe::SizeProbes;
 use crate::export::Positions;
@@ -209,10 +210,10 @@ pub async fn new_state(
         permissions,
         page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
         inodes,
-        resizes: Arc::default(),
+        resizes: Default::default(),
         probes: SizeProbes::new(place),
         files: Handles::new(&store),
-        mappable: Arc::default(),
+        mappable: Marks::new(),
         dirs: Handles::new(&store),
         export: settings.export.then(Positions::default),
         dir_cache: Arc::default(),
@@ -223,15 +224,17 @@ pub async fn new_state(
         caches_dentries: AtomicBool::default(),
         is_direct: AtomicBool::default(),
         lookup_stats: LookupStats::default(),
-        busy_dirs: Arc::default(),
-        stale_dirs: Arc::default(),
+        busy_dirs: Marks::new(),
+        stale_dirs: Marks::new(),
         open_retries: Default::default(),
         name_leases: Default::default(),
         closes: Default::default(),
         claims: Default::default(),
-        readable: Arc::default(),
-        awaiting_lock: Arc::default(),
-        invalidator: OnceLock::new(),
+        readable: Marks::new(),
+        awaiting_lock: Marks::new(),
+        changing_names: Marks::new(),
+        deferred_dentries: Mutex::default(),
+        runtime: tokio::runtime::Handle::current(),
         space: SpaceCache::default(),
         atimes: Atimes {
             files: reads_count,

@@ -33,8 +33,8 @@ impl MountState {
         };
         let draining = async {
             // The next process's invalidation stream will not cover what the kernel has cached.
-            if let Some(invalidator) = self.invalidator.get() {
-                invalidator.empty_caches(self).await;
+            if self.uses_invalidations {
+                self.empty_caches().await;
             }
             self.commit_all().await
         };

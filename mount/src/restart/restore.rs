@@ -6,10 +6,9 @@
 use super::entry::{Entry, FileKey, Paused, Risk, SavedDir, SavedFile};
 use super::store::read_all;
 use crate::coherence::inodes::PageState;
-use crate::coherence::page_invalidator::ALL;
 use crate::state::MountState;
 use fuser::{FileHandle, INodeNo};
-use quarry_client::{InvalidationHandler, Names, SharedFile};
+use quarry_client::{Names, SharedFile};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 
@@ -307,18 +306,14 @@ impl MountState {
             tasks.push(task::spawn(async move {
                 match attr.filter(|_| state.client.shared_if_open(inode).is_some()) {
                     Some(attr) => state.refresh_pages(&attr).await,
-                    None => {
-                        state
-                            .page_invalidator
-                            .invalidate_pages(inode, ALL, true)
-                            .await
-                    }
+                    None => state.page_invalidator.invalidate_all(inode).await,
                 }
             }));
         }
-        if let Some(invalidator) = self.invalidator.get().cloned() {
+        if self.uses_invalidations {
+            let state = self.clone();
             tasks.push(task::spawn(async move {
-                invalidator.all_changed(stale.names).await;
+                state.handle_stream_ended(stale.names).await;
                 true
             }));
         }

@@ -5,12 +5,11 @@ pub mod listing;
 pub mod space;
 pub mod temporary;
 
+use crate::coherence::dentries::Batch;
 use crate::coherence::dir_cache::DirCache;
-use crate::coherence::dir_refs::DirRefCounts;
-use crate::coherence::inodes::InodeTable;
-use crate::coherence::invalidator::Invalidator;
+use crate::coherence::inodes::{InodeTable, Place};
 use crate::coherence::lookup_stats::LookupStats;
-
+use crate::coherence::marks::Marks;
 use crate::coherence::name_leases::NameLeases;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::resizes::Resizes;
@@ -35,12 +34,13 @@ use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
 use crate::state::temporary::TemporaryFiles;
 use fuser::{FileAttr, Notifier};
-use quarry_client::{Client, WritebackCache};
+use quarry_client::{BoxFuture, Client, WritebackCache};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use tokio::runtime::Handle;
 
 /// Whether reads update access times.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +55,8 @@ pub struct Atimes {
 pub struct MountState {
     /// For starting background tasks.
     pub itself: Weak<MountState>,
+    /// The runtime of those tasks.
+    pub runtime: Handle,
     /// The client, acting as the user of the client file.
     pub client: Client,
     /// Answers for new directory trees, with `-o writeback`.
@@ -66,7 +68,7 @@ pub struct MountState {
     /// Invalidates the kernel's page cache.
     pub page_invalidator: Arc<PageInvalidator>,
     /// The changes to the kernel's file sizes that are in progress.
-    pub resizes: Arc<Resizes>,
+    pub resizes: Resizes,
     /// The files that are being refreshed in the background, and whether they need another pass.
     pub refreshing: Mutex<HashMap<InodeId, bool>>,
     /// Reads and lowers the kernel's file sizes.
@@ -74,7 +76,7 @@ pub struct MountState {
     /// Open files.
     pub files: Handles<OpenFile>,
     /// The files that may be mapped for writing.
-    pub mappable: Arc<DirRefCounts>,
+    pub mappable: Arc<Marks>,
     /// Unnamed files, and new files that may be about to lose their names.
     pub temporary: TemporaryFiles,
     /// Open directories.
@@ -99,9 +101,9 @@ pub struct MountState {
     /// Statistics of recent lookups.
     pub lookup_stats: LookupStats,
     /// Directories that this mount is changing, and whose lock the kernel therefore holds.
-    pub busy_dirs: Arc<DirRefCounts>,
+    pub busy_dirs: Arc<Marks>,
     /// Directories with stale dentries whose invalidation was acknowledged but is still pending.
-    pub stale_dirs: Arc<DirRefCounts>,
+    pub stale_dirs: Arc<Marks>,
     /// The opens that the kernel is about to retry.
     pub open_retries: OpenRetries,
     /// The directories whose dentries the kernel must not cache.
@@ -111,11 +113,13 @@ pub struct MountState {
     /// Keeps databases that share memory on one machine.
     pub claims: Claims,
     /// Files that are open for reading, or are being opened. No program can see the pages of any other file.
-    pub readable: Arc<DirRefCounts>,
+    pub readable: Arc<Marks>,
     /// Files for whose lock a write-only descriptor is waiting.
-    pub awaiting_lock: Arc<DirRefCounts>,
-    /// Set once mounted, if the mount uses an invalidation stream.
-    pub invalidator: OnceLock<Invalidator>,
+    pub awaiting_lock: Arc<Marks>,
+    /// The names that local requests are changing, possibly across shards.
+    pub changing_names: Arc<Marks<Place>>,
+    /// The invalidations that wait for each directory that this mount is changing.
+    pub deferred_dentries: Mutex<HashMap<InodeId, Vec<Batch>>>,
     /// The cluster's capacity and free space.
     pub space: SpaceCache,
     /// Whether reads update access times.
@@ -144,6 +148,14 @@ pub struct Dentry<'a> {
 }
 
 impl MountState {
+    /// Starts a background task, unless the mount has ended.
+    pub fn spawn<F: Future + Send + 'static>(&self, task: impl FnOnce(Arc<MountState>) -> F) {
+        if let Some(running) = self.itself.upgrade().map(task) {
+            let running: BoxFuture<'static> = Box::pin(async move { drop(running.await) });
+            self.runtime.spawn(running);
+        }
+    }
+
     /// Converts attributes to the kernel's format.
     pub fn file_attr(&self, attr: &Attr) -> FileAttr {
         let number = self.inodes.number(attr.inode);

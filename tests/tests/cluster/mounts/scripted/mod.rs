@@ -31,6 +31,7 @@ macro_rules! scripted {
 scripted! { "sizes.py":
     a_remote_truncation_leaves_no_zeros
     a_remote_truncation_zeroes_no_local_write
+    a_late_truncation_hides_no_later_growth
 }
 
 scripted! { "sharing.py":

@@ -7,7 +7,7 @@ import random
 import signal
 import time
 
-from rig import background, mount, opened, quarry, run
+from rig import background, mount, opened, quarry, run, until, worker
 
 
 def spliced(file, length, offset):
@@ -107,6 +107,27 @@ def a_remote_truncation_zeroes_no_local_write():
         racers += [background(repeat, *work) for work in [(read, here), (write, here, uncached), (truncate, there)]]
     for racer in racers:
         racer.result()
+
+
+def a_late_truncation_hides_no_later_growth():
+    one, other, slow = mount("one"), mount("other"), mount("slow")
+    file, there = opened(one / "file"), opened(other / "file")
+    for _ in range(3):
+        os.pwrite(file, b"x" * 100, 0)
+        os.fsync(file)
+        (slow / "file").stat()
+        # The leader holds the truncation's reply for this mount, while the other one extends the file.
+        os.kill(pid := worker(slow), signal.SIGSTOP)
+        try:
+            truncating = background(os.ftruncate, file, 10)
+            until(lambda: os.fstat(there).st_size == 10)
+            os.pwrite(there, b"y" * 20_000, 10)
+            os.fsync(there)
+            truncating.result()
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        # This uses the kernel's size without a request, as a mapping does.
+        until(lambda: spliced(file, 30_000, 0) == b"x" * 10 + b"y" * 20_000)
 
 
 run(globals())

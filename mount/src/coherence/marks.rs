@@ -1,0 +1,96 @@
+//! Sets whose members, such as busy directories, stay in them while any guard is alive.
+
+use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+
+/// A reference count per key.
+#[derive(Debug)]
+pub struct Marks<K = InodeId>(Mutex<HashMap<K, u32>>, Notify);
+
+/// A reference to a key, released on drop.
+#[derive(Debug)]
+pub struct Mark<K: Eq + Hash = InodeId>(Arc<Marks<K>>, K);
+
+impl<K: Clone + Eq + Hash> Marks<K> {
+    /// Creates an empty set.
+    pub fn new() -> Arc<Marks<K>> {
+        Arc::new(Marks(Mutex::default(), Notify::new()))
+    }
+
+    /// Takes a reference to a key.
+    pub fn mark(self: &Arc<Self>, key: K) -> Mark<K> {
+        *lock(&self.0).entry(key.clone()).or_default() += 1;
+        self.1.notify_waiters();
+        Mark(self.clone(), key)
+    }
+
+    /// Whether a key is marked.
+    pub fn contains(&self, key: K) -> bool {
+        lock(&self.0).contains_key(&key)
+    }
+
+    /// Whether nothing is marked.
+    pub fn is_empty(&self) -> bool {
+        lock(&self.0).is_empty()
+    }
+
+    /// All that is marked.
+    pub fn all(&self) -> Vec<K> {
+        lock(&self.0).keys().cloned().collect()
+    }
+
+    /// Waits until a key is marked, or until it is not. Cancel-safe.
+    pub async fn until(&self, key: K, is_marked: bool) {
+        loop {
+            let changed = self.1.notified();
+            if self.contains(key.clone()) == is_marked {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+impl<K: Eq + Hash> Drop for Mark<K> {
+    fn drop(&mut self) {
+        let mut counts = lock(&self.0.0);
+        if let Some(count) = counts.get_mut(&self.1).filter(|count| **count > 1) {
+            *count -= 1;
+        } else {
+            counts.remove(&self.1);
+            self.0.1.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::task::poll_once;
+
+    #[test]
+    fn a_wait_for_a_mark_ends_with_a_mark_of_that_key() {
+        let marks = Marks::new();
+        let mut marked = std::pin::pin!(marks.until(1, true));
+        assert!(poll_once(marked.as_mut()).is_pending());
+        let _other = marks.mark(2);
+        assert!(poll_once(marked.as_mut()).is_pending());
+        let _own = marks.mark(1);
+        assert!(poll_once(marked).is_ready());
+    }
+
+    #[test]
+    fn a_key_is_marked_until_its_last_mark_goes() {
+        let marks = Marks::new();
+        let (first, second) = (marks.mark(1), marks.mark(1));
+        let mut cleared = std::pin::pin!(marks.until(1, false));
+        drop(first);
+        assert!(marks.contains(1) && poll_once(cleared.as_mut()).is_pending());
+        drop(second);
+        assert!(marks.is_empty() && poll_once(cleared).is_ready());
+    }
+}
