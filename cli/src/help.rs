@@ -8,7 +8,7 @@ use std::ffi::OsString;
 /// The headings of `quarry --help` and their commands. A build lists only those that it has.
 const GROUPS: &[(&str, &str)] = &[
     ("Upload and download", "put get sync check append"),
-    ("Browse", "ls tree find stat readlink du df"),
+    ("Browse", "ls tree find stat readlink du df watch"),
     ("Read files", "cat head tail checksum"),
     ("Change files", "mkdir cp mv rm rmdir ln touch truncate"),
     (
@@ -27,11 +27,11 @@ const GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Check health",
-        "status doctor dashboard what-if scrub fsck bench",
+        "status top doctor dashboard what-if scrub fsck bench",
     ),
     (
         "Users and security",
-        "whoami user group sessions cert keys server",
+        "whoami user group machine sessions cert keys server",
     ),
     (
         "Manage storage",

@@ -34,6 +34,7 @@
 //! | Spread a tree over metadata shards | [`Client::mkdir_in_shard`], [`Client::set_placement`] |
 //! | Coordinate with other clients | [`Client::transaction`], [`Client::counter_add`], [`Client::lock`] |
 //! | Use snapshots and undelete | [`Client::take_snapshot`], [`Client::at`], [`Client::restore`], [`Client::undelete`] |
+//! | Follow the changes below a directory | [`Client::watch_changes`] |
 //! | Build a mount or a gateway | [`Client::lookup`], [`Client::open_shared`], [`Client::act_as`], [`InvalidationHandler`] |
 //! | Administer a cluster | [`Client::status`], [`Client::add_user`], [`QuorumProbe`] |
 //!
@@ -54,6 +55,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `volume` | [`Volume`]: a file as a block device with one writer |
+//! | `watch` | [`Watcher`]: the changes below a directory, as they happen |
 //! | `mirror` | Replication of snapshots to another cluster |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
@@ -91,6 +93,7 @@ mod transaction;
 pub mod transport;
 mod tree;
 mod volume;
+mod watch;
 
 pub use client::Client;
 #[doc(hidden)]
@@ -148,3 +151,4 @@ pub use tree::{
     get_file, get_tree, local, move_by_copy, put_file, put_stream, put_tree,
 };
 pub use volume::{VOLUME_SECTOR_LEN, Volume, VolumeAccess, VolumeExtent};
+pub use watch::{Batch, Cursor, WatchOptions, Watcher};

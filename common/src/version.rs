@@ -121,6 +121,9 @@ features! {
     RejectedCommands: V5, "rejecting a command that breaks an invariant of the metadata";
     GuardedBackups: V5, "changing schedules, reserving scheduled backups for admins, and noticing replaced directories";
     MachineLabels: V5, "telling machines apart by their identity instead of their host name";
+    Machines: V5, "identities for client machines";
+    PrivateHomes: V5, "private home directories";
+    Watching: V5, "watching directories for changes";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -11,6 +11,7 @@ import { eventsPage } from "./pages/events.js";
 import { filesPage } from "./pages/files.js";
 import { overviewPage } from "./pages/overview.js";
 import { serversPage } from "./pages/servers.js";
+import { usersPage } from "./pages/users.js";
 import { failure } from "./widgets.js";
 
 const REFRESH_MS = 2000;
@@ -25,6 +26,7 @@ const ROUTES = [
   HOME,
   { name: "servers", title: "Servers", open: serversPage },
   { name: "files", title: "Files", open: filesPage },
+  { name: "users", title: "Users", open: usersPage },
   { name: "clients", title: "Clients", open: clientsPage },
   { name: "backups", title: "Backups", open: backupsPage },
   { name: "events", title: "Events", open: eventsPage },

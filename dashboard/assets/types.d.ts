@@ -259,6 +259,23 @@ export interface Chunks {
   extents: Extent[];
 }
 
+export interface Quota {
+  path: Schedule["path"];
+  bytes: number;
+  files: number;
+  bytes_limit: number | null;
+  files_limit: number | null;
+  percent: number;
+}
+
+export interface Users {
+  all_users: boolean;
+  users: { name: string; uid: number; groups: string[]; admin: boolean; home: Quota | null }[];
+  user_count: number;
+  quotas: Quota[];
+  quota_count: number;
+}
+
 /** The reply of each `GET api/NAME`. */
 export interface Replies {
   session: Session;
@@ -267,6 +284,7 @@ export interface Replies {
   events: { events: ClusterEvent[] };
   clients: Clients;
   schedules: { more: boolean; schedules: Schedule[] };
+  users: Users;
   files: Listing;
   chunks: Chunks;
 }

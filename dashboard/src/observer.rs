@@ -17,6 +17,7 @@ use quarry_common::wire::meta::dashboard::{DashboardOp, DashboardReply, SAMPLES_
 use quarry_common::wire::meta::workers::REPORT_EVERY;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -44,6 +45,8 @@ pub struct Snapshot {
 struct History {
     samples: VecDeque<Sample>,
     events: Events,
+    /// The file that keeps the events across a restart, and its contents.
+    events_file: Option<(PathBuf, Vec<u8>)>,
     /// With their change counter.
     accounts: Option<(u64, Arc<Accounts>)>,
 }
@@ -109,6 +112,30 @@ impl Observer {
             .iter()
             .filter(|sample| unix_millis(sample.at) > after);
         newer.copied().collect()
+    }
+
+    /// Continues the events in a file, and keeps it current. A missing or damaged file counts as empty.
+    pub fn keep_events_in(&self, path: PathBuf) {
+        let (mut history, stored) = (
+            lock(&self.history),
+            std::fs::read(&path).unwrap_or_default(),
+        );
+        history.events = serde_json::from_slice(&stored).unwrap_or_default();
+        history.events_file = Some((path, stored));
+    }
+
+    fn note_events(&self, overview: &Overview) {
+        let history = &mut *lock(&self.history);
+        history.events.observe(overview);
+        if let Some((path, stored)) = &mut history.events_file
+            && let Ok(new) = serde_json::to_vec(&history.events)
+            && new != *stored
+        {
+            if let Err(error) = quarry_common::durable::replace_private(path, &new) {
+                tracing::warn!(%error, "cannot save the dashboard's events in {}", path.display());
+            }
+            *stored = new;
+        }
     }
 
     pub fn events(&self) -> Vec<Event> {
@@ -229,7 +256,7 @@ impl Observer {
     }
 
     fn publish(&self, overview: &Overview) {
-        lock(&self.history).events.observe(overview);
+        self.note_events(overview);
         match serde_json::to_vec(overview) {
             Ok(json) => {
                 let disks = overview

@@ -171,6 +171,22 @@ impl Dashboard {
         Dashboard::spawn(listener, Arc::new(shared))
     }
 
+    /// Like [`Dashboard::serve`], with events that survive a restart in a file of `dir`.
+    #[doc(hidden)]
+    pub fn serve_with_events(
+        listener: Listener,
+        authority: Authority,
+        metaservers: Vec<(ServerId, String)>,
+        access: Access,
+        dir: &std::path::Path,
+    ) -> Result<Dashboard> {
+        let shared = Shared::new(authority, metaservers, access, None)?;
+        shared
+            .observer
+            .keep_events_in(dir.join("dashboard-events.json"));
+        Dashboard::spawn(listener, Arc::new(shared))
+    }
+
     /// Like [`Dashboard::start`], with the status and the health model of `quarry status`.
     #[doc(hidden)]
     pub fn serve(

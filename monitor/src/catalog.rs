@@ -160,6 +160,12 @@ metrics! {
     CLUSTER_REBUILD_HELD_BACK: Gauge = "quarry_cluster_rebuild_held_back";
     /// Snapshot and backup schedules, by the outcome of their last run.
     CLUSTER_SCHEDULES: Gauge = "quarry_cluster_schedules";
+    /// Quotas, by how full they are.
+    CLUSTER_QUOTAS: Gauge = "quarry_cluster_quotas";
+    /// The bytes or files that count against each of the fullest quotas.
+    CLUSTER_QUOTA_USED: Gauge = "quarry_cluster_quota_used";
+    /// The limits of those quotas.
+    CLUSTER_QUOTA_LIMIT: Gauge = "quarry_cluster_quota_limit";
     /// Directories that should have a recent whole backup, and have none.
     CLUSTER_BACKUPS_OVERDUE: Gauge = "quarry_cluster_backups_overdue";
     /// The greatest age among the schedules' newest whole backups.

@@ -151,6 +151,22 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="QuarryClockSkew"}', value: 1}
+  - name: each quota has at most one alert
+    interval: 1m
+    input_series:
+      - {series: 'quarry_raft_is_leader{job="quarry",instance="m1"}', values: 1x20}
+      - {series: 'quarry_cluster_quota_used{job="quarry",path="/a",resource="bytes"}', values: 50x20}
+      - {series: 'quarry_cluster_quota_used{job="quarry",path="/b",resource="bytes"}', values: 95x20}
+      - {series: 'quarry_cluster_quota_used{job="quarry",path="/c",resource="files"}', values: 100x20}
+      - {series: 'quarry_cluster_quota_limit{job="quarry",path="/a",resource="bytes"}', values: 100x20}
+      - {series: 'quarry_cluster_quota_limit{job="quarry",path="/b",resource="bytes"}', values: 100x20}
+      - {series: 'quarry_cluster_quota_limit{job="quarry",path="/c",resource="files"}', values: 100x20}
+    promql_expr_test:
+      - expr: count by (alertname, path) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuarryQuotaNearlyFull",path="/b"}', value: 1}
+          - {labels: '{alertname="QuarryQuotaFull",path="/c"}', value: 1}
   - name: the model's problems keep their severity, and a server that is out is only a notice
     interval: 1m
     input_series:

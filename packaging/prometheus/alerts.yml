@@ -208,6 +208,20 @@ groups:
         annotations:
           summary: Disk {{ $labels.disk }} on {{ $labels.host }} has {{ $value | humanizePercentage }} free.
           runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarrydisknearlyfull
+      - alert: QuarryQuotaNearlyFull
+        expr: max by (job, path, resource) (quarry_cluster_quota_used / quarry_cluster_quota_limit) >= 0.9 < 0.99
+        for: 15m
+        labels: {severity: notice}
+        annotations:
+          summary: "{{ $labels.path }} uses {{ $value | humanizePercentage }} of its quota of {{ $labels.resource }}."
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryquotanearlyfull
+      - alert: QuarryQuotaFull
+        expr: max by (job, path, resource) (quarry_cluster_quota_used / quarry_cluster_quota_limit) >= 0.99
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.path }} has reached its quota of {{ $labels.resource }}."
+          runbook_url: http://{{ query "quarry:runbooks" | first | label "instance" }}/runbooks#quarryquotafull
       - alert: QuarryClusterFull
         # A pool's space ends with the host that fills first. A leader of release 0.2.0 exports only its disks.
         expr: |

@@ -11,15 +11,19 @@ from .errors import PreconditionFailedError, UnknownOutcomeError
 from .filesystem import QuarryFileSystem, Snapshot
 from .reading import ReadFile
 from .transaction import Transaction
+from .watching import Batch, Change, Watcher
 from .writing import WriteFile
 
 __all__ = [
+    "Batch",
+    "Change",
     "PreconditionFailedError",
     "QuarryFileSystem",
     "ReadFile",
     "Snapshot",
     "Transaction",
     "UnknownOutcomeError",
+    "Watcher",
     "WriteFile",
     "__version__",
 ]

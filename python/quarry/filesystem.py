@@ -28,6 +28,7 @@ from .links import Trees
 from .paths import SNAPSHOT_FOLDER, Path, check_removable, decode, encode, native, normalize, umask
 from .reading import ReadFile
 from .transaction import Transaction
+from .watching import Watcher
 from .writing import Appender, CompressedFile, TextFile, WriteFile, as_bytes
 
 if TYPE_CHECKING:
@@ -498,6 +499,19 @@ class QuarryFileSystem(AbstractFileSystem):
     def snapshots(self, path: Path) -> list[Snapshot]:
         """Lists the snapshots of a directory, oldest first."""
         return [_snapshot(path, row) for row in self._connection().snapshots(native(path))]
+
+    def watch(
+        self, path: Path, cursor: str | None = None, *, existing: bool = False, expire: str | None = None
+    ) -> Watcher:
+        """Starts to follow the changes below a directory. With a named cursor, a later watcher misses none.
+
+        With ``existing``, a new cursor first reports everything as created. An unused one is deleted after ``expire``.
+        """
+        return Watcher(self._connection().watch(native(path), cursor, existing, expire), normalize(path))
+
+    def forget_cursor(self, path: Path, cursor: str) -> bool:
+        """Deletes a cursor, also one that has expired, and returns whether it still existed."""
+        return self._connection().forget_cursor(native(path), cursor)
 
     def delete_snapshot(self, path: Path, name: str) -> None:
         """Deletes a snapshot of a directory. This cannot be undone, so it is refused inside a transaction."""

@@ -5,6 +5,7 @@ use crate::convert::{SnapshotRow, info, snapshot_row};
 use crate::reader::FileReader;
 use crate::runtime::{ProcessLocal, run};
 use crate::transaction::{self, Item, local_path};
+use crate::watcher::Watcher;
 use crate::writer::FileWriter;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -12,6 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use quarry_client::{
     Client, ClientFile, Keep, OpenOptions, Options, SnapshotSelector, Transfer, TreeOptions,
+    WatchOptions,
 };
 use quarry_common::Error;
 use quarry_common::duration::parse_duration;
@@ -310,6 +312,34 @@ impl Connection {
             let wanted = SnapshotSelector::named(name);
             let snapshot = client.snapshot(&path, &wanted).await?;
             Box::pin(client.change_snapshot(&snapshot, SnapshotChange::Delete)).await
+        })
+    }
+
+    fn watch(
+        &self,
+        py: Python<'_>,
+        path: Vec<u8>,
+        cursor: Option<String>,
+        existing: bool,
+        expire: Option<String>,
+    ) -> PyResult<Watcher> {
+        let (client, mut options) = (self.client.get()?, WatchOptions::default());
+        let lifetime = expire.map(|text| timeout_option("expire", Some(text), Duration::ZERO));
+        (options.cursor, options.existing, options.lifetime) =
+            (cursor, existing, lifetime.transpose()?);
+        Watcher::new(
+            py,
+            run(
+                py,
+                async move { client.watch_changes(&path, options).await },
+            )?,
+        )
+    }
+
+    fn forget_cursor(&self, py: Python<'_>, path: Vec<u8>, name: String) -> PyResult<bool> {
+        let client = self.client.get()?;
+        run(py, async move {
+            Box::pin(client.forget_cursor(&path, &name, None)).await
         })
     }
 

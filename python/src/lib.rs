@@ -9,6 +9,7 @@ mod convert;
 mod reader;
 mod runtime;
 mod transaction;
+mod watcher;
 mod writer;
 
 use pyo3::prelude::*;
@@ -18,5 +19,6 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<reader::FileReader>()?;
+    module.add_class::<watcher::Watcher>()?;
     module.add_class::<writer::FileWriter>()
 }

@@ -159,6 +159,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<quarry_common::wire::meta::mirror::Mirror>("Mirror"),
         record::<quarry_metaserver_state::namespace::fences::Fences>("Fences"),
         record::<quarry_common::wire::meta::roles::Imported>("Imported"),
+        record::<quarry_common::wire::meta::machines::Machine>("Machine"),
         record::<accounts::GroupRecord>("GroupRecord"),
         record::<accounts::RemovedUserRecord>("RemovedUserRecord"),
         record::<certificates::CertificatesRecord>("CertificatesRecord"),

@@ -9,5 +9,6 @@ pub mod owners;
 pub mod placement;
 pub mod target;
 pub mod transfer;
+pub mod unfinished;
 pub mod verbose;
 pub mod walk;

@@ -67,6 +67,16 @@ impl Target {
     }
 }
 
+/// What tells a destination from a later one of the same name, if it exists.
+///
+/// # Errors
+/// Any error other than `NotFound`.
+pub async fn identity(client: &Client, path: &RemotePath) -> Result<Option<String>> {
+    Ok(lstat_if_exists(client, path)
+        .await?
+        .map(|attr| attr.inode.to_string()))
+}
+
 /// Returns a path's attributes, following symbolic links, or `None` if it does not exist.
 ///
 /// # Errors

@@ -11,6 +11,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::cursor::is_cursor;
 use quarry_common::wire::meta::{
     Op, OpReply, Read, ReadReply, Settled, Snapshot, SnapshotChange, SnapshotUsage, View,
 };
@@ -174,6 +175,14 @@ impl Client {
         self.with_context(self.context.with_view(Some(snapshot_view)))
     }
 
+    /// The user as whom this client acts.
+    pub(crate) async fn own_uid(&self) -> Result<quarry_common::ids::Uid> {
+        match &self.context.act_as {
+            Some(caller) => Ok(caller.uid),
+            None => Ok(self.user().await?.uid),
+        }
+    }
+
     /// Where a path is walked from, and what is walked.
     pub(crate) fn begin<'a>(&self, path: &'a [u8]) -> Result<(InodeId, &'a [u8])> {
         match self.context.snapshot_view.as_deref() {
@@ -224,7 +233,10 @@ impl Client {
             let name = rest[begin..].split(|byte| *byte == b'/').next();
             let name = name.unwrap_or_default();
             let dir = &path[..end - FOLDER.len()];
-            let all = self.snapshots(dir).await?;
+            let all = self
+                .snapshots_with_cursors(self.directory(dir).await?)
+                .await;
+            let all = all.map_err(|error| error.context(shown(dir)))?;
             let found = all.iter().find(|snapshot| snapshot.name == name);
             let path = &path[..end + begin + name.len()];
             match found {
@@ -322,6 +334,14 @@ impl Client {
     /// # Errors
     /// `Stale`, `NotDirectory`, `AccessDenied`.
     pub async fn snapshots_of(&self, dir: InodeId) -> Result<Vec<Snapshot>> {
+        let mut all = self.snapshots_with_cursors(dir).await?;
+        all.retain(|snapshot| !is_cursor(&snapshot.name));
+        Ok(all)
+    }
+
+    /// Like [`Client::snapshots_of`], with the snapshots of watchers.
+    #[doc(hidden)]
+    pub async fn snapshots_with_cursors(&self, dir: InodeId) -> Result<Vec<Snapshot>> {
         let mut all: Vec<Snapshot> = Vec::new();
         loop {
             let after = all.last().map_or(Version(0), |last| last.at);

@@ -15,10 +15,10 @@ use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
 use quarry_common::task::BoxFuture;
-use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
+use quarry_common::wire::meta::{Caller, MetaAnswer, MetaBody, MetaReply, MetaRequest};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -70,6 +70,8 @@ pub struct MetaLink {
     pub(crate) file_reads: Support,
     /// Whether the cluster's feature level allows `Op::PublishPath` and `Contents::Shared`.
     pub(crate) file_ops: Support,
+    /// The caller of requests that name none, in all shards.
+    pub(crate) default_caller: Arc<OnceLock<Caller>>,
 }
 
 /// How long a reply may take before the leader is suspected. A healthy leader holds back lock waits.
@@ -101,6 +103,7 @@ impl MetaLink {
             cache: SharedCache::default(),
             file_reads: Support::default(),
             file_ops: Support::default(),
+            default_caller: Arc::default(),
         }
     }
 
@@ -113,6 +116,7 @@ impl MetaLink {
             newest_epoch: self.newest_epoch.clone(),
             window: self.window.clone(),
             cache: SharedCache::suspended(shard),
+            default_caller: self.default_caller.clone(),
             ..MetaLink::new(self.transport.clone(), Vec::new())
         }
     }
@@ -251,7 +255,7 @@ impl MetaLink {
                 let request = MetaRequest {
                     shard: self.shard,
                     seen: self.seen(),
-                    act_as: credentials.act_as.cloned(),
+                    act_as: credentials.act_as.or(self.default_caller.get()).cloned(),
                     opened: credentials.opened.to_vec(),
                     body: first.take().unwrap_or_else(body),
                 };

@@ -29,6 +29,14 @@ const TEXT_LEN_MAX: usize = 16 << 10;
 /// The scope of a token that can enrol either kind of server.
 const ANY: &str = "any";
 
+/// A client machine has the role of a user.
+fn scope_of(role: Role) -> &'static str {
+    match role {
+        Role::User => "machine",
+        _ => role.as_str(),
+    }
+}
+
 /// The advice for a token that cannot be used.
 pub const NEW_TOKEN_ADVICE: &str = "create a new one with 'quarry cluster join-token'";
 
@@ -60,8 +68,11 @@ impl JoinToken {
         role: Option<Role>,
         now: SystemTime,
     ) -> Result<JoinToken> {
-        let scope = role.map_or(ANY, Role::as_str);
-        let id = format!("{scope}-{:032x}", rand::random::<u128>());
+        let id = format!(
+            "{}-{:032x}",
+            role.map_or(ANY, scope_of),
+            rand::random::<u128>()
+        );
         let name = PeerName::new(authority.cluster(), Role::Join, id)?;
         Ok(JoinToken {
             metaservers,
@@ -88,11 +99,19 @@ impl JoinToken {
     /// `NotPermitted` if it has expired or is for the other role.
     pub fn check(credential: &super::Credential, role: Role, now: SystemTime) -> Result<()> {
         let scope = credential.name.id().split('-').next().unwrap_or_default();
-        let text = if scope != ANY && scope != role.as_str() {
-            format!("the join token is for a {scope}, not a {role}: {NEW_TOKEN_ADVICE}")
+        let (wanted, advice) = match role {
+            Role::User => (
+                scope_of(role),
+                "create a new one with 'quarry machine token NAME'",
+            ),
+            _ => (role.as_str(), NEW_TOKEN_ADVICE),
+        };
+        let text = if scope != wanted && (scope != ANY || role == Role::User) {
+            let scope = if scope == ANY { "server" } else { scope };
+            format!("the join token is for a {scope}, not a {wanted}: {advice}")
         } else if let Ok(ago) = now.duration_since(credential.not_after) {
             format!(
-                "the join token expired {} ago: {NEW_TOKEN_ADVICE}; if it is less than an hour old, \
+                "the join token expired {} ago: {advice}; if it is less than an hour old, \
                  correct the clock of this machine or of the metaservers",
                 text_of(ago)
             )
@@ -110,7 +129,7 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<JoinToken> {
         let invalid = |why: &str| {
             let text = format!(
-                "invalid join token: {why}; pass the whole output of 'quarry cluster join-token'"
+                "invalid join token: {why}; pass the whole output of 'quarry cluster join-token' or 'quarry machine add'"
             );
             Error::new(Code::Invalid, text)
         };

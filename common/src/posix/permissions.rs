@@ -6,6 +6,7 @@
 use crate::acl::{Acl, Whose};
 use crate::ids::{Gid, Uid};
 use crate::limits::FILE_LEN_MAX;
+use crate::wire::meta::machines::NOBODY;
 use crate::wire::meta::roles::Claim;
 use crate::wire::meta::{Attr, Caller, FileKind, SetAttr, SetTime};
 
@@ -82,7 +83,9 @@ fn acts_for(caller: &Caller, gid: Gid) -> bool {
 impl Ownership {
     /// Whether the caller may act as the owner.
     pub fn is_owned_by(self, caller: &Caller) -> bool {
-        caller.superuser || caller.uid == self.uid
+        caller.superuser
+            || caller.uid == self.uid
+            || caller.has_claim(Claim::AnyUser) && !caller.has_claim(Claim::SparesUser(self.uid))
     }
 
     /// Whether mode and ACL allow all `rwx` bits in `want`. The first class that the caller is in counts, even if a
@@ -90,6 +93,9 @@ impl Ownership {
     pub fn permits(self, caller: &Caller, acl: Option<&Acl>, want: u16) -> bool {
         if caller.superuser {
             return true;
+        }
+        if caller.has_claim(Claim::AnyUser) {
+            return self.is_owned_by(caller) || self.permits_anyone(caller, acl, want);
         }
         let allows = |class: u16| class & want == want;
         if caller.uid == self.uid {
@@ -101,6 +107,22 @@ impl Ownership {
             _ if caller.gids.contains(&self.gid) => allows(self.mode >> 3),
             _ => allows(self.mode),
         }
+    }
+
+    /// Whether mode and ACL allow `want` to any user or group that the caller does not spare.
+    fn permits_anyone(self, caller: &Caller, acl: Option<&Acl>, want: u16) -> bool {
+        let entries = acl.into_iter().flat_map(|acl| acl.entries());
+        let named = entries.filter_map(|entry| match entry.whose {
+            Whose::User(uid) => Some((uid, NOBODY.1)),
+            Whose::NamedGroup(gid) => Some((NOBODY.0, gid)),
+            _ => None,
+        });
+        let mut classes = [NOBODY, (NOBODY.0, self.gid)].into_iter().chain(named);
+        classes.any(|(uid, gid)| {
+            !caller.has_claim(Claim::SparesUser(uid))
+                && !caller.has_claim(Claim::SparesGroup(gid))
+                && self.permits(&Caller::ordinary((uid, gid)), acl, want)
+        })
     }
 
     /// For a caller who is not the owner. A named user's entry counts alone. Otherwise one of the caller's groups must

@@ -5,6 +5,7 @@ mod files;
 mod lists;
 mod names;
 mod reply;
+mod users;
 
 use crate::connections::Principal;
 use crate::server::Shared;
@@ -74,6 +75,7 @@ async fn route(shared: &Shared, request: Request) -> Reply {
         }
         "clients" => Asked::Clients,
         "schedules" => Asked::Schedules,
+        "users" => Asked::Users,
         "files" => Asked::Files(query.path()?, query.bytes("after")?),
         "chunks" => Asked::Chunks(query.path()?, query.number("offset")?),
         _ => return Err(not_found()),
@@ -94,6 +96,7 @@ async fn route(shared: &Shared, request: Request) -> Reply {
 enum Asked {
     Clients,
     Schedules,
+    Users,
     /// A path, and the last name of the previous page.
     Files(Vec<u8>, Option<Vec<u8>>),
     /// A path and an offset.
@@ -114,6 +117,7 @@ async fn ask_leader(
     match asked {
         Asked::Clients => Box::pin(lists::clients(&client)).await,
         Asked::Schedules => Box::pin(lists::schedules(&client)).await,
+        Asked::Users => Box::pin(users::users(&client, &accounts)).await,
         Asked::Files(path, after) => {
             Box::pin(files::browse(&client, &accounts, &path, after)).await
         }

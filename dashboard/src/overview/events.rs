@@ -5,12 +5,12 @@
 use super::work::State;
 use super::{NOT_RESPONDING, Overview};
 use quarry_admin::health::Severity;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 
 const EVENTS_MAX: usize = 200;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Info,
@@ -18,7 +18,7 @@ pub enum Level {
     Critical,
 }
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Event {
     pub at: i64,
     pub level: Level,
@@ -34,7 +34,7 @@ struct Fact {
 }
 
 /// The recent events, and the facts from which the next ones are derived.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Events {
     known: BTreeMap<String, String>,
     /// Whether there has been an overview from a leader, after which a new server is news.

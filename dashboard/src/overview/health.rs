@@ -4,6 +4,7 @@ use super::{Report, items, text};
 use quarry_admin::health::{self, Severity, Verdict};
 use quarry_client::Diagnosis;
 use quarry_common::Error;
+use quarry_common::wire::meta::Status;
 use serde::Serialize;
 
 #[derive(Clone, Debug, Default, Serialize)]
@@ -24,9 +25,11 @@ impl Health {
         }
     }
 
-    pub fn of(model: &health::Health) -> Health {
+    pub fn of(model: &health::Health, status: &Status) -> Health {
         let all = &model.conditions;
-        Health::new(model.verdict, health::problems(all), health::notices(all))
+        let [problems, notices] = [health::problems(all), health::notices(all)]
+            .map(|all| Vec::from_iter(all.into_iter().map(|one| health::with_hosts(one, status))));
+        Health::new(model.verdict, problems, notices)
     }
 
     /// The health in the report of a [`Reporter`](crate::Reporter), which has the conditions only as text.

@@ -105,7 +105,7 @@ impl Overview {
         Overview {
             at: unix_millis(time),
             health: match &polled.health {
-                Some(health) => Health::of(health),
+                Some(health) => Health::of(health, &report.status),
                 None => Health::reported(report),
             },
             has_leader: true,

@@ -128,14 +128,16 @@ pub(super) fn collect_schedules(
     Ok(())
 }
 
-/// Each leader adds its shard's conversion and schedules, and that of shard 0 also the cluster's metrics.
+/// Each leader adds its shard's conversion, quotas and schedules, and that of shard 0 also the cluster's metrics.
 async fn collect_as_leader(
     service: &Arc<ShardService>,
     samples: &mut Samples,
 ) -> quarry_common::Result<()> {
     blocking(|| service.collect_conversion(&mut samples.series()))?;
     let backups = service.own_backup_status().await?;
-    let collect_backups = |out: &mut Series<'_>| {
+    let quotas = super::quota_metrics::quotas(service).await?;
+    let collect_own = |out: &mut Series<'_>| {
+        super::quota_metrics::collect(&quotas, out);
         out.set(&catalog::CLUSTER_BACKUPS_OVERDUE, backups.overdue);
         out.set(
             &catalog::CLUSTER_BACKUP_AGE,
@@ -143,10 +145,10 @@ async fn collect_as_leader(
         );
     };
     if let Some(cluster) = service.cluster() {
-        collect_backups(&mut samples.series());
+        collect_own(&mut samples.series());
         return super::cluster::metrics::collect(&cluster, samples).await;
     }
     let out = &mut samples.series();
-    collect_backups(&mut out.with("shard", service.shard()));
+    collect_own(&mut out.with("shard", service.shard()));
     blocking(|| collect_schedules(service, &mut out.with("shard", service.shard())))
 }

@@ -9,6 +9,7 @@ mod leadership;
 mod lookup;
 mod map_throttle;
 mod metrics;
+mod quota_metrics;
 mod requests;
 mod restore;
 mod service;

@@ -130,7 +130,10 @@ pub fn check_directory(dir: &Path) -> Result<()> {
         if OWN.contains(&&*name) {
             return Ok(());
         }
-        let is_nobodys = name == "lost+found" || name.ends_with(".pem") || name.ends_with(".toml");
+        let is_nobodys = name == "lost+found"
+            || name.starts_with("dashboard-events.")
+            || name.ends_with(".pem")
+            || name.ends_with(".toml");
         if !is_nobodys {
             foreign = Some(name.into_owned());
         }

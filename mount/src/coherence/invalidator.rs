@@ -89,7 +89,8 @@ impl MountState {
             self.invalidate_attrs_surely(*inode).await;
         }
         let places = names.into_iter().map(|(dir, name)| (dir, name.into()));
-        let (rights, changed): (HashSet<Place>, _) = places.partition(|it: &Place| *it.1 == *SEARCH_RIGHT);
+        let (rights, changed): (HashSet<Place>, _) =
+            places.partition(|it: &Place| *it.1 == *SEARCH_RIGHT);
         // chmod(2) and similar calls check the cached owner even after the attributes were invalidated, and would refuse a
         // new owner. So the kernel must look changed inodes up again.
         let known = inodes.iter().flat_map(|it| self.inodes.take_names(*it));

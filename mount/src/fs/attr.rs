@@ -123,6 +123,14 @@ impl MountState {
             Some(attr) if set == SetAttr::default() => Ok(attr),
             _ => {
                 let file = self.client.shared_if_open(inode);
+                let sets_id = set.mode.is_some_and(|mode| mode & (SET_UID | SET_GID) != 0);
+                if let Some(file) = file
+                    .as_ref()
+                    .filter(|_| sets_id && self.permissions.is_subtree())
+                {
+                    // This mount's commits clear those bits.
+                    file.sync().await?;
+                }
                 if let Some(file) = &file
                     && self.permissions.is_trusted(requester)
                     && let Some(attr) = file.set_attr_deferred(&set).await?
@@ -183,7 +191,9 @@ impl MountState {
         let file = match open.filter(|open| open.is_written) {
             Some(open) => open.file.clone(),
             None => {
-                let want = AccessMask::WRITE.bits();
+                let (number, want) = (self.inodes.number(inode), AccessMask::WRITE);
+                self.check_squashed(requester, number, want).await?;
+                let want = want.bits();
                 self.client.open_shared_to(inode, want).await?.0
             }
         };

@@ -12,6 +12,7 @@ use super::{
 use crate::coherence::inodes::PageState;
 use crate::coherence::page_invalidator::repeat_read;
 use crate::fuse::interrupts::has_ended;
+use crate::permissions::access::AccessMask;
 use crate::restart::entry::Risk;
 use crate::snapshots;
 use bytes::Bytes;
@@ -314,8 +315,10 @@ impl Filesystem for FileSystem {
     }
 
     fn open(&self, request: &Request, number: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let thread = request.pid();
+        let (thread, requester) = (request.pid(), Requester::of(request));
         let work = move |state: Arc<MountState>| async move {
+            let want = AccessMask::of_open(flags.0);
+            state.check_squashed(requester, number, want).await?;
             // An NFS server opens files by their handles, and does not retry.
             let may_retry = state.open_retries.begin(thread) && state.export.is_none();
             state
@@ -622,13 +625,18 @@ impl Filesystem for FileSystem {
     }
 
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let (requester, want) = (Requester::of(request), AccessMask::READ);
         if let Some(snap) = self.state.snapshots.inodes.get(number) {
             let work = move |state: Arc<MountState>| async move {
+                state.check_squashed(requester, number, want).await?;
                 state.snapshot_opendir(number, snap).await
             };
             return self.answer(request, "opendir", reply, work, snapshots::opened);
         }
-        let work = |state: Arc<MountState>| async move { state.opendir(number).await };
+        let work = move |state: Arc<MountState>| async move {
+            state.check_squashed(requester, number, want).await?;
+            state.opendir(number).await
+        };
         self.answer(request, "opendir", reply, work, |state, reply, open| {
             let flags = open.flags;
             reply.opened(state.dirs.add(open), flags)
@@ -685,10 +693,10 @@ impl Filesystem for FileSystem {
         self.answer(request, Operation::uncached("fsync"), reply, work, nothing);
     }
 
-    fn statfs(&self, request: &Request, _number: INodeNo, reply: ReplyStatfs) {
-        let work = |state: Arc<MountState>| async move {
-            let root = state.inodes.root();
-            Ok(state.space.of_mount(&state.client, root).await?)
+    fn statfs(&self, request: &Request, number: INodeNo, reply: ReplyStatfs) {
+        let work = move |state: Arc<MountState>| async move {
+            let inode = state.live_inode(number).unwrap_or(state.inodes.root());
+            Ok(state.space.at(&state.client, inode).await?)
         };
         let operation = Operation::uncached("statfs");
         self.answer(request, operation, reply, work, |_, reply, space| {

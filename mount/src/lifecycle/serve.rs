@@ -95,7 +95,7 @@ fn mount_with_boxed<'a>(
         let state = new_state(file, place, settings, None).await?;
         let syncs = listen_to_sync(&state, options).await;
         let system = FileSystem::new(state.clone(), Handle::current());
-        let config = config(&state, source, options);
+        let config = config(&state, source, settings);
         let at = place.to_owned();
         // This blocks until the kernel's first request.
         let session = task::spawn_blocking(move || Session::new(system, &at, &config)).await;
@@ -143,8 +143,8 @@ async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<Sy
     listening.ok()
 }
 
-fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
-    let mut config = Config::default();
+fn config(state: &MountState, source: &str, settings: &MountSettings) -> Config {
+    let (mut config, options) = (Config::default(), &settings.options);
     config.acl = acl(options);
     config.mount_options = vec![
         MountOption::FSName(source.to_owned()),
@@ -152,6 +152,11 @@ fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
         // unchanged.
         MountOption::CUSTOM(format!("subtype={}", crate::SUBTYPE)),
     ];
+    // A kernel without SELinux refuses them, so one fstab line would not serve all machines.
+    if Path::new("/sys/fs/selinux/enforce").exists() {
+        let contexts = settings.contexts.iter().cloned().map(MountOption::CUSTOM);
+        config.mount_options.extend(contexts);
+    }
     let everybodys = state.permissions.kernel_checks();
     for (option, is_set) in [
         (MountOption::DefaultPermissions, everybodys),

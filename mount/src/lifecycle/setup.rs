@@ -21,7 +21,7 @@ use crate::state::{Atimes, MountState};
 use quarry_client::{Client, ClientFile, Options, WritebackCache};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::{FileKind, Read, View};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -159,23 +159,35 @@ pub async fn new_state(
         rustix::process::geteuid().as_raw(),
         rustix::process::getegid().as_raw(),
     );
-    let mut permissions = PermissionMode::find(&client, local).await?;
+    let (mut permissions, may_write) = PermissionMode::find(&client, local).await?;
     let subdir = options.subdir.as_deref().unwrap_or(b"/");
     let root = match root {
         Some(root) => client.stat_inode(root).await?,
         None => client.stat(subdir).await?,
     };
+    if permissions.is_subtree() {
+        // The ancestors of a machine's directories cannot be listed.
+        let inside = client
+            .read(Read::ListXattr {
+                view: View::Live,
+                inode: root.inode,
+            })
+            .await;
+        inside.map_err(|error| {
+            error.context(format!("cannot mount {}", String::from_utf8_lossy(subdir)))
+        })?;
+    }
     if options.containers {
         permissions = permissions.for_containers(&client, root.inode).await?;
     }
     if settings.writeback.is_some() && (settings.export || permissions.is_subtree()) {
-        let text = "-o writeback cannot be used with -o export, or with -o containers and a subtree superuser's client file";
+        let text = "-o writeback cannot be used with -o export, with a machine's client file, or with -o containers and a subtree superuser's";
         return Err(Error::new(Code::Configuration, text));
     }
     if options.allow_other && !permissions.kernel_checks() {
         let text = format!(
-            "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
-             or with another client file (--cluster FILE); -o containers also accepts a superuser of the mounted directory",
+            "--allow-other (implied by -o containers) requires a machine's or an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
+             or with another client file (--cluster FILE; see 'quarry machine'); -o containers also accepts a superuser of the mounted directory",
             client.file().user
         );
         return Err(Error::new(Code::NotPermitted, text));
@@ -187,7 +199,7 @@ pub async fn new_state(
         );
         return Err(Error::new(Code::NotDirectory, text));
     }
-    let reads_count = !options.no_atime && options.read_only != Some(true);
+    let reads_count = may_write && !options.no_atime && options.read_only != Some(true);
     let store = Store::new()
         .map_err(|error| Error::new(Code::Io, format!("cannot create shared memory: {error}")))?;
     let inodes = Arc::new(InodeTable::new(root.inode, store.clone()));

@@ -156,7 +156,7 @@ const OF_MOUNT: [&str; 22] = [
 
 /// The valid `-o` options, for error messages.
 const KNOWN: &str = "ro, allow_other, containers, export, distant, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
-     cache_dir=DIR[:SIZE], log=FILE, metrics_listen=ADDR, suid, nodev, \
+     cache_dir=DIR[:SIZE], log=FILE, metrics_listen=ADDR, context=LABEL, suid, nodev, \
      noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 
 /// The minimum memory: four maximum-size kernel requests, written and read at once. Less would be

@@ -28,6 +28,8 @@ pub struct MountSettings {
     /// Save round trips to a faraway cluster. Small files are first stored with their metadata, and a chmod(2) or chown(2)
     /// that changes nothing in a new file is not sent. Default: off.
     pub distant: bool,
+    /// The options for SELinux, such as `context=…`, which the kernel applies. Default: none.
+    pub contexts: Vec<String>,
 }
 
 impl From<MountOptions> for MountSettings {
@@ -38,6 +40,7 @@ impl From<MountOptions> for MountSettings {
             metrics_listen: None,
             export: false,
             distant: false,
+            contexts: Vec::new(),
         }
     }
 }
@@ -48,7 +51,13 @@ impl MountSettings {
     /// # Errors
     /// An option is unknown or invalid. The message says what is accepted.
     pub fn add(&mut self, list: &str) -> Result<(), String> {
-        for option in list.split(',') {
+        // The categories of a context are separated by commas, within quotes.
+        let mut is_quoted = false;
+        let ends_option = |letter| {
+            is_quoted ^= letter == '"' && list.contains("context=\"");
+            letter == ',' && !is_quoted
+        };
+        for option in list.split(ends_option) {
             match (option, option.split_once('=')) {
                 ("writeback", _) => self.writeback = Some(WRITEBACK_DELAY),
                 ("export", _) => {
@@ -57,6 +66,16 @@ impl MountSettings {
                     // An NFS server would confirm a commit of writes that were lost with an earlier mount.
                     self.options.sync.get_or_insert(true);
                 }
+                (_, Some(("context" | "fscontext" | "defcontext" | "rootcontext", label))) => {
+                    if label.is_empty() || label.matches('"').count() % 2 == 1 {
+                        return Err(format!(
+                            "mount option '{option}': expected an SELinux context"
+                        ));
+                    }
+                    self.contexts.push(option.to_owned());
+                }
+                // Shown in /proc/mounts, and passed back on a remount.
+                ("seclabel", _) => {}
                 ("nowriteback", _) => self.writeback = None,
                 ("distant" | "nodistant", _) => self.distant = option == "distant",
                 (_, Some(("writeback", text))) => {

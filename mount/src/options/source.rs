@@ -2,7 +2,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A mount source: `CLIENT_FILE[:DIR]`, such as `/etc/quarry/client.toml:/home`.
 ///
@@ -19,10 +19,11 @@ impl Source {
     /// Parses a source. An existing file whose path contains `:/` is taken whole.
     pub fn parse(text: &OsStr) -> Source {
         let bytes = text.as_bytes();
-        let colon = match PathBuf::from(text).is_file() {
-            true => None,
-            false => bytes.windows(2).rposition(|pair| pair == b":/"),
-        };
+        let is_file = |len| Path::new(OsStr::from_bytes(&bytes[..len])).is_file();
+        let colon = bytes.windows(2).rposition(|pair| pair == b":/");
+        // autofs turns the colon into a slash.
+        let slash = || (0..bytes.len()).find(|at| bytes[*at..].starts_with(b"//") && is_file(*at));
+        let colon = colon.or_else(slash).filter(|_| !is_file(bytes.len()));
         let (file, subdir) = match colon {
             Some(at) => (&bytes[..at], Some(bytes[at + 1..].to_vec())),
             None => (bytes, None),

@@ -3,12 +3,14 @@
 
 pub mod access;
 pub mod requester;
+mod squash;
 
 use crate::permissions::requester::Requester;
 use quarry_client::Client;
 use quarry_common::acl::Acl;
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::wire::meta::machines::Machine;
 use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Attr, Caller, SetAttr, User};
 
@@ -26,6 +28,8 @@ pub enum PermissionMode {
     /// Like `Containers`, with the client file of a superuser of the mounted directory. The cluster uses a caller's
     /// ids only as the owner of new inodes.
     Subtree,
+    /// Like `Callers`, with a machine's client file. Unless it `has_root`, the cluster treats root as nobody.
+    Machine { has_root: bool },
     /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
 }
@@ -55,14 +59,25 @@ impl PermissionMode {
         })
     }
 
-    /// Asks the cluster for the user of a client file, and chooses the mode.
+    /// Asks the cluster for the user of a client file, and chooses the mode. Returns whether the user may write.
     ///
     /// # Errors
     /// Those of any metaserver request; `AccessDenied` if the cluster does not know the user.
-    pub async fn find(client: &Client, local: (u32, u32)) -> Result<PermissionMode> {
+    pub async fn find(client: &Client, local: (u32, u32)) -> Result<(PermissionMode, bool)> {
         // The stat checks that the certificate is accepted.
         client.stat_inode(InodeId::ROOT).await?;
-        Ok(PermissionMode::new(&client.user().await?, local))
+        let (accounts, identity) = (client.accounts().await?, client.file().identity()?);
+        if let Some(user) = accounts.user(identity.name().id()) {
+            return Ok((PermissionMode::new(user, local), true));
+        }
+        let Some(Machine { grant, .. }) = client.own_machine().await? else {
+            return Ok((PermissionMode::new(&client.user().await?, local), true));
+        };
+        if !grant.root {
+            client.act_for_any_user();
+        }
+        let has_root = grant.root;
+        Ok((PermissionMode::Machine { has_root }, !grant.read_only))
     }
 
     /// The mode with `-o containers` for the directory `root`. It is unchanged if the user lacks the rights.
@@ -70,8 +85,15 @@ impl PermissionMode {
     /// # Errors
     /// Those of any metaserver request.
     pub async fn for_containers(self, client: &Client, root: InodeId) -> Result<PermissionMode> {
-        let PermissionMode::SingleUser(one) = &self else {
-            return Ok(PermissionMode::Containers);
+        let one = match &self {
+            PermissionMode::SingleUser(one) => one,
+            PermissionMode::Machine { has_root: true } => return Ok(PermissionMode::Subtree),
+            PermissionMode::Machine { has_root: false } => {
+                let text = "-o containers and -o export need a machine whose root is not squashed: \
+                            an admin can grant that with 'quarry machine set NAME --root'";
+                return Err(Error::new(Code::NotPermitted, text));
+            }
+            _ => return Ok(PermissionMode::Containers),
         };
         for top in client.registry().await?.roles.subtrees(one.user.uid) {
             if one.local.0 == 0 && client.is_within(root, *top).await? {
@@ -83,12 +105,17 @@ impl PermissionMode {
 
     /// Whether the mount's rights end at a directory.
     pub fn is_subtree(&self) -> bool {
-        matches!(self, PermissionMode::Subtree)
+        matches!(self, Self::Subtree | Self::Machine { .. })
+    }
+
+    /// Whether the kernel lets this caller pass, although the cluster treats it as nobody.
+    pub fn squashes(&self, requester: Requester) -> bool {
+        matches!(self, Self::Machine { has_root: false }) && requester.is_root()
     }
 
     /// Whether the kernel checks permissions, using the modes and owners that the mount reports.
     pub fn kernel_checks(&self) -> bool {
-        matches!(self, Self::Callers | Self::Containers | Self::Subtree)
+        !matches!(self, Self::SingleUser(_))
     }
 
     /// Whether the cluster skips its own checks.
@@ -98,13 +125,15 @@ impl PermissionMode {
 
     /// Whether a caller that passed the kernel's checks is a superuser to the cluster.
     pub fn is_trusted(&self, requester: Requester) -> bool {
-        self.only_kernel_checks() || self.kernel_checks() && requester.is_root()
+        self.only_kernel_checks()
+            || self.kernel_checks() && requester.is_root() && !self.squashes(requester)
     }
 
     /// Whether the cluster gives a caller the rights of a file's owner.
     pub fn acts_as_owner(&self, requester: Requester, attr: &Attr) -> bool {
         match self {
             PermissionMode::SingleUser(one) => one.user.superuser || one.user.uid == attr.uid,
+            _ if self.squashes(requester) => false,
             _ => self.is_trusted(requester) || requester.uid == attr.uid.0,
         }
     }
@@ -112,15 +141,15 @@ impl PermissionMode {
     /// Whether the mount itself is a superuser, so that reads need no permission check by the cluster.
     pub fn is_admin(&self) -> bool {
         match self {
-            Self::Callers | Self::Containers | Self::Subtree => true,
             PermissionMode::SingleUser(one) => one.user.superuser,
+            _ => true,
         }
     }
 
     /// The client that makes changes on behalf of a caller.
     pub fn client(&self, client: &Client, requester: Requester) -> Client {
         match self {
-            PermissionMode::Callers => client.act_as(requester.caller()),
+            Self::Callers | Self::Machine { .. } => client.act_as(requester.caller()),
             PermissionMode::Containers | PermissionMode::Subtree => {
                 let (uid, gid) = (Uid(requester.uid), Gid(requester.gid));
                 let mut caller = Caller {
@@ -141,20 +170,20 @@ impl PermissionMode {
     /// The local uid and gid of a file.
     pub fn shown(&self, attr: &Attr) -> (u32, u32) {
         match self {
-            Self::Callers | Self::Containers | Self::Subtree => (attr.uid.0, attr.gid.0),
             PermissionMode::SingleUser(one) => (one.uid(attr.uid.0), one.gid(attr.gid.0)),
+            _ => (attr.uid.0, attr.gid.0),
         }
     }
 
     /// Maps the local owner and group in `set` to the cluster's.
     pub fn to_cluster_ids(&self, set: SetAttr) -> SetAttr {
         match self {
-            Self::Callers | Self::Containers | Self::Subtree => set,
             PermissionMode::SingleUser(one) => SetAttr {
                 uid: set.uid.map(|uid| Uid(one.uid(uid.0))),
                 gid: set.gid.map(|gid| Gid(one.gid(gid.0))),
                 ..set
             },
+            _ => set,
         }
     }
 

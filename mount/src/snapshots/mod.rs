@@ -233,7 +233,7 @@ impl MountState {
         if let Some((_, snap, attr)) = known.filter(|_| is_known) {
             return Ok((snap, attr));
         }
-        let all = self.client.snapshots_of(dir).await?;
+        let all = self.client.snapshots_with_cursors(dir).await?;
         let snapshot = SnapshotSelector::named(name).find(&all);
         let client = self
             .client

@@ -1,7 +1,7 @@
 //! Caches the capacity and free space that statfs(2) reports.
 
 use quarry_client::{Client, Space};
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::quota::QuotaStatus;
 use std::time::{Duration, Instant};
@@ -13,11 +13,11 @@ const GOOD_FOR: Duration = Duration::from_secs(5);
 /// How long quotas are cached. They are cheap to fetch, and fill much faster than a cluster.
 const QUOTAS_GOOD_FOR: Duration = Duration::from_secs(1);
 
-/// Caches the cluster's space and the quotas of the mounted directory.
+/// Caches the cluster's space and the quotas of the inode that was asked about last.
 #[derive(Debug, Default)]
 pub struct SpaceCache {
     cluster: Mutex<Option<(Instant, Space)>>,
-    quotas: Mutex<Option<(Instant, Vec<QuotaStatus>)>>,
+    quotas: Mutex<Option<(Instant, InodeId, Vec<QuotaStatus>)>>,
 }
 
 /// What statfs(2) reports of bytes or of inodes.
@@ -62,28 +62,40 @@ impl SpaceCache {
         Ok(space)
     }
 
-    /// The bytes and the inodes of a mount of the directory `root`.
+    /// The bytes and the inodes that the quotas above an inode leave.
     ///
     /// # Errors
     /// Those of any metaserver request.
-    pub async fn of_mount(&self, client: &Client, root: InodeId) -> Result<(Capacity, Capacity)> {
+    pub async fn at(&self, client: &Client, inode: InodeId) -> Result<(Capacity, Capacity)> {
         let space = self.get(client).await?;
-        let shown = space.within(&self.quotas(client, root).await?);
+        let shown = space.within(&self.quotas(client, inode).await?);
         Ok((
             Capacity::new(shown.total, shown.free, space.free),
             Capacity::new(shown.files, shown.files_free, space.files_free),
         ))
     }
 
-    async fn quotas(&self, client: &Client, root: InodeId) -> Result<Vec<QuotaStatus>> {
+    async fn quotas(&self, client: &Client, inode: InodeId) -> Result<Vec<QuotaStatus>> {
         let mut known = self.quotas.lock().await;
-        if let Some((asked_at, quotas)) = &*known
+        if let Some((asked_at, about, quotas)) = &*known
+            && *about == inode
             && asked_at.elapsed() < QUOTAS_GOOD_FOR
         {
             return Ok(quotas.clone());
         }
-        let quotas = client.visible_quotas(root).await?;
-        *known = Some((Instant::now(), quotas.clone()));
+        let quotas = match client.visible_quotas(inode).await {
+            Err(error) if error.code == Code::NotDirectory => {
+                let dir = client.stat_inode(inode).await?.parent;
+                // A deleted file is its own parent.
+                if dir == inode {
+                    Vec::new()
+                } else {
+                    client.visible_quotas(dir).await?
+                }
+            }
+            quotas => quotas?,
+        };
+        *known = Some((Instant::now(), inode, quotas.clone()));
         Ok(quotas)
     }
 }

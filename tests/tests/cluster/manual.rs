@@ -111,6 +111,16 @@ fn users_runs() -> Result<()> {
     run_examples("docs/operate/users.md")
 }
 
+#[test]
+fn shared_homes_runs() -> Result<()> {
+    run_examples("docs/start/shared-homes.md")
+}
+
+#[test]
+fn watching_runs() -> Result<()> {
+    run_examples("docs/use/watching.md")
+}
+
 fn pages(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();

@@ -37,6 +37,8 @@ struct Thrasher<'a> {
     workers: Workers,
     /// Moves and links files across the border of the mirrored directory.
     border: Workers,
+    /// Follows the tree with `quarry watch`.
+    replica: Workers,
     drill: &'a mut Drill,
     shape: Shape,
 }
@@ -84,6 +86,7 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round])
         frontends,
         standby,
         border: workers.start_another(drill, shape, "border")?,
+        replica: workers.start_another(drill, shape, "replica")?,
         workers,
         drill,
         shape,
@@ -96,6 +99,7 @@ fn thrash(drill: &mut Drill, shape: Shape, duration: Duration, rounds: &[Round])
     }
     // No fault follows, so the workers would only slow down the comparison.
     thrasher.workers.ask("pause")?;
+    thrasher.replica.ask("verify")?;
     thrasher.standby.verify(thrasher.drill)?;
     admin::run(thrasher.drill, "mirror forget /tree")?;
     thrasher.check_the_end(baseline)

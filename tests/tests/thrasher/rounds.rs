@@ -149,6 +149,9 @@ impl Thrasher<'_> {
             self.wait_until_writable()?;
         }
         self.workers.ask("progress")?;
+        let is_restored = matches!(round, Round::Restore);
+        self.replica
+            .ask(if is_restored { "restored" } else { "crash" })?;
         self.border.ask("cross").map(drop)
     }
 

@@ -58,6 +58,7 @@ pub fn start(
     port: Port,
     authority: Authority,
     file: &ClientFile,
+    dir: &std::path::Path,
 ) -> Result<(Option<Dashboard>, Port)> {
     let bind = |port| Listener::bind(loopback(port), "the dashboard");
     let listener = match port {
@@ -69,7 +70,8 @@ pub fn start(
     let metaservers = file.metaservers.iter();
     let metaservers = metaservers.map(|one| (one.id, one.address.clone()));
     let access = Access::Loopback(Box::new(file.identity()?.credential().clone()));
-    let dashboard = Dashboard::serve(listener, authority, metaservers.collect(), access)?;
+    let dashboard =
+        Dashboard::serve_with_events(listener, authority, metaservers.collect(), access, dir)?;
     Ok((Some(dashboard), port))
 }
 

@@ -127,8 +127,12 @@ pub fn foreground(
                 mode.s3 = Some(address);
                 Gateway::S3.record_address(dev_dir, mode.s3)?;
             }
-            let (running, port) =
-                dashboard::start(mode.dashboard, dev_dir.authority(&topology)?, &file)?;
+            let (running, port) = dashboard::start(
+                mode.dashboard,
+                dev_dir.authority(&topology)?,
+                &file,
+                dev_dir.dir(),
+            )?;
             serving.send(running).ok();
             mode.dashboard = port;
             dashboard::record_port(dev_dir, port)?;

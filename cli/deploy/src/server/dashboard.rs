@@ -166,6 +166,7 @@ impl Settings {
             listener: Listener::bind(listen, "the dashboard")?,
             server: identity.name().server_id()?,
             advertise: config.advertise.clone(),
+            dir: config.dir.clone(),
             metaservers: founders.chain(&config.metaservers).cloned().collect(),
             authority: Authority::from_pem(&authority.to_pem())?,
             settings: self,
@@ -179,6 +180,7 @@ pub struct Bound {
     listener: Listener,
     server: ServerId,
     advertise: Option<String>,
+    dir: std::path::PathBuf,
     metaservers: BTreeMap<ServerId, String>,
     authority: Authority,
 }
@@ -205,7 +207,13 @@ impl Bound {
             },
         };
         let metaservers = self.metaservers.into_iter().collect();
-        let dashboard = Dashboard::serve(self.listener, self.authority, metaservers, access)?;
+        let dashboard = Dashboard::serve_with_events(
+            self.listener,
+            self.authority,
+            metaservers,
+            access,
+            &self.dir,
+        )?;
         tracing::info!(
             "serving the dashboard at {}: log in with 'quarry dashboard'",
             url.text

@@ -5,7 +5,7 @@
 
 use super::config_dir::write;
 use anyhow::{Context as _, Result, bail};
-use quarry_common::identity::{Identity, JoinToken, NEW_TOKEN_ADVICE, Role};
+use quarry_common::identity::{Identity, JoinToken, NEW_TOKEN_ADVICE, PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::{Dial, Endpoint};
 use quarry_common::note;
@@ -122,7 +122,28 @@ fn local_ip_towards(address: &str, only_ipv4: bool) -> Option<IpAddr> {
 /// # Errors
 /// The token is refused, the metaservers cannot be reached, or a file cannot be written.
 pub fn enrol(token: &JoinToken, server: NewServer, config: &Path, settings: Table) -> Result<()> {
-    enrol_in(token, server, config, settings, false)
+    enrol_in(token, server, config, settings, false).map(|name| announce(&name, config))
+}
+
+/// Like [`enrol`], for a server that will run on another machine.
+///
+/// # Errors
+/// As [`enrol`].
+#[doc(hidden)]
+pub fn enrol_for_deployment(
+    token: &JoinToken,
+    server: NewServer,
+    config: &Path,
+    settings: Table,
+) -> Result<()> {
+    enrol_in(token, server, config, settings, false).map(drop)
+}
+
+fn announce(name: &PeerName, config: &Path) {
+    let (role, id, config) = (name.role, name.id(), config.display());
+    note!(
+        "joined the cluster as {role} {id}; from now on, start it with: quarry {role} run --config {config}"
+    );
 }
 
 /// Like [`enrol`], over the files of a retired dataserver. They change only once the token is accepted, and are kept with
@@ -132,6 +153,7 @@ pub fn enrol(token: &JoinToken, server: NewServer, config: &Path, settings: Tabl
 /// As [`enrol`].
 pub fn enrol_again(token: &JoinToken, config: &Path, settings: Table) -> Result<()> {
     enrol_in(token, NewServer::Dataserver, config, settings, true)
+        .map(|name| announce(&name, config))
 }
 
 /// Whether the token's cluster no longer accepts a dataserver's identity. `false` if the cluster cannot be reached.
@@ -154,7 +176,7 @@ fn enrol_in(
     config: &Path,
     mut settings: Table,
     replaces: bool,
-) -> Result<()> {
+) -> Result<PeerName> {
     let role = match server {
         NewServer::Dataserver => Role::Dataserver,
         NewServer::Metaserver(_) => Role::Metaserver,
@@ -209,12 +231,7 @@ fn enrol_in(
     write(config, &text)?;
     // A claim that stays behind is never read again.
     std::fs::remove_file(folder.path.join(CLAIM)).ok();
-    note!(
-        "joined the cluster as {role} {}; from now on, start it with: quarry {role} run --config {}",
-        identity.name().id(),
-        config.display()
-    );
-    Ok(())
+    Ok(identity.name().clone())
 }
 
 /// The directory of a new server's files, locked against a second enrolment.

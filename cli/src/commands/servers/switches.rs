@@ -50,6 +50,11 @@ impl Setting {
                 "users can link only files that they own, or may read and write\n",
                 "users can link every file that they can reach\n",
             ),
+            Switch::PrivateHomes => (
+                "private_homes",
+                "new home directories are private\n",
+                "new home directories can be read by every user\n",
+            ),
             Switch::RequireEncryption => (
                 "require_encryption",
                 "servers refuse directories that are not encrypted\n",

@@ -106,7 +106,7 @@ impl View {
                 let text = format!(
                     "the leader reports {count} ({}), above all: {}",
                     severity.name(),
-                    worst.message()
+                    crate::health::with_hosts(worst.message(), &self.status.report)
                 );
                 let remedy = "run 'quarry status', which lists each one with its remedy";
                 Finding::problem(Check::Cluster, text, remedy)

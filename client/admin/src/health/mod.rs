@@ -5,9 +5,12 @@
 //! it, and the alert `QuarryProblem` fires for it.
 
 pub(crate) mod condition;
+mod hosts;
 mod verdict;
 
 pub use condition::{Condition, Dataserver, DiskFault, PgFault, READ_ENCRYPTION_OFF};
+#[doc(hidden)]
+pub use hosts::with_hosts;
 pub use verdict::{Severity, Verdict};
 
 use quarry_common::wire::meta::Status;

@@ -164,6 +164,12 @@ impl Summary {
         let averages = Averages::of(report);
         let sections = || cluster.sections.iter();
         let health = cluster.health();
+        let located = |all: Vec<String>| {
+            Vec::from_iter(
+                all.into_iter()
+                    .map(|one| crate::health::with_hosts(one, report)),
+            )
+        };
         let (metaservers, servers) = (metaservers.iter(), report.servers.iter());
         let pools = report.pools.iter();
         Summary {
@@ -173,8 +179,8 @@ impl Summary {
             healthy: health.is_healthy(),
             severity: health.verdict.severity(),
             verdict: health.verdict.sentence(),
-            problems: problems(&health.conditions),
-            notices: notices(&health.conditions),
+            problems: located(problems(&health.conditions)),
+            notices: located(notices(&health.conditions)),
             leader: report.leader,
             leads_for_ms: report.leads_for_ms,
             metaservers: metaservers.map(|one| metaserver(one, versions)).collect(),

@@ -7,15 +7,17 @@ use crate::text::format::{counted, grouped, human};
 use crate::text::table::Table;
 use quarry_client::Client;
 use quarry_client::escaped;
+use quarry_common::ids::DiskId;
 use quarry_common::map::DiskState;
 use quarry_common::time::rounded;
-use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::balance::{
     BalanceLimit, BalanceMode, BalanceOp, BalanceStatus, Delay, DiskBalance, PoolBalance,
 };
 use quarry_common::wire::meta::workers::{WorkersOp, WorkersReply};
+use quarry_common::wire::meta::{AdminOp, DiskStatus};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The balancer's part of `quarry status`.
@@ -85,6 +87,29 @@ pub async fn seconds_left(
     }
 }
 
+/// The space in use on each disk that has reported it.
+///
+/// # Errors
+/// The request fails.
+#[doc(hidden)]
+pub async fn used_percent(client: &Client) -> quarry_common::Result<BTreeMap<DiskId, f64>> {
+    let disks = client
+        .polled_status()
+        .await?
+        .servers
+        .into_iter()
+        .flat_map(|server| server.disks);
+    let used = |DiskStatus { disk, report, .. }| {
+        (report.total > 0).then(|| {
+            (
+                disk,
+                100.0 - 100.0 * report.free as f64 / report.total as f64,
+            )
+        })
+    };
+    Ok(disks.filter_map(used).collect())
+}
+
 fn mode_text(mode: BalanceMode) -> &'static str {
     match mode {
         BalanceMode::On => "on",
@@ -102,8 +127,9 @@ fn delay_text(delay: Delay) -> String {
     }
 }
 
-fn percent(thousandths: u32) -> String {
-    format!("{}.{}%", thousandths / 10, thousandths % 10)
+/// A disk's share of the data relative to the mean. As a percentage, it would be taken for the space in use.
+fn share(thousandths: u32) -> String {
+    format!("{:.2}x", f64::from(thousandths) / 1_000.0)
 }
 
 fn is_balanced(pool: &PoolBalance) -> bool {
@@ -167,6 +193,12 @@ impl Report<'_> {
     /// The same with the expected end of the moves.
     #[doc(hidden)]
     pub fn text_with(&self, seconds_left: Option<u64>) -> String {
+        self.text_with_use(seconds_left, &BTreeMap::new())
+    }
+
+    /// The same with the result of [`used_percent`].
+    #[doc(hidden)]
+    pub fn text_with_use(&self, seconds_left: Option<u64>, used: &BTreeMap<DiskId, f64>) -> String {
         let status = self.0;
         let mut text = format!(
             "balancing is {}\n{}\n{}\n",
@@ -186,9 +218,9 @@ impl Report<'_> {
                 } else {
                     "not balanced"
                 };
-                let fill = percent(disk.fill);
+                let (fill, host) = (share(disk.fill), escaped(disk.host.as_bytes()));
                 text += &format!(
-                    "{verdict}: the fullest disk, {}, is at {fill} of the mean\n",
+                    "{verdict}: disk {} on {host} has the largest share, {fill} the mean\n",
                     disk.disk
                 );
             }
@@ -199,23 +231,26 @@ impl Report<'_> {
                 "DISK",
                 "HOST",
                 "SIZE",
+                "USED",
                 "GROUPS",
-                "FILL",
+                "SHARE",
                 "TARGET",
-                "TARGET FILL",
+                "TARGET SHARE",
             ];
-            let mut table = Table::new(&head, &[0, 2, 3, 4, 5, 6]);
+            let mut table = Table::new(&head, &[0, 2, 3, 4, 5, 6, 7]);
             for disk in &pool.disks {
                 let target_fill = match disk.state {
                     DiskState::Draining => "draining".into(),
-                    DiskState::In | DiskState::Out => percent(disk.target_fill),
+                    DiskState::In | DiskState::Out => share(disk.target_fill),
                 };
                 table.row(vec![
                     disk.disk.to_string(),
                     escaped(disk.host.as_bytes()),
                     human(u64::from(disk.weight) << 20),
+                    used.get(&disk.disk)
+                        .map_or("-".into(), |used| format!("{used:.0}%")),
                     grouped(disk.groups.into()),
-                    percent(disk.fill),
+                    share(disk.fill),
                     grouped(disk.target.into()),
                     target_fill,
                 ]);

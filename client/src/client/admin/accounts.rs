@@ -346,7 +346,7 @@ impl Client {
         expect_reply!(reply, AccountReply::Done => (), "confirmation of the change")
     }
 
-    async fn account(&self, op: AccountOp) -> Result<AccountReply> {
+    pub(super) async fn account(&self, op: AccountOp) -> Result<AccountReply> {
         let reply = self.admin(AdminOp::Account(op)).await?;
         expect_reply!(reply, AdminReply::Account(reply) => reply, "a reply about accounts")
     }

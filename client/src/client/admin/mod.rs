@@ -8,6 +8,7 @@ mod dashboard;
 mod faults;
 mod keys;
 mod leadership;
+mod machines;
 mod pools;
 mod read_encryption;
 mod recovery;
@@ -24,9 +25,10 @@ use crate::config::client_file::{ClientFile, MetaAddress};
 use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::JoinToken;
-use quarry_common::ids::{PgId, PoolId, ServerId};
+use quarry_common::ids::{Gid, PgId, PoolId, ServerId, Uid};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::join::{JoinOp, JoinReply};
+use quarry_common::wire::meta::machines::NOBODY;
 use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
     AdminOp, MetaserverStatus, NewMetaserver, PgStatus, Settings, User,
@@ -192,7 +194,7 @@ impl Client {
         expect_reply!(reply, AdminReply::Users(users) => users, "users")
     }
 
-    /// Returns the user named in this client's certificate.
+    /// Returns the user named in this client's certificate. For a client machine, that is its root.
     ///
     /// # Errors
     /// `AccessDenied` if the cluster does not know the user; otherwise the same as [`Client::admin`].
@@ -201,6 +203,22 @@ impl Client {
         let name = identity.name().id();
         let users = self.users().await?;
         let own = users.into_iter().find(|user| user.name == name);
+        if own.is_none()
+            && let Some(machine) = self.own_machine().await?
+        {
+            let (uid, gid) = if machine.grant.root {
+                (Uid(0), Gid(0))
+            } else {
+                NOBODY
+            };
+            let (name, gids, admin) = (machine.name, vec![gid], false);
+            return Ok(User {
+                name,
+                uid,
+                gids,
+                admin,
+            });
+        }
         own.ok_or_else(|| {
             let text = format!(
                 "user '{name}' does not exist in this cluster: an admin can add it with 'quarry user add {name}'"

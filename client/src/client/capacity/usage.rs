@@ -6,8 +6,9 @@ use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::task::BoxFuture;
+use quarry_common::wire::meta::owners::{Owners, TASKS_MAX, Task};
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 
 /// Totals for a directory tree, as returned by [`Client::usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,6 +50,40 @@ impl Client {
             Ok(_) => Err(unexpected("usage totals")),
             Err(error) => Err(error.context(shown(path))),
         }
+    }
+
+    /// Adds up the tree at `path` by owner, in a walk on the metaservers. The directory itself does not count.
+    #[doc(hidden)]
+    pub async fn usage_by_owner(&self, path: &[u8]) -> Result<Owners> {
+        let (mut all, top) = (Owners::default(), self.stat(path).await?);
+        let after = (top.kind == FileKind::Directory).then(Vec::new);
+        let mut by_shard = BTreeMap::from([(
+            top.inode.shard(),
+            vec![Task {
+                inode: top.inode,
+                after,
+            }],
+        )]);
+        while let Some(mut next) = by_shard.last_entry() {
+            let keep = next.get().len().saturating_sub(TASKS_MAX);
+            let tasks = if keep == 0 {
+                next.remove()
+            } else {
+                next.get_mut().split_off(keep)
+            };
+            let view = self.view();
+            let ReadReply::Owners(part) = self.read(Read::Owners { view, tasks }).await? else {
+                return Err(unexpected("usage by owner"));
+            };
+            all.denied += part.denied;
+            for (uid, share) in part.shares {
+                all.shares.entry(uid).or_default().add(share);
+            }
+            for task in part.rest {
+                by_shard.entry(task.inode.shard()).or_default().push(task);
+            }
+        }
+        Ok(all)
     }
 
     #[inline(never)]

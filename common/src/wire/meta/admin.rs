@@ -158,6 +158,17 @@ impl AdminOp {
                 | WorkersOp::BusiestUsers,
             ) => Revision::V4,
             AdminOp::Fsck(super::fsck::FsckOp::Reconciliation) => Revision::V3,
+            AdminOp::Account(
+                AccountOp::Machines | AccountOp::Switch(super::account::Switch::PrivateHomes),
+            )
+            | AdminOp::Join(JoinOp::CreateMachineToken(_) | JoinOp::RedeemForMachine { .. }) => {
+                Revision::V5
+            }
+            AdminOp::Account(AccountOp::Change { change, .. })
+                if change.level() >= crate::version::FeatureLevel::V5 =>
+            {
+                Revision::V5
+            }
             AdminOp::Account(AccountOp::Switch(super::account::Switch::ProtectedHardlinks)) => {
                 Revision::V4
             }
@@ -208,7 +219,9 @@ impl AdminOp {
             | AdminOp::Join(_) => Revision::V2,
             AdminOp::Pools(_) | AdminOp::Reclaiming | AdminOp::Usage => Revision::V3,
             AdminOp::Protection(_) | AdminOp::Mirrors | AdminOp::ChangeMirror(_) => Revision::V3,
-            AdminOp::Clients(super::clients::ClientsOp::IsHolderSilent(..)) => Revision::V5,
+            AdminOp::Clients(
+                super::clients::ClientsOp::IsHolderSilent(..) | super::clients::ClientsOp::Activity,
+            ) => Revision::V5,
             AdminOp::Clients(_) => Revision::V4,
             AdminOp::PeerNotes { .. } | AdminOp::ChangePeerNotes(_) => Revision::V4,
             AdminOp::Space => Revision::V4,

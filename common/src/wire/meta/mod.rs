@@ -17,15 +17,15 @@ pub use cluster::{faults, protection};
 pub use cluster::{recovery, servers, upgrade, workers};
 pub use history::snapshot;
 #[doc(hidden)]
-pub use history::{backups, mirror};
+pub use history::{backups, cursor, mirror};
 #[doc(hidden)]
 pub use namespace::direct;
-#[doc(hidden)]
-pub use namespace::settings;
 pub use namespace::{attr, files, key_listing, object, quota, transaction};
 #[doc(hidden)]
-pub use security::roles;
+pub use namespace::{owners, settings};
 pub use security::{account, certificate, dashboard, join, keys, read_encryption};
+#[doc(hidden)]
+pub use security::{machines, roles};
 #[doc(hidden)]
 pub use sessions::clients;
 pub use sessions::{delegation, gateway, lock, push};
@@ -257,6 +257,7 @@ impl MetaBody {
             MetaBody::Read(
                 Read::Settings { .. } | Read::Redundancies | Read::ChangedRanges { .. },
             ) => Revision::V3,
+            MetaBody::Read(Read::Owners { .. }) => Revision::V5,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }

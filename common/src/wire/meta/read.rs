@@ -9,10 +9,12 @@ use super::attr::{Attr, FileKind};
 use super::history::removed::{Policy, Removed};
 use super::history::schedule::Schedule;
 use super::lock::{HeldLock, Lock};
+use super::owners::TASKS_MAX;
 use super::snapshot::{Settled, Snapshot, SnapshotUsage, Touched};
 use crate::checksum::Crc;
 use crate::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId, SessionId, Version};
 use crate::token::{Capability, OpenFileToken};
+use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 
 /// The state that a read sees: the live tree or a snapshot.
@@ -163,6 +165,13 @@ pub enum Read {
         inode: InodeId,
         offset: FileOffset,
     },
+    /// Adds up a part of a tree by owner. → `Owners`
+    #[doc(hidden)]
+    Owners {
+        view: View,
+        #[serde(deserialize_with = "bounds::at_most::<_, _, TASKS_MAX>")]
+        tasks: Vec<super::owners::Task>,
+    },
 }
 
 impl Read {
@@ -186,6 +195,7 @@ impl Read {
             | Read::Border { view, .. }
             | Read::Settings { view, .. }
             | Read::ChangedRanges { view, .. }
+            | Read::Owners { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -277,6 +287,8 @@ pub enum ReadReply {
     Redundancies(Vec<super::convert::DirectoryPolicy>),
     #[doc(hidden)]
     ChangedRanges(super::mirror::ChangedRanges),
+    #[doc(hidden)]
+    Owners(super::owners::Owners),
 }
 
 /// The result of resolving a path.

@@ -29,6 +29,7 @@ impl Read {
             | Read::Quotas { dir: inode }
             | Read::Settled { dir: inode } => Some(*inode),
             Read::Stat { inodes, .. } | Read::Paths { inodes, .. } => inodes.first().copied(),
+            Read::Owners { tasks, .. } => tasks.first().map(|task| task.inode),
             Read::Schedules { dir } => *dir,
             Read::Settings { dirs, .. } => dirs.first().copied(),
             Read::AllQuotas { .. } | Read::Redundancies => None,

@@ -69,7 +69,9 @@ fn admin_change(op: &AdminOp) -> Option<(&'static str, String)> {
         AdminOp::Clients(ClientsOp::Evict(session)) => {
             return Some(("sessions", format!("Evict session {session}")));
         }
-        AdminOp::AddUser(_) | AdminOp::RenewUser(_) => ("accounts", op),
+        AdminOp::AddUser(_)
+        | AdminOp::RenewUser(_)
+        | AdminOp::Join(JoinOp::CreateMachineToken(_)) => ("accounts", op),
         AdminOp::Retirement(RetirementOp::List | RetirementOp::WhatIf { .. })
         | AdminOp::Balance(BalanceOp::Status)
         | AdminOp::Protection(ProtectionOp::Status)

@@ -1,5 +1,6 @@
 //! Identifies the peer of a request, and the user whose permissions apply.
 
+use super::machines;
 use super::protected::Protected;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
@@ -11,9 +12,10 @@ use quarry_common::net::Connection;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::version::Feature;
+use quarry_common::wire::meta::machines::{Grant, Machine, NOBODY};
 use quarry_common::wire::meta::roles::{Claim, Roles, SUBTREES_MAX};
 use quarry_common::wire::meta::workers::ShareOwner;
-use quarry_common::wire::meta::{Caller, User};
+use quarry_common::wire::meta::{Caller, MetaBody, User};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::accounts;
 use quarry_metaserver_state::engine::callers;
@@ -51,15 +53,18 @@ struct Account {
     /// The value of [`accounts::changes`] before the rest was read.
     changes: u64,
     user: User,
-    /// Set for a gateway.
+    /// Set for a gateway and a machine.
     protected: Option<Arc<Protected>>,
     /// The roles of the users as whom it may act.
     roles: Roles,
+    /// Set for a client machine, whose `user` is nobody.
+    machine: Option<Machine>,
 }
 
 impl Account {
-    fn rights(&self) -> (&User, &[InodeId]) {
-        (&self.user, self.roles.subtrees(self.user.uid))
+    fn rights(&self) -> (&User, &[InodeId], Option<&Grant>) {
+        let grant = self.machine.as_ref().map(|machine| &machine.grant);
+        (&self.user, self.roles.subtrees(self.user.uid), grant)
     }
 
     fn check_may_act_as(&self, other: &Caller) -> Result<()> {
@@ -174,14 +179,23 @@ impl ShardService {
         drop(cached);
         let name = peer.user()?;
         let view = self.kv.view();
-        let user = callers::user(&*view, name)?;
+        let machine = accounts::machine(&*view, name)?;
+        let user = match &machine {
+            None => callers::user(&*view, name)?,
+            Some(_) => Some(User {
+                name: name.to_owned(),
+                uid: NOBODY.0,
+                gids: vec![NOBODY.1],
+                admin: false,
+            }),
+        };
         // Checked after the read, so that a user who was just removed gets the revocation error.
         self.check_not_revoked(peer)?;
         let user = user.ok_or_else(|| {
             let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
             Error::new(Code::AccessDenied, text)
         })?;
-        let protected = match accounts::is_gateway(&*view, name)? {
+        let protected = match machine.is_some() || accounts::is_gateway(&*view, name)? {
             true => Some(Arc::clone(&self.registry()?.protected)),
             false => None,
         };
@@ -195,6 +209,7 @@ impl ShardService {
             changes,
             user,
             protected,
+            machine,
         });
         *write_lock(&peer.account) = Some(Arc::clone(&account));
         Ok(account)
@@ -234,7 +249,10 @@ impl ShardService {
     ) -> Result<Caller> {
         let account = self.account_of(peer)?;
         let opened = self.opened(peer, opened);
-        let (user, subtrees) = account.rights();
+        let (user, subtrees, grant) = account.rights();
+        if let (Some(grant), Some(protected)) = (grant, &account.protected) {
+            return Ok(machines::caller(grant, protected, act_as, opened));
+        }
         // A subtree superuser never gets the other user's rights, which would reach outside its subtrees.
         let creates_as = act_as
             .as_ref()
@@ -246,7 +264,12 @@ impl ShardService {
                 Claim::SuperuserOf(dir) => account.roles.subtrees(other.uid).contains(dir),
                 Claim::RealUser(_) | Claim::HdfsRules => true,
                 Claim::Mirror(_) => user.admin,
-                Claim::CreatesAs(..) => false,
+                Claim::CreatesAs(..)
+                | Claim::Within(_)
+                | Claim::Through(_)
+                | Claim::AnyUser
+                | Claim::SparesUser(_)
+                | Claim::SparesGroup(_) => false,
             };
             let claims: Vec<_> = other
                 .claims()
@@ -295,10 +318,26 @@ impl ShardService {
         opening.signed(&self.handlers.opening_key, &peer.certificate, expires_at)
     }
 
+    /// Refuses the requests that a client machine may not send.
+    pub(super) fn check_machine(&self, peer: &Peer, body: &MetaBody) -> Result<()> {
+        // A name passes from a user to a machine only through a revocation.
+        let is_user = |known: &Arc<Account>| known.machine.is_none();
+        if peer.name.role != Role::User || read_lock(&peer.account).as_ref().is_some_and(is_user) {
+            return Ok(());
+        }
+        match self.account_of(peer) {
+            Ok(account) => (account.machine.as_ref())
+                .map_or(Ok(()), |machine| machines::check_request(machine, body)),
+            // The dashboard polls the status without an account.
+            Err(error) if error.code == Code::AccessDenied => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Refuses a user who is neither a gateway nor an admin.
     pub(in crate::serve) fn check_gateway(&self, peer: &Peer) -> Result<()> {
         let account = self.account_of(peer)?;
-        if account.user.admin || account.protected.is_some() {
+        if account.user.admin || account.protected.is_some() && account.machine.is_none() {
             return Ok(());
         }
         let text = format!(

@@ -82,6 +82,7 @@ impl ShardService {
                     .map(|(number, other)| (number, remote(&other.connection)));
                 Ok(ClientsReply::Connections(page.collect()))
             }
+            ClientsOp::Activity => self.activity(peer).map(ClientsReply::Activity),
             ClientsOp::Evict(session) => {
                 self.check_admin(peer)?;
                 self.evict(session).await?;

@@ -32,6 +32,7 @@ impl ShardService {
             request.inspect(|request| trace::describe_meta(&request.body))
         };
         let request = decode();
+        let counted_from = self.handlers.activity.is_counting().then(Instant::now);
         let is_for_other = request
             .as_ref()
             .is_ok_and(|request| request.shard != self.shard());
@@ -53,6 +54,11 @@ impl ShardService {
             && let Ok(request) = decode()
         {
             Box::pin(self.audit_refusal(peer, request, error)).await;
+        }
+        if let Some(began) = counted_from
+            && let Ok(request) = decode()
+        {
+            self.count_activity(peer, request, result.as_ref().ok(), began);
         }
         // The version is read after the reply was built, so it may differ from that of the state that the reply shows.
         let (version, mut result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
@@ -91,7 +97,7 @@ impl ShardService {
         {
             return Err(Error::new(
                 Code::WrongRole,
-                "a join token can only enrol a server",
+                "a join token can only enrol a server or a machine",
             ));
         }
         // The requests that followers serve too.
@@ -113,6 +119,7 @@ impl ShardService {
             if self.lacks_user(peer)? {
                 Box::pin(self.catch_up()).await?;
             }
+            self.check_machine(peer, &request.body)?;
             peer.count_request();
         }
         // The first request of a client and of a dataserver.

@@ -38,7 +38,9 @@ impl ShardService {
                     self.check_lock(peer, (session, mutation.number), &mutation.op)
                         .await?;
                 }
-                let reply = self.mutate_anywhere(peer, mutation).await;
+                let reply = self
+                    .mutate_anywhere(peer.connection.revision(), mutation)
+                    .await;
                 if let Err(error) = &reply
                     && matches!(error.code, Code::AccessDenied | Code::Stale)
                 {
@@ -61,9 +63,12 @@ impl ShardService {
                         || end < lock.held.end
                 });
                 let wake = async { self.waiting().call((inode, kind), &rest, Instant::now()) };
-                tokio::join!(biased; self.mutate_anywhere(peer, mutation), wake).0
+                tokio::join!(biased; self.mutate_anywhere(peer.connection.revision(), mutation), wake).0
             }
-            _ => self.mutate_anywhere(peer, mutation).await,
+            _ => {
+                self.mutate_anywhere(peer.connection.revision(), mutation)
+                    .await
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 //! `connection` routes a request to its shard, and `dispatch` to its handler. `caller` authenticates it, and `overload`
 //! admits it. Mutations go through Raft, and reads through a read barrier and a view of the state.
 
+mod activity;
 mod admin;
 mod auditing;
 pub(super) mod caller;
@@ -16,6 +17,7 @@ mod holders;
 pub(super) mod invalidation;
 mod lock_handoff;
 pub(super) mod locks;
+mod machines;
 mod mutations;
 mod overload;
 pub(super) mod protected;
@@ -53,6 +55,7 @@ pub(super) struct HandlerState {
     staging: Mutex<staging::StagingBudget>,
     registry: Mutex<Option<Arc<registry::CachedRegistry>>>,
     refusal_limits: Mutex<auditing::RefusalLimits>,
+    activity: activity::Periods,
 }
 
 impl HandlerState {
@@ -73,6 +76,7 @@ impl HandlerState {
             staging: Mutex::default(),
             registry: Mutex::default(),
             refusal_limits: Mutex::default(),
+            activity: Default::default(),
         }
     }
 }

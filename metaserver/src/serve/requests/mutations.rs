@@ -34,7 +34,10 @@ impl ShardService {
             Box::pin(self.mutate_lock(peer, mutation)).await
         } else {
             match self.check_lock(peer, request, &mutation.op).await {
-                Ok(()) => self.mutate_anywhere(peer, mutation).await,
+                Ok(()) => {
+                    self.mutate_anywhere(peer.connection.revision(), mutation)
+                        .await
+                }
                 Err(refused) => Err(refused),
             }
         };

@@ -13,6 +13,7 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Op;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::cluster::accounts;
 use quarry_metaserver_state::cluster::copies::{self, Change, Stamp};
 use quarry_metaserver_state::engine::sharding::shard_table;
 use quarry_metaserver_state::format::keys::{self, SystemKey};
@@ -116,7 +117,8 @@ impl ShardService {
             return Ok(false);
         }
         let user = self.kv.get(Family::Users, &keys::user(peer.name.id()))?;
-        Ok(user.is_none())
+        let machine = || accounts::machine(&*self.kv, peer.name.id());
+        Ok(user.is_none() && machine()?.is_none())
     }
 
     /// Whether a receipt of `op` has an epoch or a key that this shard has not copied yet.

@@ -45,7 +45,7 @@ impl ShardService {
         })
     }
 
-    /// This shard's schedules in directories that `caller` may enter.
+    /// This shard's schedules in directories that `caller` may enter, or owns if their paths cross a border.
     pub(in crate::serve) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
         let view = self.kv.view();
         let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
@@ -59,7 +59,14 @@ impl ShardService {
                 [&path[..], b"/."].concat(),
                 PathEnd::Existing { follow: false },
             );
-            if !caller.superuser && read::resolve(&*view, caller, &inside, end).is_err() {
+            let is_visible = match read::resolve(&*view, caller, &inside, end) {
+                // Shadows have no permissions.
+                Err(error) if error.code == Code::CrossDevice => read::attrs(&*view, &[dir])?
+                    .iter()
+                    .any(|dir| dir.uid == caller.uid),
+                resolved => resolved.is_ok(),
+            };
+            if !caller.superuser && !is_visible {
                 continue;
             }
             if listed.len() == SCHEDULES_MAX || len > SCHEDULES_LEN_MAX {

@@ -1,7 +1,6 @@
 //! Connects mutations, schedules and the dropping of shadows to the [transactions](crate::shards::planner) across shards.
 
 use crate::serve::ShardService;
-use crate::serve::requests::caller::Peer;
 use crate::serve::requests::publishing::Mutation;
 use crate::shards::link::BoxFuture;
 use crate::shards::planner::{self, Leader};
@@ -50,11 +49,11 @@ impl ShardService {
     /// Those of [`ShardService::mutate`] and [`Leader::mutate`].
     pub(in crate::serve) async fn mutate_anywhere(
         self: &Arc<Self>,
-        peer: &Peer,
+        revision: Revision,
         mut mutation: Mutation,
     ) -> Result<Reply> {
         if self.is_sharded()? {
-            if peer.connection.revision() == Revision::V1 {
+            if revision == Revision::V1 {
                 // Such a client watches only this shard, so it would cache the inodes of others for ever.
                 if mutation
                     .op

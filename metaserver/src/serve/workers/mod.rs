@@ -5,6 +5,7 @@ pub(super) mod backups;
 mod claims;
 pub(super) mod clock;
 pub(super) mod conversion;
+mod cursors;
 pub(super) mod gc;
 pub(super) mod maintenance;
 pub(super) mod merging;

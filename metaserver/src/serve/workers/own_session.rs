@@ -1,12 +1,16 @@
-//! The sessions in which a leader writes chunks itself, for extent merging and for conversion.
+//! The sessions in which a leader acts itself: for extent merging, for conversion, and to expire cursors.
 
 use crate::serve::ShardService;
-use quarry_common::ids::{ChunkId, PoolId, RequestNumber, SessionId, Version};
+use crate::serve::requests::publishing::Mutation;
+use quarry_common::fair_queue::ClientId;
+use quarry_common::ids::{ChunkId, PoolId, RequestNumber, SessionId, Uid, Version};
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::format::reply::Reply;
 use quarry_metaserver_state::machine::command::Action;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// The number of chunk ids granted for one pass.
@@ -70,6 +74,29 @@ impl Ids {
         service.leases().handle_ended(session);
         Ok(())
     }
+}
+
+/// Applies one mutation as a superuser who is none of the users.
+pub(super) async fn mutate(service: &Arc<ShardService>, op: Op) -> Result<()> {
+    let session = open_session(service).await?;
+    let mutation = Mutation {
+        seen: Version::default(),
+        session,
+        number: RequestNumber(1),
+        answered_below: RequestNumber(1),
+        caller: Caller {
+            superuser: true,
+            ..Caller::ordinary((Uid(u32::MAX), Default::default()))
+        },
+        op,
+        share: (ClientId::unique(), 1),
+    };
+    let done = service.mutate_anywhere(Revision::LATEST, mutation).await;
+    let ids = Ids {
+        session: Some(session),
+        ..Ids::default()
+    };
+    done.and(ids.give_back(service).await)
 }
 
 async fn open_session(service: &ShardService) -> Result<SessionId> {

@@ -8,6 +8,7 @@
 //! schedule's zone runs it in UTC, deletes none of its snapshots, and reports this.
 
 use super::backups::Backups;
+use super::cursors;
 use crate::serve::ShardService;
 use croner::parser::{CronParser, FixedTimeRule};
 use jiff::Timestamp;
@@ -42,16 +43,20 @@ const TEXT_LEN_MAX: usize = 255;
 /// The limit on the total bytes of reports about failed schedules.
 const FAILED_LEN_MAX: usize = 64 << 10;
 
-/// Runs the schedules forever. An error aborts the pass, and the next pass starts over.
+/// Runs the schedules, and expires cursors, forever. An error aborts the pass, and the next pass starts over.
 pub async fn run_schedules(service: Arc<ShardService>) {
-    let mut backups = Backups::default();
+    let (mut backups, mut expiry) = (Backups::default(), None);
     let worker = service.workers.register("schedules", Pace::Every(EVERY));
     loop {
         tokio::select! {
             () = worker.tick() => {}
             () = backups.wait() => {}
         }
-        worker.step(pass(&service, &mut backups)).await;
+        let work = async {
+            let ran = pass(&service, &mut backups).await;
+            ran.and(Box::pin(cursors::expire(&service, &mut expiry)).await)
+        };
+        worker.step(work).await;
     }
 }
 

@@ -87,6 +87,21 @@ pub async fn read(
     complete(host, caller, read, own.await?).await
 }
 
+/// Like [`read`], for a read of which every shard has a [part]. It does not wait for prepared transactions here.
+pub(crate) async fn without_data(
+    host: &dyn Host,
+    caller: &Caller,
+    read: &Read,
+) -> Result<ReadReply> {
+    let own = {
+        let state = host.view();
+        let reply = part::answer(&*state, caller, read)?.ok_or_else(snapshot_deleted)?;
+        let others = part::other_shards(&*state, read)?;
+        OwnPart { reply, others }
+    };
+    complete(host, caller, read, own).await
+}
+
 /// This shard's answer to a read.
 pub struct OwnPart {
     /// The whole answer if `others` is empty.

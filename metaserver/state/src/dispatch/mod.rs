@@ -15,7 +15,7 @@ use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::format::place::Place;
-use crate::namespace::fences;
+use crate::namespace::{confinement, fences};
 use crate::ops::entries::{
     create, link, make_node, mkdir, remove_tree, rename, rmdir, symlink, unlink,
 };
@@ -36,6 +36,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
 
 /// Runs one operation without recording it in the plan of a transaction across shards.
 pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
+    confinement::check_op(txn, actor.caller, op)?;
     match op {
         Op::Create {
             parent,

@@ -11,6 +11,8 @@ impl AccessMask {
     pub const WRITE: AccessMask = AccessMask(2);
     /// Walk through a directory.
     pub const SEARCH: AccessMask = AccessMask(1);
+    /// List a directory, and reach what is in it.
+    pub(crate) const LIST: AccessMask = AccessMask(5);
     /// Make or remove a name in a directory.
     pub const CHANGE_NAMES: AccessMask = AccessMask(3);
 }

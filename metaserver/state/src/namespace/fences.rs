@@ -9,6 +9,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, Record};
 use quarry_common::ids::InodeId;
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::cursor::CursorName;
 use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::mirror::SNAPSHOT_PREFIX;
 use quarry_common::wire::meta::roles::Claim;
@@ -119,6 +120,11 @@ pub(crate) fn enforce(
         return run(txn);
     }
     match op {
+        Op::TakeSnapshot { name, .. }
+            if txn.level() >= FeatureLevel::V5 && CursorName::from_request(name).is_some() =>
+        {
+            return run(txn);
+        }
         // Users may hold any snapshot, and keep control of their own.
         Op::ChangeSnapshot {
             change: SnapshotChange::Hold(_) | SnapshotChange::LetGo(_),

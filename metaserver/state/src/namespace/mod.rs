@@ -3,6 +3,8 @@
 pub mod access;
 pub mod acls;
 pub mod atimes;
+pub(crate) mod confinement;
+pub(crate) mod cursors;
 pub(crate) mod depth;
 #[doc(hidden)]
 pub mod fences;

@@ -17,6 +17,7 @@ use crate::format::step::{Ancestor, Entry};
 use crate::format::{hidden, keys};
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::quota::{Quota, QuotaChange};
 use quarry_common::{Code, Error, Result};
@@ -96,6 +97,13 @@ pub(crate) fn relocate(txn: &mut Txn<'_>, dir: InodeId, from: &Entry, to: &Entry
 pub(crate) fn remove(txn: &mut Txn<'_>, dir: InodeId, from: &Entry, is_kept: bool) -> OpResult<()> {
     let mut shadow = find(txn, dir)?;
     require(is_named(&shadow, from))?;
+    if txn.level() >= FeatureLevel::V5 {
+        // The owner refuses the removal unless they all belong to cursors.
+        let snapshots = txn.snapshots()?.of(dir).cloned().unwrap_or_default();
+        for at in snapshots.iter() {
+            history::erase(txn, dir, *at)?;
+        }
+    }
     leave(txn, dir, &mut shadow)?;
     (shadow.links, shadow.parent, shadow.name) = (0, dir, Vec::new());
     if is_kept {

@@ -4,6 +4,7 @@
 //! The role never makes its holder an admin: devices, backups and purges still check `Caller::superuser` itself.
 
 use super::access;
+use super::confinement::{self, Reach};
 use crate::engine::txn::{Txn, load};
 use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
@@ -80,12 +81,27 @@ pub(crate) fn caller_at<'a>(
     })
 }
 
-/// Like [`caller_at`], in a transaction.
+/// The caller of a read in a snapshot of `dir`, which does not hold the ancestors of `dir`.
+pub(crate) fn in_snapshot(state: &dyn KvRead, caller: &Caller, dir: InodeId) -> Result<Caller> {
+    // Open-file tokens apply only to the live tree.
+    let mut caller = caller.clone();
+    caller.close_files();
+    if contains(state, &caller, dir)? {
+        caller.add_claim(Claim::SuperuserOf(dir));
+    }
+    if caller.is_confined() && confinement::reach(state, &caller, dir)? == Reach::Inside {
+        caller.add_claim(Claim::Within(dir));
+    }
+    Ok(caller)
+}
+
+/// Like [`caller_at`], in a transaction. It refuses an inode that is out of the caller's reach.
 pub(crate) fn effective<'a>(
     txn: &Txn<'_>,
     caller: &'a Caller,
     inode: InodeId,
 ) -> OpResult<Cow<'a, Caller>> {
+    confinement::check(txn.state(), caller, inode)?;
     caller_at(txn.state(), caller, inode).map_err(OpError::Broken)
 }
 

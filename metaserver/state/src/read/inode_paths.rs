@@ -3,6 +3,7 @@
 use super::Reader;
 use crate::engine::history;
 use crate::format::access_mask::AccessMask;
+use crate::format::records::InodeRecord;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::ReadReply;
 use quarry_common::wire::meta::border::{Border, PartialPath};
@@ -16,7 +17,7 @@ const PATHS_MAX: usize = 256;
 const PATHS_LEN_MAX: usize = 2 << 20;
 
 impl Reader<'_> {
-    /// The paths of inodes from a directory on. The caller must be able to list each directory on the way, which
+    /// The paths of inodes from a directory on. The caller must be able to list and search each directory on the way, which
     /// includes the inodes themselves if they `are_on_the_way` of paths in other shards.
     pub(super) fn paths(
         &self,
@@ -56,6 +57,13 @@ impl Reader<'_> {
         Ok(ReadReply::Paths(complete.collect()))
     }
 
+    fn check_on_the_way(&self, dir: InodeId, record: &InodeRecord) -> Result<()> {
+        if self.is_above(dir)? {
+            return Ok(());
+        }
+        self.check(dir, record, AccessMask::LIST)
+    }
+
     /// The path of an inode. `known` are those of directories of inodes that were found before.
     fn path(
         &self,
@@ -71,7 +79,7 @@ impl Reader<'_> {
         };
         let (mut at, mut record) = (inode, self.inode(inode)?);
         if is_on_the_way {
-            self.check(at, &record, AccessMask::READ)?;
+            self.check_on_the_way(at, &record)?;
         }
         // From the end on.
         let mut way = Vec::new();
@@ -97,7 +105,7 @@ impl Reader<'_> {
                 let (above, path) = (Some(parent), Vec::new());
                 break PartialPath { above, path };
             };
-            self.check(parent, &above, AccessMask::READ)?;
+            self.check_on_the_way(parent, &above)?;
             (at, record) = (parent, above);
         };
         let dir = way.get(1).map(|(inode, _)| *inode);

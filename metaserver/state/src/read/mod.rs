@@ -13,6 +13,7 @@ mod key_listing;
 #[doc(hidden)]
 pub mod object;
 mod open;
+mod owners;
 pub mod part;
 mod path;
 mod quota;
@@ -30,6 +31,7 @@ use crate::format::records::{DentryRecord, Flags, InodeRecord};
 use crate::format::text::quoted;
 use crate::namespace::access::{self, shown};
 use crate::namespace::acls;
+use crate::namespace::confinement::{self, Reach};
 use crate::namespace::subtrees;
 use crate::sessions::locks;
 use border::{Reached, in_other_shard};
@@ -78,12 +80,7 @@ fn in_view(
         });
     };
     history::find(state, dir, at)?;
-    // Open-file tokens apply only to the live tree.
-    let mut caller = caller.clone();
-    caller.close_files();
-    if subtrees::contains(state, &caller, dir)? {
-        caller.add_claim(Claim::SuperuserOf(dir));
-    }
+    let caller = subtrees::in_snapshot(state, caller, dir)?;
     answer(&Reader {
         state: &AtSnapshot::new(state, at),
         caller: &caller,
@@ -189,6 +186,7 @@ impl Reader<'_> {
                 ..
             } => {
                 let file = self.inode(*inode)?;
+                self.check_inside(*inode, &file, AccessMask(0))?;
                 let acl = acls::access(self.state, *inode, &file)?;
                 access::check_lock(&*self.caller_at(*inode)?, &file, acl.as_ref())?;
                 let held = locks::held(self.state, *inode, lock.kind)?;
@@ -203,8 +201,12 @@ impl Reader<'_> {
                 self.check(*dir, &self.directory(*dir)?, AccessMask::READ)?;
                 self.part(read)
             }
-            Read::Snapshots { dir, .. } | Read::Settled { dir } => {
+            Read::Snapshots { dir, .. } => {
                 self.check(*dir, &self.directory(*dir)?, AccessMask::SEARCH)?;
+                self.part(read)
+            }
+            Read::Settled { dir } => {
+                self.check_inside(*dir, &self.directory(*dir)?, AccessMask::SEARCH)?;
                 self.part(read)
             }
             Read::Settings { dirs, .. } => self.settings(dirs),
@@ -214,6 +216,7 @@ impl Reader<'_> {
                 offset,
                 ..
             } => self.changed_ranges(*other, *inode, offset.0),
+            Read::Owners { tasks, .. } => self.owners(tasks).map(ReadReply::Owners),
             Read::Redundancies => self.redundancies(),
             Read::Policy { dir } => self.policy(*dir),
             Read::Quotas { dir } => self.quotas(*dir),
@@ -242,7 +245,20 @@ impl Reader<'_> {
             }
             return Err(stale(inode).context("in the snapshot"));
         }
-        self.local(inode)
+        self.reachable(inode)
+    }
+
+    fn reach(&self, inode: InodeId) -> Result<Reach> {
+        confinement::reach(self.state, self.caller, inode)
+    }
+
+    /// Like [`Reader::local`], and `Stale` for an inode that is out of a machine's reach.
+    fn reachable(&self, inode: InodeId) -> Result<Option<InodeRecord>> {
+        let record = self.local(inode)?;
+        if record.is_some() && self.reach(inode)? == Reach::Outside {
+            return Err(confinement::outside(Code::Stale));
+        }
+        Ok(record)
     }
 
     /// An inode to which another record leads, or `None` if it is in another shard. `Stale` if it is gone.
@@ -285,6 +301,9 @@ impl Reader<'_> {
     }
 
     fn permits(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<bool> {
+        if self.reach(inode)? != Reach::Inside {
+            return Ok(false);
+        }
         let acl = acls::access(self.state, inode, record)?;
         Ok(access::permits(
             &*self.caller_at(inode)?,
@@ -296,6 +315,21 @@ impl Reader<'_> {
 
     /// Refuses with `AccessDenied` what the caller may not do with an inode.
     fn check(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
+        if want.0 & !AccessMask::SEARCH.0 == 0 && self.is_above(inode)? {
+            return Ok(());
+        }
+        self.check_inside(inode, record, want)
+    }
+
+    fn is_above(&self, dir: InodeId) -> Result<bool> {
+        Ok(self.caller.has_claim(Claim::Through(dir)) && self.reach(dir)? == Reach::Above)
+    }
+
+    /// Like [`Reader::check`], without the right of a machine to pass through the ancestors of its directories.
+    fn check_inside(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
+        if self.reach(inode)? != Reach::Inside {
+            return Err(confinement::outside(Code::AccessDenied));
+        }
         let acl = acls::access(self.state, inode, record)?;
         access::check(&*self.caller_at(inode)?, record, acl.as_ref(), want)
     }
@@ -319,7 +353,18 @@ impl Reader<'_> {
             );
             return Err(Error::new(Code::NameTooLong, text));
         }
-        load(self.state, Family::Dentries, &keys::dentry(parent, name))
+        let found: Option<DentryRecord> =
+            load(self.state, Family::Dentries, &keys::dentry(parent, name))?;
+        let leads_inside = |found: &DentryRecord| {
+            let claims = [Claim::Within(found.inode), Claim::Through(found.inode)];
+            claims.into_iter().any(|claim| self.caller.has_claim(claim))
+        };
+        if self.is_above(parent)? && !found.as_ref().is_some_and(leads_inside) {
+            return Err(
+                confinement::outside(Code::AccessDenied).context(format!("'{}'", quoted(name)))
+            );
+        }
+        Ok(found)
     }
 
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Reached<Attr>> {

@@ -11,6 +11,7 @@ use crate::ops::history::schedules;
 use crate::ops::settings;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::SETTLED_MAX;
+use quarry_common::wire::meta::cursor::is_cursor;
 use quarry_common::wire::meta::{ReadReply, Settled, SnapshotUsage, Touched};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
@@ -43,7 +44,7 @@ impl Reader<'_> {
         match dir {
             Some(dir) => {
                 let record = self.directory(dir)?;
-                self.check(dir, &record, AccessMask::SEARCH)?;
+                self.check_inside(dir, &record, AccessMask::SEARCH)?;
             }
             None if self.caller.superuser => {}
             None => {
@@ -184,11 +185,18 @@ impl Reader<'_> {
             is_inside.extend(way.into_iter().map(|dir| (dir, inside)));
         }
         let inside = is_inside.into_iter().filter(|(_, inside)| *inside);
-        let settled = inside.map(|(dir, _)| Settled {
-            dir,
-            snapshots: table.of(dir).is_some(),
+        let settled = inside.map(|(dir, _)| {
+            // Cursors do not count, and only a directory's own shard has the names.
+            let mut snapshots = false;
+            for at in table.of(dir).iter().flat_map(|all| all.iter()) {
+                snapshots = snapshots || {
+                    let name = history::find(self.state, dir, *at)?.name;
+                    !name.is_empty() && !is_cursor(&name)
+                };
+            }
+            Ok(Settled { dir, snapshots })
         });
-        let settled: Vec<Settled> = settled.collect();
+        let settled: Vec<Settled> = settled.collect::<Result<_>>()?;
         check_settled(settled.len())?;
         Ok(ReadReply::Settled(settled))
     }

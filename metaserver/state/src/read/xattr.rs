@@ -2,6 +2,7 @@
 
 use super::Reader;
 use crate::engine::txn::load;
+use crate::format::access_mask::AccessMask;
 use crate::format::keys;
 use crate::format::records::XattrRecord;
 use crate::namespace::acls;
@@ -17,6 +18,7 @@ impl Reader<'_> {
     /// The value of an attribute.
     pub(super) fn get_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         let record = self.inode(inode)?;
+        self.check_inside(inode, &record, AccessMask(0))?;
         let acl = acls::access(self.state, inode, &record)?;
         check_may_get(&*self.caller_at(inode)?, &record, acl.as_ref(), name)?;
         if let (ACCESS, Some(acl)) = (name, acl) {
@@ -30,6 +32,7 @@ impl Reader<'_> {
     /// The names of all attributes that the caller may know of, in byte order.
     pub(super) fn list_xattrs(&self, inode: InodeId) -> Result<Vec<Vec<u8>>> {
         let record = self.inode(inode)?;
+        self.check_inside(inode, &record, AccessMask(0))?;
         let mut names = Vec::new();
         if record.xattr_names_len == 0 {
             return Ok(names);

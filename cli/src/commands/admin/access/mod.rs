@@ -3,6 +3,7 @@
 pub mod cert;
 pub mod group;
 pub mod keys;
+pub mod machine;
 pub mod server;
 pub mod sessions;
 pub mod user;

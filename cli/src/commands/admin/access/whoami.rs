@@ -1,6 +1,7 @@
 //! `quarry whoami`: shows the user of the client file.
 
-use super::user::show;
+use super::machine;
+use super::user::{report, show};
 use crate::context::Context;
 use crate::output::format::{local, rfc3339};
 use anyhow::Result;
@@ -19,10 +20,24 @@ impl Whoami {
     pub async fn run(self, context: &Context) -> Result<()> {
         let found = ClientFile::find(context.cluster.as_deref())?;
         let path = found.0.clone();
-        let ask = async |client: &Client| Ok((client.accounts().await?, client.file().identity()?));
-        let (accounts, identity) = context
+        let ask = async |client: &Client| {
+            let (accounts, identity) = (client.accounts().await?, client.file().identity()?);
+            let mut described = None;
+            if accounts.user(identity.name().id()).is_none()
+                && let Some(own) = client.own_machine().await?
+            {
+                described = Some(machine::describe(client, &own).await?);
+            }
+            Ok((accounts, identity, described))
+        };
+        let (accounts, identity, described) = context
             .with_client_of(found, Options::default(), ask)
             .await?;
+        if let Some((json, row)) = described {
+            let mut table = machine::table();
+            table.row(row);
+            return report(context, &json, table.text().trim_end());
+        }
         let (name, credential) = (identity.name(), identity.credential());
         let user = show::find(&accounts, name.id())?;
         let expires = Nanos::from(credential.not_after);

@@ -5,4 +5,5 @@ pub mod doctor;
 pub mod fsck;
 pub mod scrub;
 pub mod status;
+pub mod top;
 pub mod what_if;

@@ -2,11 +2,13 @@
 
 use crate::context::{Context, connect, interruptible};
 use crate::error::{Interrupted, Reported};
-use anyhow::Result;
+use anyhow::{Result, bail};
 use quarry_admin::no_leader::{NoLeader, require_quorum};
 use quarry_admin::status::{ClusterReport, json, no_leader_json, text};
 use quarry_admin::subsystems::workers;
 use quarry_client::{ClientFile, Options};
+use quarry_common::duration::format_duration;
+use quarry_common::{Code, Error};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -25,6 +27,35 @@ pub struct Status {
     /// Also list the background workers of every server, with their pace, progress and last error
     #[arg(long)]
     workers: bool,
+    /// Wait until the cluster is healthy, and exit with code 1 if it is not after this time [default: 10m]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "10m", conflicts_with = "watch")]
+    #[arg(value_parser = crate::parse::value::seconds)]
+    wait: Option<Duration>,
+}
+
+/// Fails only if the cluster refuses the client file.
+async fn until_healthy(found: &(PathBuf, ClientFile)) -> Result<()> {
+    let mut client = None;
+    loop {
+        let is_healthy = require_quorum(&found.1, async {
+            let client = match &client {
+                Some(client) => client,
+                None => client.insert(connect(found.clone(), Options::default()).await?),
+            };
+            Ok(ClusterReport::of(client).await?.health().is_healthy())
+        });
+        let is_refusal = |error: &Error| {
+            matches!(
+                error.code,
+                Code::NotPermitted | Code::WrongRole | Code::Configuration
+            )
+        };
+        match Box::pin(is_healthy).await {
+            Ok(true) => return Ok(()),
+            Err(error) if error.downcast_ref().is_some_and(is_refusal) => return Err(error),
+            _ => tokio::time::sleep(WATCH_INTERVAL).await,
+        }
+    }
 }
 
 impl Status {
@@ -43,6 +74,11 @@ impl Status {
     }
 
     async fn show(&self, context: &Context, found: (PathBuf, ClientFile)) -> Result<()> {
+        if let Some(limit) = self.wait {
+            // The status below decides, and shows what is wrong.
+            let waited = tokio::time::timeout(limit, until_healthy(&found)).await;
+            waited.unwrap_or(Ok(()))?;
+        }
         let mut client = None;
         loop {
             let cluster = require_quorum(&found.1, async {
@@ -57,14 +93,23 @@ impl Status {
                 };
                 Ok((cluster, listed))
             });
-            match Box::pin(cluster).await {
+            let cluster = Box::pin(cluster).await;
+            let is_healthy = cluster
+                .as_ref()
+                .is_ok_and(|(cluster, _)| cluster.health().is_healthy());
+            match cluster {
                 Ok((cluster, _)) if context.json => context.print_json(&json(&cluster)?)?,
                 Ok((cluster, listed)) => {
                     context.print(&self.screen(context, &(text(&cluster) + &listed)))?;
                 }
                 Err(error) => self.show_failed(context, error)?,
             }
-            if !self.watch {
+            if let Some(limit) = self.wait.filter(|_| !is_healthy) {
+                bail!(
+                    "the cluster is not healthy after {}",
+                    format_duration(limit)
+                );
+            } else if !self.watch {
                 return Ok(());
             }
             tokio::time::sleep(WATCH_INTERVAL).await;

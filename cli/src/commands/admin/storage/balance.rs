@@ -27,7 +27,7 @@ enum Action {
     /// Show how evenly the disks are filled, what is moving, and when that will end
     ///
     /// Balancing is automatic. It keeps the fullest disk within a tenth of the mean, as far as hosts and racks allow.
-    /// FILL is a disk's placement groups per capacity, in percent of the mean.
+    /// SHARE is a disk's placement groups per capacity, relative to the mean. USED is how full it is.
     Status {
         /// Wait until nothing is left to move
         #[arg(long)]
@@ -94,7 +94,11 @@ impl Balance {
             }
             (false, BalanceOp::Status) => {
                 let stalled = stalled.map(|line| line + "\n").unwrap_or_default();
-                context.print(&(stalled + &Report(&status).text_with(left)))
+                let used = async |client: &Client| {
+                    Ok(quarry_admin::subsystems::balance::used_percent(client).await?)
+                };
+                let used = context.ask(used).await?;
+                context.print(&(stalled + &Report(&status).text_with_use(left, &used)))
             }
             (false, BalanceOp::Pause) => {
                 context.print("balancing is paused: 'quarry balance resume' continues it\n")

@@ -12,3 +12,4 @@ pub mod readlink;
 pub mod stat;
 pub mod tail;
 pub mod tree;
+pub mod watch;

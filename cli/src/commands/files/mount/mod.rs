@@ -31,9 +31,10 @@ use std::path::{Path, PathBuf, absolute};
 /// Every directory has a hidden '.snapshot' entry that listings omit.
 /// DIR/.snapshot/NAME is a read-only view of DIR in snapshot NAME.
 ///
-/// When root mounts with an admin's client file, the mount uses the cluster's uids
-/// and gids, and --allow-other opens it to all local users. Any other mount acts as
-/// the user in the client file, whose files appear to belong to the local user.
+/// With a machine's client file (see 'quarry machine'), or when root mounts with an
+/// admin's, the mount uses the cluster's uids and gids, and --allow-other opens it to
+/// all local users. Any other mount acts as the user in the client file, whose files
+/// appear to belong to the local user.
 ///
 /// To mount from /etc/fstab, link /sbin/mount.quarry to quarry and add this line
 /// (use CLIENT_FILE:DIR to mount a subdirectory):
@@ -50,8 +51,8 @@ pub struct Mount {
     /// Mount read-only
     #[arg(long)]
     read_only: bool,
-    /// Allow access by other local users, each with their own permissions (requires root and an
-    /// admin's client file)
+    /// Allow access by other local users, each with their own permissions (requires root and a
+    /// machine's or an admin's client file)
     #[arg(long)]
     allow_other: bool,
     /// Memory for write-back and read buffers [default: 32M to 2G, by machine size]
@@ -108,7 +109,9 @@ pub struct Mount {
     /// export              containers and sync, with stable file handles
     ///                     and directory positions: for an NFS server
     /// suid                honour set-user-id bits (requires root and
-    ///                     an admin's client file)
+    ///                     a machine's or an admin's client file)
+    /// context=LABEL       the SELinux context of all files; also
+    ///                     fscontext, defcontext and rootcontext
     /// nodev, noexec,      as in mount(8)
     /// noatime, sync
     /// remount             change ro, suid, nodev, noexec, sync or their

@@ -4,8 +4,10 @@ use crate::context::Context;
 use crate::error::{UsageError, is_fatal};
 use crate::files::glob::expand_at;
 use crate::files::placement::{Arrivals, Destination, Overwrite, Place, leads_to, same_file};
+use crate::files::target::identity;
 use crate::files::target::{Target, lstat_if_exists};
 use crate::files::transfer::{self, Extras, TransferReporter};
+use crate::files::unfinished::Unfinished;
 use crate::files::verbose::quoted;
 use crate::os::confirm::confirm;
 use crate::os::umask::umask;
@@ -101,11 +103,11 @@ impl Cp {
             owners: self.preserve,
             replace: !self.no_clobber,
         };
-        let mut started = None;
+        let (mut started, mut unfinished) = (None, Unfinished::default());
         let done = context
             .with_transfer_client(async |client| {
                 let from = expand_at(client, &self.at, &from).await?;
-                let target = self.target(client, &from, &to).await?;
+                let target = self.target(client, &from, &to, &mut unfinished).await?;
                 let extras = Extras {
                     verbose: self.verbose,
                     several_sources: from.len() > 1,
@@ -126,7 +128,8 @@ impl Cp {
                         break;
                     }
                     let copy = self.copy(context, client, path, &target, reporter, &mut copied);
-                    match Box::pin(copy).await {
+                    let identity = async || identity(client, &to).await.ok()?;
+                    match unfinished.during(Box::pin(copy), identity).await {
                         Err(error) if from.len() == 1 || is_fatal(&error) => return Err(error),
                         Err(error) => reporter.fail(&error),
                         Ok(()) => {}
@@ -135,7 +138,7 @@ impl Cp {
                 Ok(())
             })
             .await;
-        transfer::finish(context, started, done, "copied")
+        unfinished.end(transfer::finish(context, started, done, "copied"))
     }
 
     async fn target(
@@ -143,6 +146,7 @@ impl Cp {
         client: &Client,
         from: &[RemotePath],
         to: &RemotePath,
+        unfinished: &mut Unfinished,
     ) -> Result<Target> {
         if let Some(target) = self.destination.target(client, to, from.len()).await? {
             return Ok(target);
@@ -150,6 +154,14 @@ impl Cp {
         match from {
             [one] if self.recursive => {
                 let source = self.at.client(client, one).await?;
+                let is_tree = source
+                    .lstat(one.bytes())
+                    .await
+                    .is_ok_and(|attr| attr.kind == FileKind::Directory);
+                let command = ("cp", client.file().cluster, one.trimmed(), to.trimmed());
+                if is_tree && unfinished.begin(command, identity(client, to).await?) {
+                    return Ok(Target::As(to.clone()));
+                }
                 Target::find_for_one(client, to, (&source, one)).await
             }
             _ => Target::find(client, to, false).await,

@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::error::UsageError;
 use crate::files::glob::expand_at;
 use crate::files::transfer::{self, TransferFlags, TransferReporter};
+use crate::files::unfinished::{Unfinished, local_identity};
 use crate::parse::at::At;
 use crate::parse::local::destination;
 use crate::parse::path::{RemotePath, escaped};
@@ -70,20 +71,23 @@ impl Get {
         };
         let remote = RemotePath::parse_all(remote)?;
         destination(local)?;
-        let mut started = None;
+        let (mut started, mut unfinished) = (None, Unfinished::default());
         let done = context
             .with_transfer_client(async |client| {
                 let remote = expand_at(client, &self.at, &remote).await?;
                 if local == "-" {
                     return self.standard_output(client, &remote).await;
                 }
-                let jobs = self.plan(client, remote, local).await?;
+                let jobs = self.plan(client, remote, local, &mut unfinished).await?;
                 let reporter = started.insert(self.flags.start(context, jobs.len()));
-                self.transfer(jobs, reporter).await;
+                let identity = async || local_identity(Path::new(local));
+                unfinished
+                    .during(self.transfer(jobs, reporter), identity)
+                    .await;
                 Ok(())
             })
             .await;
-        transfer::finish(context, started, done, "fetched")
+        unfinished.end(transfer::finish(context, started, done, "fetched"))
     }
 
     async fn standard_output(&self, client: &Client, remote: &[RemotePath]) -> Result<()> {
@@ -101,10 +105,11 @@ impl Get {
         client: &Client,
         remote: Vec<RemotePath>,
         typed: &OsStr,
+        unfinished: &mut Unfinished,
     ) -> Result<Vec<Job>> {
         let local = Path::new(typed);
         let shown = escaped(typed.as_bytes());
-        let into = local.is_dir();
+        let (mut into, is_alone) = (local.is_dir(), remote.len() == 1);
         let wants_directory = typed.as_bytes().ends_with(b"/");
         if !into && remote.len() > 1 {
             return Err(UsageError::new(format!(
@@ -134,6 +139,15 @@ impl Get {
                     path.shown()
                 );
                 return Err(UsageError::new(text).into());
+            }
+            if is_directory && is_alone {
+                let command = (
+                    "get",
+                    client.file().cluster,
+                    path.trimmed(),
+                    std::path::absolute(local)?,
+                );
+                into &= !unfinished.begin(command, local_identity(local));
             }
             if !into && wants_directory && !is_directory {
                 bail!("{shown}: no such local directory: create it first");

@@ -2,8 +2,9 @@
 
 use crate::context::Context;
 use crate::error::UsageError;
-use crate::files::target::{Target, lstat_if_exists, stat_if_exists};
+use crate::files::target::{Target, identity, lstat_if_exists, stat_if_exists};
 use crate::files::transfer::{self, TransferFlags, TransferReporter};
+use crate::files::unfinished::Unfinished;
 use crate::os::stdin::{is_sparse, named_input, regular_input};
 use crate::os::umask::new_mode;
 use crate::parse::local::destination;
@@ -22,7 +23,7 @@ use std::path::{Path, PathBuf};
 /// Preserves modes, timestamps, symbolic links and extended attributes. Each file
 /// appears atomically, even if the command is interrupted. When the command
 /// succeeds, all data is on stable storage. Running an interrupted command again
-/// resumes a large file.
+/// resumes a large file, and completes a tree where the first run was putting it.
 ///
 /// A file that changes during the upload is reported as an error. It is still
 /// stored as it was read, unless it shrank.
@@ -84,16 +85,19 @@ impl Put {
         // Check the local sources before sending anything.
         let local = local.iter().map(|name| self.examine(name));
         let local = local.collect::<Result<Vec<_>>>()?;
-        let mut started = None;
+        let (mut started, mut unfinished) = (None, Unfinished::default());
         let done = context
             .with_transfer_client(async |client| {
-                let jobs = plan(client, local, &remote).await?;
+                let jobs = plan(client, local, &remote, &mut unfinished).await?;
                 let reporter = started.insert(self.flags.start(context, jobs.len()));
-                self.transfer(client, jobs, reporter).await;
+                let identity = async || identity(client, &remote).await.ok()?;
+                unfinished
+                    .during(self.transfer(client, jobs, reporter), identity)
+                    .await;
                 Ok(())
             })
             .await;
-        transfer::finish(context, started, done, "stored")
+        unfinished.end(transfer::finish(context, started, done, "stored"))
     }
 
     fn examine(&self, name: &OsStr) -> Result<(PathBuf, Kind)> {
@@ -173,11 +177,22 @@ async fn plan(
     client: &Client,
     local: Vec<(PathBuf, Kind)>,
     remote: &RemotePath,
+    unfinished: &mut Unfinished,
 ) -> Result<Vec<Job>> {
     // A tree may be uploaded to a new directory, with or without a trailing slash.
-    let one_tree = matches!(local.as_slice(), [(_, Kind::Directory)]);
-    let missing = one_tree && lstat_if_exists(client, remote).await?.is_none();
-    let target = match missing {
+    let is_new = match local.as_slice() {
+        [(tree, Kind::Directory)] => {
+            let command = (
+                "put",
+                client.file().cluster,
+                std::path::absolute(tree)?,
+                remote.trimmed(),
+            );
+            unfinished.begin(command, identity(client, remote).await?)
+        }
+        _ => false,
+    };
+    let target = match is_new {
         true => Target::As(remote.clone()),
         false => Target::find(client, remote, local.len() > 1).await?,
     };

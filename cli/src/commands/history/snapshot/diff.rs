@@ -63,15 +63,24 @@ pub(super) fn print(context: &Context, found: &[Difference]) -> Result<()> {
     }
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     for one in found {
-        write!(out, "{} ", line(one))?;
-        if let Some(from) = &one.from {
-            out.write_all(&context.name(from))?;
-            out.write_all(b" -> ")?;
-        }
-        out.write_all(&context.name(&one.path))?;
-        out.write_all(b"\n")?;
+        write_line(context, &mut out, one)?;
     }
     Ok(out.flush()?)
+}
+
+/// Writes one change as a line of text.
+pub fn write_line(
+    context: &Context,
+    out: &mut impl Write,
+    one: &Difference,
+) -> std::io::Result<()> {
+    write!(out, "{} ", line(one))?;
+    if let Some(from) = &one.from {
+        out.write_all(&context.name(from))?;
+        out.write_all(b" -> ")?;
+    }
+    out.write_all(&context.name(&one.path))?;
+    out.write_all(b"\n")
 }
 
 /// What comes before the path.
@@ -95,7 +104,8 @@ fn line(one: &Difference) -> String {
     )
 }
 
-fn value(one: &Difference) -> Value {
+/// One change as JSON.
+pub fn value(one: &Difference) -> Value {
     let change = match one.change {
         Change::Created => "created",
         Change::Deleted => "deleted",

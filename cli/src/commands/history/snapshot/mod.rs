@@ -1,6 +1,6 @@
 //! `quarry snapshot`: commands that manage directory snapshots.
 
-mod diff;
+pub mod diff;
 mod restore;
 
 use crate::context::Context;

@@ -1,5 +1,6 @@
-//! `quarry cluster deploy`: installs the servers of a new cluster on their machines over SSH, and waits for them.
+//! `quarry cluster deploy`: installs new servers on their machines over SSH, and waits for them.
 
+use super::additions::{self, Additions};
 use super::checkpoints::{Checkpoints, Plan};
 use super::server_files::{DEPLOYED, ServerFiles, Texts};
 use crate::context::runtime::run_client;
@@ -7,6 +8,7 @@ use crate::context::{Context, interruptible};
 use crate::parse::path::json_object;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use quarry_client::{Client, ClientFile};
+use quarry_command::parse::address::Address;
 use quarry_common::identity::Role;
 use quarry_common::note;
 use quarry_common::wire::meta::admin::Liveness;
@@ -49,6 +51,8 @@ pub struct Deploy {
     #[arg(long, value_name = "NAME", default_value = "root")]
     ssh_user: String,
     #[command(flatten)]
+    additions: Additions,
+    #[command(flatten)]
     checkpoints: Checkpoints,
 }
 
@@ -66,19 +70,29 @@ impl Deploy {
     /// # Errors
     /// A file is invalid, a machine fails, or the cluster does not become ready.
     pub fn run(self, context: &Context) -> Result<()> {
-        let servers = read_servers(&self.dir)?;
+        let (mut servers, added) = (read_servers(&self.dir)?, self.additions.servers()?);
         let client_path = std::path::absolute(self.dir.join("client.toml"))?;
         let client_file = ClientFile::load(&client_path)?;
         if let Some(package) = &self.package {
             check_package(package)?;
         }
-        let checkpoints = self.checkpoints.plan()?;
+        let checkpoints = self.checkpoints.plan()?.filter(|_| added.is_empty());
+        if !added.is_empty() {
+            servers = self.enrol(servers, &added, &client_file)?;
+        }
         for (host, pending) in pending_by_host(&servers) {
             self.install(host, &pending).map_err(|error| {
                 anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
             })?;
         }
-        note!("waiting for the servers to form a cluster");
+        note!(
+            "waiting for the servers to {} cluster",
+            if added.is_empty() {
+                "form a"
+            } else {
+                "join the"
+            }
+        );
         run_client(Box::pin(interruptible(wait_until_ready(
             &client_file,
             &servers,
@@ -106,6 +120,39 @@ impl Deploy {
             client_path.display(),
             self.dir.display()
         ))
+    }
+
+    /// Creates the directories of the added servers, unless an earlier run has. Returns those servers.
+    fn enrol(
+        &self,
+        mut known: Vec<Server>,
+        added: &[(Role, Address)],
+        file: &ClientFile,
+    ) -> Result<Vec<Server>> {
+        let is_at = |server: &Server, (role, address): &(Role, Address)| {
+            server.files.name.role == *role && server.host == address.host()
+        };
+        let mut disks = self.additions.disks.clone();
+        if disks.is_empty() {
+            let first = known
+                .iter()
+                .find(|server| server.files.name.role == Role::Dataserver);
+            disks = first.map_or(vec!["disk-1".into()], |server| {
+                server.files.data_directories(Path::new(""))
+            });
+        }
+        for new @ (role, address) in added {
+            if !known.iter().any(|server| is_at(server, new)) {
+                // A mistyped name must not leave an invited metaserver behind.
+                let host = address.host();
+                self.ssh(host, "true", &mut std::io::empty())
+                    .with_context(|| format!("cannot add {host}"))?;
+                additions::enrol(&self.dir, file, *role, address, &disks)?;
+                known = read_servers(&self.dir)?;
+            }
+        }
+        known.retain(|server| added.iter().any(|new| is_at(server, new)));
+        Ok(known)
     }
 
     fn schedule_checkpoints(

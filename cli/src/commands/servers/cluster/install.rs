@@ -5,14 +5,14 @@ use crate::commands::servers::config;
 use crate::context::Context;
 use crate::os::account;
 use anyhow::{Context as _, Result, bail, ensure};
-use quarry_common::durable;
 use quarry_common::identity::Identity;
 use quarry_common::ids::{Gid, Uid};
+use quarry_common::{durable, note};
 use quarry_dataserver::disk::check_new_directory;
 use serde_json::json;
 use std::fs::{self, Permissions};
 use std::io::Read;
-use std::os::unix::fs::{PermissionsExt, chown, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -194,6 +194,13 @@ impl<'a> Plan<'a> {
             self.create_private(&self.home)?;
             for dir in self.server.data_directories(&self.home) {
                 self.create_private(&dir)?;
+                let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+                if !dir.starts_with(&self.home) && device(&dir) == device(Path::new("/")) {
+                    note!(
+                        "warning: {} is on the root file system: is its disk mounted?",
+                        dir.display()
+                    );
+                }
             }
             // The configuration comes last, because it marks the server as installed.
             let config = self.server.config_name();

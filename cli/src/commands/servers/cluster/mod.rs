@@ -1,5 +1,6 @@
 //! `quarry cluster`, and its `init`, which generates the certificates and configuration of a new cluster.
 
+mod additions;
 mod checkpoints;
 mod deploy;
 mod install;
@@ -54,7 +55,7 @@ enum Action {
     /// certificate authority (CA). Keep it secret.
     #[command(verbatim_doc_comment)]
     Init(Init),
-    /// Start the servers of a new cluster on their machines, over SSH
+    /// Start the servers of a new cluster on their machines over SSH, or add machines
     ///
     /// Logs in to each machine, installs its servers as 'quarry cluster install' does,
     /// waits until the cluster is ready, and schedules checkpoints of the metadata.
@@ -63,6 +64,7 @@ enum Action {
     /// Example:
     ///   quarry cluster init new --server a --server b --server c
     ///   quarry cluster deploy new --package quarry.deb
+    ///   quarry cluster deploy new --package quarry.deb --dataserver d
     #[command(verbatim_doc_comment)]
     Deploy(deploy::Deploy),
     /// Start new servers on this machine as systemd services
@@ -102,6 +104,13 @@ enum Action {
     /// It is on in new clusters, and off in those that began with release 0.2.0 or earlier.
     #[command(verbatim_doc_comment)]
     PrivateBuckets(Setting),
+    /// Show or switch whether new home directories are closed to other users
+    ///
+    /// With 'on', 'quarry user add' creates /home/NAME with mode 0700, and otherwise with 0755.
+    ///
+    /// It is on in new clusters, and off in those that began with release 0.4.0 or earlier.
+    #[command(verbatim_doc_comment)]
+    PrivateHomes(Setting),
     /// Show or switch whether hard links to other users' files are restricted
     ///
     /// With 'on', a user can link another user's file only if it is a regular file without
@@ -139,6 +148,7 @@ struct Init {
         long = "metaserver",
         required_unless_present = "servers",
         value_name = "HOST:PORT",
+        value_delimiter = ',',
         verbatim_doc_comment
     )]
     metaservers: Vec<String>,
@@ -146,11 +156,11 @@ struct Init {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     dataservers: Option<u32>,
     /// Address of a dataserver (default port 7420); repeat for each one
-    #[arg(long = "dataserver", value_name = "HOST:PORT")]
+    #[arg(long = "dataserver", value_name = "HOST:PORT", value_delimiter = ',')]
     dataserver: Vec<String>,
     /// Data directory on every dataserver, absolute or relative to the server's directory; repeat
-    /// for each disk
-    #[arg(long = "disk", value_name = "DIR", default_value = "disk-1")]
+    /// for each disk, or separate them with commas
+    #[arg(long = "disk", value_name = "DIR", default_value = "disk-1", value_delimiter = ',', value_parser = additions::disk)]
     disks: Vec<PathBuf>,
     /// Number of replicas of each chunk [default: 3, or the number of dataservers if lower]
     #[arg(long, value_parser = clap::value_parser!(u8).range(bootstrap::REPLICAS))]
@@ -183,6 +193,9 @@ impl Cluster {
             }
             Action::ProtectedHardlinks(setting) => {
                 run_client(setting.switch(Switch::ProtectedHardlinks, context))
+            }
+            Action::PrivateHomes(setting) => {
+                run_client(setting.switch(Switch::PrivateHomes, context))
             }
             Action::PrivateBuckets(setting) => {
                 run_client(setting.switch(Switch::PrivateBuckets, context))

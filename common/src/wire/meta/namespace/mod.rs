@@ -6,6 +6,8 @@ pub mod direct;
 pub mod files;
 pub mod key_listing;
 pub mod object;
+#[doc(hidden)]
+pub mod owners;
 pub mod quota;
 #[doc(hidden)]
 pub mod settings;

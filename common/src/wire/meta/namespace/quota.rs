@@ -88,6 +88,19 @@ pub struct QuotaStatus {
     pub spans_shards: bool,
 }
 
+impl QuotaStatus {
+    /// The part in use of the limit that is closer to being reached. It can exceed 1.
+    #[doc(hidden)]
+    pub fn fill(&self) -> f64 {
+        let part = |used: u64, limit: Option<u64>| match limit {
+            None => 0.0,
+            Some(0) => 1.0,
+            Some(limit) => used as f64 / limit as f64,
+        };
+        part(self.bytes, self.quota.bytes).max(part(self.files, self.quota.files))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

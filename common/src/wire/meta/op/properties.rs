@@ -189,7 +189,7 @@ impl Op {
                 expectations, ops, ..
             } => {
                 let first = ops.iter().find_map(Op::main_inode);
-                first.or_else(|| expectations.first().map(expected_inode))
+                first.or_else(|| expectations.first().map(Expectation::inode))
             }
             Op::Transact(transaction) => transaction.steps.iter().find_map(|step| match step {
                 Step::Put {
@@ -534,11 +534,15 @@ pub fn left_by_op(op: &Op) -> Vec<InodeId> {
     }
 }
 
-fn expected_inode(expectation: &Expectation) -> InodeId {
-    match expectation {
-        Expectation::Inode { inode, .. }
-        | Expectation::Data { inode, .. }
-        | Expectation::Dentry { parent: inode, .. }
-        | Expectation::Range { inode, .. } => *inode,
+impl Expectation {
+    /// The inode or directory that it is about.
+    #[doc(hidden)]
+    pub fn inode(&self) -> InodeId {
+        match self {
+            Expectation::Inode { inode, .. }
+            | Expectation::Data { inode, .. }
+            | Expectation::Dentry { parent: inode, .. }
+            | Expectation::Range { inode, .. } => *inode,
+        }
     }
 }

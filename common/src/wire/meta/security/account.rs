@@ -1,5 +1,6 @@
 //! Requests about users, groups, access keys and revocation, and their replies.
 
+use super::machines::{Machine, MachineChange};
 use super::roles::{ProxyRule, Registry};
 use crate::identity::Revocations;
 use crate::ids::{Gid, InodeId, ServerId, Uid};
@@ -58,6 +59,9 @@ pub enum AccountOp {
     /// Whether a setting is on. → `Switch`
     #[doc(hidden)]
     Switch(Switch),
+    /// All machines for an admin, and for a machine itself. → `Machines`
+    #[doc(hidden)]
+    Machines,
 }
 
 /// A setting of the cluster that is on or off.
@@ -70,6 +74,8 @@ pub enum Switch {
     RequireEncryption,
     /// Hard links follow the rule of Linux's `fs.protected_hardlinks`.
     ProtectedHardlinks,
+    /// New home directories are closed to other users.
+    PrivateHomes,
 }
 
 /// The restrictions of an access key, in addition to the permissions of its user.
@@ -192,6 +198,9 @@ pub enum AccountChange {
     /// Repeats another cluster's revocation of a user. It keeps its time, so that it is not copied back as a newer one.
     #[doc(hidden)]
     ImportRevocation { name: String, until: Nanos },
+    /// Changes a client machine.
+    #[doc(hidden)]
+    Machine { name: String, change: MachineChange },
 }
 
 impl AccountChange {
@@ -199,6 +208,11 @@ impl AccountChange {
     #[doc(hidden)]
     pub fn level(&self) -> FeatureLevel {
         match self {
+            Self::SetSwitch {
+                switch: Switch::PrivateHomes,
+                ..
+            }
+            | Self::Machine { .. } => FeatureLevel::V5,
             Self::SetSwitch {
                 switch: Switch::ProtectedHardlinks,
                 ..
@@ -249,6 +263,8 @@ pub enum AccountReply {
     LimitedKeyring(Option<(Keyring, LimitsByKey)>),
     #[doc(hidden)]
     Switch(bool),
+    #[doc(hidden)]
+    Machines(Vec<Machine>),
 }
 
 /// The public half of the credentials with which a user signs S3 requests.

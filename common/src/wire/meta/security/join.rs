@@ -17,6 +17,12 @@ pub enum JoinOp {
         /// The server to enrol.
         server: NewServer,
     },
+    /// From an admin: creates a token for the client machine of this name, in place of its earlier one. → `Token`
+    #[doc(hidden)]
+    CreateMachineToken(String),
+    /// From the holder of such a token: spends it, as `Redeem` does. → `Enrolled`
+    #[doc(hidden)]
+    RedeemForMachine { claim: [u8; 16] },
 }
 
 /// A server that asks to join.

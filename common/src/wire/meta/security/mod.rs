@@ -5,6 +5,8 @@ pub mod certificate;
 pub mod dashboard;
 pub mod join;
 pub mod keys;
+#[doc(hidden)]
+pub mod machines;
 pub mod read_encryption;
 #[doc(hidden)]
 pub mod roles;

@@ -77,14 +77,29 @@ pub enum Claim {
     CreatesAs(Uid, Gid),
     /// May change the target of the mirror with this fencing token.
     Mirror(u64),
+    /// Reaches nothing outside the directories that have this claim.
+    Within(InodeId),
+    /// May resolve paths through this directory, to those of [`Claim::Within`].
+    Through(InodeId),
+    /// Is the mount of a machine, whose kernel has checked the real user. It may do what any user may who is not spared.
+    AnyUser,
+    /// [`Claim::AnyUser`] does not include this user.
+    SparesUser(Uid),
+    /// [`Claim::AnyUser`] does not include the members of this group.
+    SparesGroup(Gid),
 }
 
-// The layout of `Caller` is released, so a claim is an entry of `opened` with one of these bits, which no open file has.
+// The layout of `Caller` is released, so a claim is an entry of `opened` with one of these values, which no open file has.
 const MIRROR: u8 = 0x08;
 const SUPERUSER_OF: u8 = 0x10;
 const REAL_USER: u8 = 0x20;
 const HDFS_RULES: u8 = 0x40;
 const CREATES_AS: u8 = 0x80;
+const WITHIN: u8 = 0x18;
+const THROUGH: u8 = 0x28;
+const ANY_USER: u8 = 0x38;
+const SPARES_USER: u8 = 0x48;
+const SPARES_GROUP: u8 = 0x58;
 
 fn claim_of((inode, bits): &(InodeId, u8)) -> Option<Claim> {
     match *bits {
@@ -96,6 +111,11 @@ fn claim_of((inode, bits): &(InodeId, u8)) -> Option<Claim> {
             Uid((inode.0 >> 32) as u32),
             Gid(inode.0 as u32),
         )),
+        WITHIN => Some(Claim::Within(*inode)),
+        THROUGH => Some(Claim::Through(*inode)),
+        ANY_USER => Some(Claim::AnyUser),
+        SPARES_USER => Some(Claim::SparesUser(Uid(inode.0 as u32))),
+        SPARES_GROUP => Some(Claim::SparesGroup(Gid(inode.0 as u32))),
         _ => None,
     }
 }
@@ -117,6 +137,11 @@ impl Caller {
                 InodeId(u64::from(uid.0) << 32 | u64::from(gid.0)),
                 CREATES_AS,
             ),
+            Claim::Within(dir) => (dir, WITHIN),
+            Claim::Through(dir) => (dir, THROUGH),
+            Claim::AnyUser => (InodeId(0), ANY_USER),
+            Claim::SparesUser(uid) => (InodeId(uid.0.into()), SPARES_USER),
+            Claim::SparesGroup(gid) => (InodeId(gid.0.into()), SPARES_GROUP),
         });
     }
 
@@ -130,6 +155,23 @@ impl Caller {
     pub fn has_subtrees(&self) -> bool {
         self.claims()
             .any(|claim| matches!(claim, Claim::SuperuserOf(_)))
+    }
+
+    /// Whether the caller reaches only some directories.
+    #[doc(hidden)]
+    pub fn is_confined(&self) -> bool {
+        self.claims().any(|claim| matches!(claim, Claim::Within(_)))
+    }
+
+    /// An ordinary user with one group.
+    #[doc(hidden)]
+    pub fn ordinary((uid, gid): (Uid, Gid)) -> Caller {
+        Caller {
+            uid,
+            gids: vec![gid],
+            superuser: false,
+            opened: Vec::new(),
+        }
     }
 
     /// The user who impersonates the caller.

@@ -1,7 +1,7 @@
 //! Requests that list and evict clients.
 
 use super::lock::Lock;
-use crate::ids::{InodeId, SessionId};
+use crate::ids::{InodeId, SessionId, Uid};
 use crate::time::Nanos;
 use crate::wire::origin::Origin;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,45 @@ pub enum ClientsOp {
     Holder(InodeId, Lock),
     /// Whether that holder may be dead, in which case the lock ends with its lease. → `IsHolderSilent`
     IsHolderSilent(InodeId, Lock),
+    /// The work of the leader since this connection last asked. The first request starts the count. Only for admins.
+    /// → `Activity`
+    Activity,
+}
+
+/// The longest pause between two requests for [`Activity`]. The leader stops counting after it.
+pub const ACTIVITY_PAUSE_MAX: std::time::Duration = std::time::Duration::from_secs(120);
+
+/// The file system requests of one user, machine or directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Load {
+    pub reads: u64,
+    pub changes: u64,
+    /// The time that the leader took to answer them, with its waits.
+    pub micros: u64,
+    /// The bytes whose locations were looked up for reading.
+    pub read_bytes: u64,
+    /// The bytes that were committed to files.
+    pub written_bytes: u64,
+}
+
+impl Load {
+    pub fn add(&mut self, other: Load) {
+        self.reads += other.reads;
+        self.changes += other.changes;
+        self.micros += other.micros;
+        self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);
+        self.written_bytes = self.written_bytes.saturating_add(other.written_bytes);
+    }
+}
+
+/// The busiest users, machines and directories of one shard.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Activity {
+    /// The length of the period. 0 if the count has just started.
+    pub millis: u64,
+    pub users: Vec<(Uid, Load)>,
+    pub machines: Vec<(String, Load)>,
+    pub directories: Vec<(InodeId, Load)>,
 }
 
 /// The reply to a [`ClientsOp`].
@@ -37,6 +76,7 @@ pub enum ClientsReply {
     Holder(Option<String>),
     /// `None` if the lock is free.
     IsHolderSilent(Option<bool>),
+    Activity(Activity),
 }
 
 /// The client at the other end of a connection.

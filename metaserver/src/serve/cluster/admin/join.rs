@@ -30,6 +30,14 @@ impl ClusterService {
                 let enrolment = self.redeem(peer, claim, server).await?;
                 Ok(JoinReply::Enrolled(Box::new(enrolment)))
             }
+            JoinOp::CreateMachineToken(name) => {
+                let token = self.machine_token(peer, &name).await?;
+                Ok(JoinReply::Token(token.to_text()))
+            }
+            JoinOp::RedeemForMachine { claim } => {
+                let enrolment = self.enrol_machine(peer, claim).await?;
+                Ok(JoinReply::Enrolled(Box::new(enrolment)))
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use quarry_common::ids::ServerId;
 use quarry_common::version::Feature;
+use quarry_common::wire::meta::machines::NOBODY;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{BUSIEST_USERS_MAX, BusyUser, ShareOwner, UserLoad};
 use quarry_common::{Code, Result};
@@ -21,7 +22,10 @@ impl ClusterService {
         let view = self.kv.view();
         let identify = |name: &String| {
             let Some(user) = callers::user(&*view, name)? else {
-                return Ok(None);
+                return Ok(accounts::machine(&*view, name)?.map(|_| ShareOwner {
+                    uid: NOBODY.0,
+                    acts_for_others: true,
+                }));
             };
             Ok(Some(ShareOwner {
                 uid: user.uid,

@@ -6,6 +6,7 @@
 mod access_keys;
 mod groups;
 mod import;
+mod machines;
 mod networks;
 mod read_encryption;
 mod records;
@@ -17,6 +18,7 @@ mod users;
 
 pub(crate) use access_keys::remove_keys_before;
 pub use access_keys::{AccessKeyRecord, access_keys};
+use machines::check_not_machine;
 pub use read_encryption::encrypts_reads;
 pub(crate) use records::count_changes;
 pub use records::{
@@ -27,8 +29,8 @@ pub(crate) use switches::set_switch;
 pub(crate) use users::claim_uid;
 #[doc(hidden)]
 pub use {
-    access_keys::key_limits, access_keys::masked_secret, import::imported, roles::roles,
-    switches::is_on,
+    access_keys::key_limits, access_keys::masked_secret, import::imported, machines::machine,
+    machines::machines, machines::unknown_token, roles::roles, switches::is_on,
 };
 
 use super::{certificates, rotation};
@@ -126,6 +128,7 @@ fn change_account(
         AccountChange::SetSuperuser { user, dirs } => roles::set_superuser(txn, &user, dirs)?,
         AccountChange::SetProxy { user, rule } => roles::set_proxy(txn, &user, rule)?,
         AccountChange::Import { groups, users } => import::import(txn, groups, users)?,
+        AccountChange::Machine { name, change } => machines::change(txn, &name, clock, change)?,
         // The leader has checked what depends on the Raft group and on which disks are up.
         AccountChange::RevokeDataserver { id, .. } => {
             revoke(txn, Role::Dataserver, &id.to_string(), clock)?

@@ -11,6 +11,7 @@ fn key(switch: Switch) -> &'static [u8] {
         Switch::PrivateBuckets => b"accounts/switch/private_buckets",
         Switch::RequireEncryption => b"accounts/switch/require_encryption",
         Switch::ProtectedHardlinks => b"accounts/switch/protected_hardlinks",
+        Switch::PrivateHomes => b"accounts/switch/private_homes",
     }
 }
 

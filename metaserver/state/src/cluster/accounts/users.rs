@@ -37,6 +37,7 @@ pub(crate) fn claim_uid(txn: &mut Txn<'_>, user: &User) -> OpResult<()> {
     if level::of(txn)? < FeatureLevel::V2 {
         return Ok(());
     }
+    super::check_not_machine(txn, &user.name)?;
     if let Some(removed) = records::removed_user(txn, user.uid)? {
         if removed.name != user.name {
             let text = format!(

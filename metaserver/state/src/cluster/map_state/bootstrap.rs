@@ -51,6 +51,9 @@ pub fn bootstrap_at(txn: &mut Txn<'_>, begin: Bootstrap, at: FeatureLevel) -> Op
     if super::current_epoch(txn)? != Epoch::ZERO {
         return Ok(Reply::Nothing);
     }
+    if at >= FeatureLevel::V5 {
+        accounts::set_switch(txn, Switch::PrivateHomes, true);
+    }
     bootstrap(txn, begin)?;
     if at >= FeatureLevel::V3 {
         accounts::set_switch(txn, Switch::PrivateBuckets, true);

@@ -1,5 +1,6 @@
 //! The directories that the cluster creates itself: `/`, the hidden directory, `/home` and the users' home directories.
 
+use crate::cluster::accounts;
 use crate::engine::audit::{Target, Value};
 use crate::engine::txn::Txn;
 use crate::format::op_error::{OpError, OpResult};
@@ -8,6 +9,7 @@ use crate::format::records::InodeRecord;
 use crate::namespace::{fences, hidden_directories, names, undelete};
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid};
 use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::account::Switch;
 use quarry_common::{Code, Error};
 
 /// The parent of the users' home directories.
@@ -26,7 +28,7 @@ pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
 
 /// `/home`, made if it is missing.
 fn home(txn: &mut Txn<'_>) -> OpResult<InodeId> {
-    directory(txn, InodeId::ROOT, HOME, Uid(0), Gid(0))
+    directory(txn, InodeId::ROOT, HOME, (Uid(0), Gid(0)), 0o755)
 }
 
 /// `/home/NAME`, made if it is missing. `Exists` if something else is there. A directory that an admin has placed in
@@ -48,7 +50,9 @@ pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<
         );
         return Err(Error::new(Code::NotSupported, text).into());
     }
-    let inode = directory(txn, home, name.as_bytes(), uid, gid)?;
+    let is_private = accounts::is_on(txn.state(), Switch::PrivateHomes).map_err(OpError::Broken)?;
+    let mode = if is_private { 0o700 } else { 0o755 };
+    let inode = directory(txn, home, name.as_bytes(), (uid, gid), mode)?;
     if inode.shard() != ShardId::FIRST {
         return Ok(());
     }
@@ -62,13 +66,13 @@ pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<
     Ok(())
 }
 
-/// The directory `name` in `parent`; a new one has mode 0755.
+/// The directory `name` in `parent`, made with this owner and mode if it is missing.
 fn directory(
     txn: &mut Txn<'_>,
     parent: InodeId,
     name: &[u8],
-    uid: Uid,
-    gid: Gid,
+    (uid, gid): (Uid, Gid),
+    mode: u16,
 ) -> OpResult<InodeId> {
     if let Some(found) = txn.dentry(parent, name)? {
         if found.kind != FileKind::Directory {
@@ -82,7 +86,7 @@ fn directory(
     }
     let (version, time) = (txn.version(), txn.time());
     let inode = txn.new_inode_id(parent.slot())?;
-    let mut record = InodeRecord::new(FileKind::Directory, 0o755, uid, gid, version, time);
+    let mut record = InodeRecord::new(FileKind::Directory, mode, uid, gid, version, time);
     let mut above = txn.directory(parent)?;
     names::insert(txn, parent, &mut above, name, inode, &mut record)?;
     txn.put_inode(parent, &mut above)?;

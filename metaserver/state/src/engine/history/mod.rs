@@ -26,6 +26,7 @@ mod model;
 
 pub use holders::{Holders, leave};
 pub use keep::{Old, forget_made, keep, name_made, name_removed};
+pub(crate) use table::erase;
 pub use table::{Table, find, has_snapshots, list};
 pub use touched::touched;
 pub use view::{AtSnapshot, is_held};

@@ -1,8 +1,10 @@
 //! The table of existing snapshots.
 
-use crate::engine::txn::load;
+use crate::engine::txn::{Txn, load};
+use crate::format::data_records::Present;
 use crate::format::history_records::SnapshotRecord;
-use crate::format::keys;
+use crate::format::keys::{self, SystemKey};
+use crate::format::op_error::OpResult;
 use crate::format::records::{Record, SnapshotRange};
 use crate::format::refusal::{Name, Refusal};
 use quarry_common::ids::{InodeId, Version};
@@ -181,6 +183,14 @@ pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRec
         let text = format!("directory {dir} no longer has snapshot {at}");
         Error::new(Code::Stale, text)
     })
+}
+
+/// Deletes the record of a snapshot. What only it needs is released in the background.
+pub(crate) fn erase(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
+    txn.delete(Family::Snapshots, keys::snapshot(dir, at));
+    let key = keys::system(SystemKey::Released(at));
+    txn.put(Family::System, key, &Present);
+    txn.handle_snapshot(dir, at, false)
 }
 
 /// The error for removing a directory that has snapshots.

@@ -13,7 +13,7 @@ use crate::format::place::Place;
 use crate::format::records::{InodeRecord, NameRecord};
 use crate::format::refusal::{Refusal, Subject};
 use crate::format::{hidden, keys};
-use crate::namespace::{quota, retired_directories, subtrees, undelete};
+use crate::namespace::{cursors, quota, retired_directories, subtrees, undelete};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::time::Nanos;
@@ -77,9 +77,10 @@ pub fn remove(
 ) -> OpResult<()> {
     let Place { parent, name } = from;
     if record.is_directory()
-        && let Some(own) = txn.snapshots()?.of(inode)
+        && txn.snapshots()?.of(inode).is_some()
+        && let count @ 1.. = cursors::remove_with(txn, inode, name)?.len()
     {
-        return Err(history::has_snapshots(name, own.len()).into());
+        return Err(history::has_snapshots(name, count).into());
     }
     let linked_at = linked_at(txn, inode, record, from)?;
     history::leave(txn, parent, linked_at, record)?;

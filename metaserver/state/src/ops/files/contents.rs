@@ -11,9 +11,9 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ExtentSource, InodeRecord};
 use crate::format::refusal::{ExtentFault, Refusal, Subject};
 use crate::format::span::Span;
-use crate::namespace::subtrees;
 use crate::namespace::xattr_store::{self, CAPABILITIES};
 use crate::namespace::{access, acls, depth};
+use crate::namespace::{confinement, subtrees};
 use crate::ops::set_attr::drop_privileges;
 use crate::sessions::session;
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
@@ -62,7 +62,15 @@ fn readable_then(
     let record = record.ok_or(Refusal::NotInSnapshot { inode })?;
     check_file(inode, &record)?;
     let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
-    let caller = subtrees::effective(txn, actor.caller, dir)?;
+    // A machine's directory may be a part of the snapshot.
+    let viewer = subtrees::in_snapshot(state, actor.caller, dir).map_err(OpError::Broken)?;
+    confinement::check(&then, &viewer, inode)?;
+    let caller = if viewer.is_confined() {
+        subtrees::caller_at(&then, &viewer, inode)
+    } else {
+        subtrees::caller_at(state, actor.caller, dir)
+    };
+    let caller = caller.map_err(OpError::Broken)?;
     access::check(&caller, &record, acl.as_ref(), AccessMask::READ)?;
     Ok(record)
 }

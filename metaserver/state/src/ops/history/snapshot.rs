@@ -1,31 +1,44 @@
 //! Takes, changes and deletes snapshots of directories.
 
 use crate::engine::audit::{Target, Value};
+pub(crate) use crate::engine::history::erase;
 use crate::engine::history::{self, Table};
 use crate::engine::txn::{Actor, Txn};
 use crate::engine::usage::parent_of;
-use crate::format::data_records::Present;
 use crate::format::history_records::SnapshotRecord;
-use crate::format::keys::{self, SystemKey};
+use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{InodeRecord, UsageRecord};
 use crate::format::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::namespace::access::require_owner;
 use crate::namespace::names::check_name;
-use crate::namespace::subtrees;
-use quarry_common::Result;
+use crate::namespace::{cursors, subtrees};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{
     SNAPSHOT_HOLDS_MAX, SNAPSHOT_LOCK_DAYS_MAX, SNAPSHOTS_PER_DIRECTORY_MAX,
 };
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::cursor::CursorName;
 use quarry_common::wire::meta::{OpReply, SnapshotChange};
+use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::Family;
 
 /// Whatever is below the directory costs nothing: the snapshot is its number and the version.
 pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
-    check_name(name)?;
+    if let Some((cursor, name)) = CursorName::from_request(name)
+        && txn.level() >= FeatureLevel::V5
+    {
+        check_name(name)?;
+        let record = txn.directory(dir)?;
+        check_is_live(txn, dir, &record)?;
+        let others = all(txn, dir)?;
+        cursors::admit(txn, actor, (dir, &record), &cursor, &others)?;
+        check_free(&record, &others, name)?;
+        let snapshot = store(txn, dir, name, None)?;
+        return Ok(OpReply::Snapshot(snapshot.told(dir, txn.version())));
+    }
+    check_ordinary_name(txn, name)?;
     let record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
     require_owner(&caller, &record, OwnerAction::TakeSnapshot)?;
@@ -35,7 +48,23 @@ pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> 
     Ok(OpReply::Snapshot(snapshot.told(dir, txn.version())))
 }
 
-/// The same for a schedule: a name that is taken gets a number behind it.
+fn check_ordinary_name(txn: &Txn<'_>, name: &[u8]) -> Result<()> {
+    if cursors::of(txn, name).is_some() {
+        let text = "names of this form are reserved for the cursors of 'quarry watch'";
+        return Err(Error::new(Code::Invalid, text));
+    }
+    check_name(name)
+}
+
+fn check_is_live(txn: &Txn<'_>, dir: InodeId, record: &InodeRecord) -> OpResult<()> {
+    if !is_below(txn, dir, InodeId::ROOT)? {
+        let dir = Subject::of(record);
+        return Err(Refusal::SnapshotOfRemoved { dir }.into());
+    }
+    Ok(())
+}
+
+/// Like [`take`], for a schedule: a name that is taken gets a number behind it.
 pub fn take_scheduled(
     txn: &mut Txn<'_>,
     dir: InodeId,
@@ -57,11 +86,9 @@ fn check_may_have_more(
     dir: InodeId,
     record: &InodeRecord,
 ) -> OpResult<Vec<(Version, SnapshotRecord)>> {
-    if !is_below(txn, dir, InodeId::ROOT)? {
-        let dir = Subject::of(record);
-        return Err(Refusal::SnapshotOfRemoved { dir }.into());
-    }
-    let others = all(txn, dir)?;
+    check_is_live(txn, dir, record)?;
+    let mut others = all(txn, dir)?;
+    others.retain(|(_, other)| cursors::of(txn, &other.name).is_none());
     if others.len() >= SNAPSHOTS_PER_DIRECTORY_MAX {
         let dir = Subject::of(record);
         let count = others.len();
@@ -123,7 +150,7 @@ fn check_free(
     Err(Refusal::SnapshotExists { dir, name }.into())
 }
 
-/// For the owner of the directory.
+/// For the owner of the directory. The owner of a cursor may delete its snapshots too.
 pub fn change(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -133,16 +160,32 @@ pub fn change(
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
     let caller = subtrees::effective(txn, actor.caller, dir)?;
-    require_owner(&caller, &record, OwnerAction::ChangeSnapshot)?;
     let key = keys::snapshot(dir, at);
-    let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
+    let found = txn.get::<SnapshotRecord>(Family::Snapshots, &key)?;
+    let cursor = found
+        .as_ref()
+        .and_then(|found| cursors::of(txn, &found.name));
+    if cursor
+        .as_ref()
+        .is_none_or(|cursor| cursor.uid != caller.uid)
+    {
+        require_owner(&caller, &record, OwnerAction::ChangeSnapshot)?;
+    }
+    let Some(mut snapshot) = found else {
         let dir = Subject::of(&record);
         return Err(Refusal::SnapshotMissing { dir }.into());
     };
+    if let Some(cursor) = cursor {
+        if *change != SnapshotChange::Delete {
+            let text = "the snapshot of a watcher's cursor can only be deleted";
+            return Err(Error::new(Code::NotPermitted, text).into());
+        }
+        return cursors::delete(txn, actor, (dir, at), &cursor).map(|()| OpReply::Nothing);
+    }
     let old_name = snapshot.name.clone();
     let (op, field) = match change {
         SnapshotChange::Rename(name) => {
-            check_name(name)?;
+            check_ordinary_name(txn, name)?;
             if *name != snapshot.name {
                 check_free(&record, &all(txn, dir)?, name)?;
                 // A renamed snapshot is exempt from retention.
@@ -245,28 +288,20 @@ fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version, name: &[u8]) -> OpResult
     erase(txn, dir, at)
 }
 
-/// Deletes the record of a snapshot. What only it needs is released in the background.
-pub(crate) fn erase(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
-    txn.delete(Family::Snapshots, keys::snapshot(dir, at));
-    let key = keys::system(SystemKey::Released(at));
-    txn.put(Family::System, key, &Present);
-    txn.handle_snapshot(dir, at, false)
-}
-
 /// A directory is to be removed with all that is in it. If there are snapshots of directories in it they go too, or it is refused.
 pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpResult<()> {
     let table = txn.snapshots()?;
     for dir in inside(txn, &table, top)? {
-        let snapshots = all(txn, dir)?;
-        if txn.referred_ancestor(dir)?.is_shadow() {
+        let record = txn.referred_ancestor(dir)?;
+        let snapshots = cursors::remove_with(txn, dir, &record.name)?;
+        if record.is_shadow() {
             // The directory's owner takes part in the same transaction, and makes the checks.
             for (at, _) in snapshots {
                 erase(txn, dir, at)?;
             }
             continue;
         }
-        if !with_snapshots {
-            let record = txn.referred_inode(dir)?;
+        if !with_snapshots && !snapshots.is_empty() {
             return Err(history::has_snapshots(&record.name, snapshots.len()).into());
         }
         for (at, snapshot) in snapshots {

@@ -210,7 +210,7 @@ impl Reader<'_> {
                     Some(_) => Vec::new(),
                     None => at.record.name,
                 };
-                let Some(record) = self.local(dir)? else {
+                let Some(record) = self.reachable(dir)? else {
                     let attr = Box::new(attr);
                     return Ok(Reached::at(dir, None, Goal::Child { name, attr }));
                 };
@@ -261,7 +261,7 @@ impl Reader<'_> {
                 }
                 if name == b".." {
                     let inode = self.parent(&at);
-                    let Some(record) = self.local(inode)? else {
+                    let Some(record) = self.reachable(inode)? else {
                         return Ok(walk.stop(inode, None, last));
                     };
                     at = Place { inode, record };

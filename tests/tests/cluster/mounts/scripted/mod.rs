@@ -9,7 +9,9 @@ use std::process::Command;
 /// `before` is the binary whose mount a scenario takes over.
 fn run(script: &str, scenario: &str, before: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let mut dev = Dev::start(&scratch.path().join("cluster"), 1)?;
+    let is_sharded = matches!(script, "machines.py" | "watching.py" | "department.py");
+    let shards = ["--shards", if is_sharded { "3" } else { "1" }];
+    let mut dev = Dev::start_with(&scratch.path().join("cluster"), 1, &shards)?;
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/mounts/scripted");
     let mut python = Command::new("python3");
     python.arg("-B").arg(scripts.join(script)).arg(scenario);
@@ -58,6 +60,24 @@ scripted! { "restarts.py":
     no_call_hangs_or_is_applied_twice
     a_failed_takeover_changes_nothing
     a_users_mount_moves_to_another_supervisor
+}
+
+scripted! { "machines.py":
+    a_machine_reaches_only_its_directories
+    a_machines_token_and_key_can_end
+    a_machines_mount_serves_users_and_squashes_root
+}
+
+scripted! { "watching.py":
+    a_replica_follows_random_changes_across_shards
+    a_watcher_sees_only_what_it_may_list
+    a_lost_cursor_never_continues_in_silence
+}
+
+scripted! { "department.py":
+    space_and_time_are_attributed_to_users
+    an_interrupted_tree_is_completed_in_place
+    a_host_is_added_in_one_command
 }
 
 mod long {

@@ -4,6 +4,7 @@ mod access_keys;
 mod gateway;
 mod groups;
 mod import;
+mod machines;
 mod revocation;
 mod roles;
 

@@ -1,7 +1,7 @@
 //! `quarry user`: manages users and issues their client files.
 
 mod key;
-mod roles;
+pub mod roles;
 pub mod show;
 mod sync;
 
@@ -14,6 +14,7 @@ use quarry_common::ids::{Gid, Uid};
 use quarry_common::note;
 use quarry_common::wire::meta::User as Account;
 use quarry_common::wire::meta::account::GATEWAY_GROUP;
+use quarry_common::wire::meta::quota::{LimitChange, QuotaChange};
 use serde_json::{Value, json};
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -113,9 +114,19 @@ struct Add {
     /// Grant the right to act for ordinary users, but no admin rights
     #[arg(long, conflicts_with = "admin")]
     gateway: bool,
+    /// Limit the size of /home/NAME, such as 50G
+    #[arg(long, value_name = "SIZE", value_parser = quota)]
+    quota: Option<u64>,
     /// Write the client file to FILE, which must not exist yet [default: standard output]
     #[arg(long, value_name = "FILE", value_parser = crate::parse::local::parser())]
     out: Option<PathBuf>,
+}
+
+fn quota(text: &str) -> Result<u64, String> {
+    match crate::parse::value::size(text)? {
+        0 => Err("a quota of 0 would allow no data: omit --quota for no limit".to_owned()),
+        bytes => Ok(bytes),
+    }
 }
 
 /// Parses a user or group name, without the whitespace that a pasted name may have. The leader checks the rest.
@@ -147,9 +158,11 @@ impl User {
         match self.action {
             Action::Add(add) => {
                 let reserved = ReservedFile::reserve(add.out.clone())?;
-                let send = async |client: &Client| add.send(client).await;
-                let file = context.with_client(send).await?;
-                reserved.fill(context, &file, "added")
+                let send = async |client: &Client| {
+                    reserved.fill(context, &add.send(client).await?, "added")?;
+                    add.limit_home(client).await
+                };
+                context.with_client(send).await
             }
             Action::Renew { name, out } => {
                 let reserved = ReservedFile::reserve(out)?;
@@ -236,6 +249,19 @@ impl User {
 }
 
 impl Add {
+    async fn limit_home(&self, client: &Client) -> Result<()> {
+        let (Some(bytes), home) = (self.quota, format!("/home/{}", self.name)) else {
+            return Ok(());
+        };
+        let change = QuotaChange {
+            bytes: LimitChange::Set(bytes),
+            files: LimitChange::Keep,
+        };
+        client.set_quota(home.as_bytes(), change).await.with_context(|| {
+            format!("the user was added without a quota (set it with 'quarry quota set {home} --bytes {bytes}')")
+        })
+    }
+
     async fn send(&self, client: &Client) -> Result<ClientFile> {
         let (name, accounts) = (&self.name, client.accounts().await?);
         let default_uid =
@@ -269,13 +295,13 @@ impl Add {
 
 /// The destination of a client file. The file is created before the request is sent, because an
 /// issued key that cannot be written is lost. It is removed on drop unless it was filled.
-struct ReservedFile {
+pub struct ReservedFile {
     /// `None` for standard output, and once the file has been filled.
     path: Option<PathBuf>,
 }
 
 impl ReservedFile {
-    fn reserve(path: Option<PathBuf>) -> Result<ReservedFile> {
+    pub fn reserve(path: Option<PathBuf>) -> Result<ReservedFile> {
         if let Some(path) = &path {
             let folder = path
                 .parent()
@@ -295,6 +321,11 @@ impl ReservedFile {
             })?;
         }
         Ok(ReservedFile { path })
+    }
+
+    /// Keeps the file, which the caller has filled.
+    pub fn keep(mut self) {
+        self.path = None;
     }
 
     /// Writes the client file and reports it. `what` is "added" or "renewed".

@@ -128,7 +128,7 @@ impl Proxy {
 }
 
 /// The path of a directory, or its inode if it was removed or is out of reach.
-async fn path_of(client: &Client, dir: InodeId) -> Result<String> {
+pub async fn path_of(client: &Client, dir: InodeId) -> Result<String> {
     let read = Read::Paths {
         view: View::Live,
         base: InodeId::ROOT,

@@ -1,5 +1,6 @@
 //! `quarry du`: shows the space used by directories and their snapshots.
 
+mod by_owner;
 mod stored;
 
 use super::ls::JsonList;
@@ -42,6 +43,10 @@ pub struct Du {
     #[arg(long, conflicts_with_all = ["snapshots", "all", "max_depth", "total"])]
     #[arg(conflicts_with_all = ["bytes", "kibibytes", "mebibytes", "apparent_size"])]
     stored: bool,
+    /// Show the size and the number of files of each owner. The metaservers walk the tree
+    #[arg(long, conflicts_with_all = ["snapshots", "stored", "all", "max_depth", "total"])]
+    #[arg(conflicts_with_all = ["bytes", "kibibytes", "mebibytes"])]
+    by_owner: bool,
     #[command(flatten)]
     unix: UnixFlags,
     #[command(flatten)]
@@ -128,6 +133,10 @@ impl Du {
                 let mut operands = BTreeMap::new();
                 let done = for_each(context, &paths, async |path| match self.snapshots {
                     true => snapshots(context, client, path, &mut list).await,
+                    false if self.by_owner => {
+                        let client = self.at.client(client, path).await?;
+                        Box::pin(by_owner::print(context, &client, path, &mut list)).await
+                    }
                     false if self.stored => {
                         let client = self.at.client(client, path).await?;
                         Box::pin(stored::print(context, &client, path, &mut list)).await

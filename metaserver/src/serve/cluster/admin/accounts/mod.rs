@@ -1,6 +1,7 @@
 //! Handles requests about users, groups, access keys and revocation.
 
 mod access_keys;
+mod machines;
 mod revocation;
 
 use crate::serve::cluster::ClusterService;
@@ -81,6 +82,10 @@ impl ClusterService {
                 self.require(Feature::S3Access, "a limited access key")?;
                 self.keyring(peer, known).map(AccountReply::LimitedKeyring)
             }
+            AccountOp::Machines => {
+                self.consensus.read_barrier().await?;
+                self.visible_machines(peer).map(AccountReply::Machines)
+            }
             AccountOp::Switch(switch) => {
                 if !matches!(peer.name.role, Role::Metaserver | Role::Dataserver) {
                     peer.user()?;
@@ -117,6 +122,11 @@ impl ClusterService {
                 switch: Switch::ProtectedHardlinks,
                 ..
             } => (Feature::ProtectedHardlinks, "protecting hard links"),
+            AccountChange::SetSwitch {
+                switch: Switch::PrivateHomes,
+                ..
+            } => (Feature::PrivateHomes, "this setting"),
+            AccountChange::Machine { .. } => (Feature::Machines, "a machine's identity"),
             AccountChange::ImportRevocation { .. } => (Feature::Failback, "copying a revocation"),
             AccountChange::SetSwitch { .. } => (Feature::S3Access, "this setting"),
             _ if change.level() >= Feature::Roles.level() => {

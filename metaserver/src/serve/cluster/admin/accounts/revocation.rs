@@ -7,6 +7,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::account::AccountChange;
+use quarry_common::wire::meta::machines::MachineChange;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::format::keys::SystemKey;
 use quarry_metaserver_store::blocking;
@@ -77,6 +78,10 @@ impl ClusterService {
         match change {
             AccountChange::RevokeUser { name, .. }
             | AccountChange::ImportRevocation { name, .. }
+            | AccountChange::Machine {
+                name,
+                change: MachineChange::Revoke | MachineChange::Remove,
+            }
             | AccountChange::RemoveUser(name) => {
                 self.announce(Some(name.as_str())).await;
                 return self.end_revoked_sessions(name).await;

@@ -1,0 +1,247 @@
+//! Follows the changes below a directory, as the differences between successive snapshots.
+
+mod changes;
+mod cursors;
+mod order;
+
+pub use cursors::Cursor;
+
+use crate::client::Client;
+use crate::client::namespace::shown;
+use crate::snapshots::Difference;
+use cursors::Position;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::task::BoxFuture;
+use quarry_common::wire::meta::Snapshot;
+use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// The pause between checks for changes, each of which is one small read in each shard.
+const POLL_EVERY: Duration = Duration::from_secs(1);
+
+/// The default lifetimes of a named and a temporary cursor.
+const NAMED_LIFETIME: Duration = Duration::from_secs(7 * 86_400);
+const TEMPORARY_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// The options of [`Client::watch_changes`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct WatchOptions {
+    /// The name under which the cluster keeps this user's position in the directory. A later watcher with that name
+    /// continues there. Default: a temporary cursor.
+    pub cursor: Option<String>,
+    /// A new cursor first reports everything that exists as created.
+    pub existing: bool,
+    /// An unused cursor keeps deleted data, so it expires after this time: at most 30 days. Default: 7 days, or an hour
+    /// for a temporary cursor.
+    pub lifetime: Option<Duration>,
+}
+
+/// The changes between two states of a directory.
+#[non_exhaustive]
+pub struct Batch {
+    /// Grows with each batch of a cursor. A batch that was not acknowledged is repeated with the same number and changes.
+    pub number: u64,
+    /// Whether an earlier watcher may have reported some of it.
+    pub is_repeated: bool,
+    /// Applied in this order, they turn the older state into the newer one. Each path is relative to the directory, and
+    /// refers to the tree after the changes before it.
+    pub changes: Vec<Difference>,
+    /// The newer state. It exists until the next batch is acknowledged.
+    pub snapshot: Snapshot,
+    /// Reads that snapshot, in which `/` is the directory.
+    pub view: Client,
+}
+
+/// Reports the changes below a directory. It misses none, but may merge several changes of one entry.
+pub struct Watcher {
+    client: Client,
+    path: String,
+    /// The name of the next snapshot.
+    next: CursorName,
+    /// The acknowledged state, and any later ones.
+    positions: VecDeque<Position>,
+    /// When the newest of them was taken, if by this watcher.
+    taken_at: Option<Instant>,
+    /// Whether the second position was returned as a batch.
+    is_reported: bool,
+}
+
+impl Client {
+    /// Starts to watch the directory at `path`, for which the caller needs read and search permission.
+    ///
+    /// # Errors
+    /// `Stale` if the cursor was lost: it has expired, or its directory was removed, or the metadata was restored.
+    /// `NotSupported` below feature level 5.
+    pub fn watch_changes<'a>(
+        &'a self,
+        path: &'a [u8],
+        options: WatchOptions,
+    ) -> BoxFuture<'a, Result<Watcher>> {
+        Box::pin(async move {
+            let (name, lifetime) = match options.cursor {
+                Some(name) => (cursors::checked(name)?, NAMED_LIFETIME),
+                None => (
+                    format!("~{:016x}", rand::random::<u64>()),
+                    TEMPORARY_LIFETIME,
+                ),
+            };
+            let lifetime = options.lifetime.unwrap_or(lifetime).as_secs();
+            if !(1..=LIFETIME_MAX.into()).contains(&lifetime) {
+                let text = "the lifetime of a cursor must be between 1 second and 30 days";
+                return Err(Error::new(Code::Invalid, text));
+            }
+            let (dir, uid) = (self.directory(path).await?, self.own_uid().await?);
+            let positions = self.positions(dir, uid, &name).await?;
+            let newest = positions.iter().map(|position| position.name.step).max();
+            let mut watcher = Watcher {
+                client: self.until_restore(),
+                path: shown(path).to_string(),
+                next: CursorName {
+                    uid,
+                    lifetime: lifetime as u32,
+                    incarnation: self.incarnation(),
+                    step: newest.map_or((!options.existing).into(), |step| step + 1),
+                    name,
+                },
+                positions,
+                taken_at: None,
+                is_reported: false,
+            };
+            match watcher.positions.front() {
+                None => watcher
+                    .take(dir)
+                    .await
+                    .map_err(|error| error.context(shown(path)))?,
+                Some(old) if old.name.incarnation != self.incarnation() => {
+                    return Err(watcher.lost(
+                        "the metadata was restored, which may have undone reported changes",
+                    ));
+                }
+                Some(_) => {}
+            }
+            Ok(watcher)
+        })
+    }
+}
+
+impl Watcher {
+    /// Acknowledges the previous batch, and waits for the next one. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Stale` if the cursor was lost, or another watcher has moved it. After other errors the call can be repeated.
+    pub fn next(&mut self) -> BoxFuture<'_, Result<Batch>> {
+        Box::pin(async move {
+            loop {
+                let since = self.taken_at.map_or(POLL_EVERY, |at| at.elapsed());
+                tokio::time::sleep(POLL_EVERY.saturating_sub(since)).await;
+                match self.poll().await? {
+                    Some(batch) => return Ok(batch),
+                    None => tokio::time::sleep(POLL_EVERY).await,
+                }
+            }
+        })
+    }
+
+    /// Like [`Watcher::next`], but returns `None` at once if nothing has changed.
+    ///
+    /// # Errors
+    /// As [`Watcher::next`].
+    pub fn poll(&mut self) -> BoxFuture<'_, Result<Option<Batch>>> {
+        Box::pin(async move {
+            match self.advance().await {
+                Err(error) if error.code == Code::Stale => Err(self.lost(
+                    "the directory was removed, or the cursor has expired or was moved by another watcher",
+                )),
+                batch => batch.map_err(|error| error.context(&self.path)),
+            }
+        })
+    }
+
+    async fn advance(&mut self) -> Result<Option<Batch>> {
+        loop {
+            self.acknowledge().await?;
+            let is_repeated = self.positions.len() > 1;
+            if !is_repeated {
+                if !self.is_due().await? {
+                    return Ok(None);
+                }
+                self.take(self.positions[0].snapshot.dir).await?;
+            }
+            let (old, new) = (&self.positions[0], &self.positions[1]);
+            let changes = changes::between(&self.client, old, new).await?;
+            self.is_reported = true;
+            if !changes.is_empty() {
+                return Ok(Some(Batch {
+                    number: new.name.step,
+                    is_repeated,
+                    changes,
+                    snapshot: new.snapshot.clone(),
+                    view: self.client.in_snapshot(&new.snapshot, b"/"),
+                }));
+            } else if !is_repeated {
+                return self.acknowledge().await.map(|()| None);
+            }
+        }
+    }
+
+    /// Whether something may have changed, or the cursor must be renewed.
+    async fn is_due(&self) -> Result<bool> {
+        let (Position { name, snapshot }, mut after) = (&self.positions[0], None);
+        let renewal = Duration::from_secs(name.lifetime.into()) / 3;
+        if name.step == 0 || self.taken_at.is_none_or(|at| at.elapsed() >= renewal) {
+            return Ok(true);
+        }
+        loop {
+            match self.client.touched(snapshot, None, after).await? {
+                (touched, next) if touched.is_empty() && next.is_some() => after = next,
+                (touched, _) => return Ok(!touched.is_empty()),
+            }
+        }
+    }
+
+    async fn take(&mut self, dir: quarry_common::ids::InodeId) -> Result<()> {
+        let began = Instant::now();
+        let position = self.client.take_position(dir, &self.next).await?;
+        self.positions.push_back(position);
+        (self.taken_at, self.next.step) = (Some(began), self.next.step + 1);
+        Ok(())
+    }
+
+    /// Moves the cursor past the batch that was returned last, so that it is never repeated.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    pub async fn acknowledge(&mut self) -> Result<()> {
+        if self.is_reported {
+            self.client.drop_position(&self.positions[0]).await?;
+            self.positions.pop_front();
+            self.is_reported = false;
+        }
+        Ok(())
+    }
+
+    /// Deletes a temporary cursor, which otherwise expires. It does not acknowledge the last batch.
+    ///
+    /// # Errors
+    /// Those of any metaserver request.
+    pub async fn close(&self) -> Result<()> {
+        let CursorName { uid, name, .. } = &self.next;
+        if self.next.is_temporary() {
+            let dir = self.positions[0].snapshot.dir;
+            self.client.drop_positions(dir, *uid, name).await?;
+        }
+        Ok(())
+    }
+
+    fn lost(&self, why: &str) -> Error {
+        let mut text = format!("{}: cannot continue to watch: {why}", self.path);
+        if !self.next.is_temporary() {
+            let (name, path) = (&self.next.name, &self.path);
+            text +=
+                &format!("; to start again, run 'quarry watch --forget --cursor {name} {path}'");
+        }
+        Error::new(Code::Stale, text)
+    }
+}

@@ -1,0 +1,107 @@
+//! The rules for the snapshots of watchers' cursors, which anybody may take who may list the directory.
+//!
+//! A cursor that is deleted without its owner's consent leaves a mark in `system`. Otherwise its watcher would start again
+//! at the present, and miss changes in silence.
+
+use super::acls;
+use crate::engine::history;
+use crate::engine::txn::{Actor, Txn};
+use crate::format::access_mask::AccessMask;
+use crate::format::data_records::Present;
+use crate::format::history_records::SnapshotRecord;
+use crate::format::op_error::{OpError, OpResult};
+use crate::format::records::InodeRecord;
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX, SNAPSHOTS_MAX};
+use quarry_common::{Code, Error};
+use quarry_metaserver_store::Family;
+
+/// The cursor to which a snapshot belongs.
+pub(crate) fn of(txn: &Txn<'_>, snapshot: &[u8]) -> Option<CursorName> {
+    CursorName::parse(snapshot).filter(|_| txn.level() >= FeatureLevel::V5)
+}
+
+/// The key of a mark. `dir` is the directory's id after a slash, or the name of a removed directory.
+fn mark(cursor: &CursorName, dir: &[u8]) -> Vec<u8> {
+    let CursorName { uid, name, .. } = cursor;
+    [format!("lost_cursor/{uid}/{name}/").as_bytes(), dir].concat()
+}
+
+fn by_id(dir: InodeId) -> Vec<u8> {
+    format!("/{}", dir.0).into_bytes()
+}
+
+/// Checks a new snapshot of a cursor. `others` are those of the directory.
+pub(crate) fn admit(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (dir, record): (InodeId, &InodeRecord),
+    cursor: &CursorName,
+    others: &[(Version, SnapshotRecord)],
+) -> OpResult<()> {
+    acls::check(txn, actor, dir, record, AccessMask::LIST)?;
+    let refuse = |code, text: String| Err(Error::new(code, text).into());
+    if cursor.uid != actor.caller.uid || cursor.lifetime > LIFETIME_MAX {
+        let text = "a cursor must be the caller's own, and expire within 30 days";
+        return refuse(Code::NotPermitted, text.to_owned());
+    }
+    let all = others.iter().filter_map(|(_, other)| of(txn, &other.name));
+    let own = all.clone().filter(|other| other.uid == cursor.uid);
+    if all.count() >= SNAPSHOTS_MAX || own.count() >= SNAPSHOTS_MAX / 2 {
+        let text = "the directory has too many watchers: see 'quarry watch --list'";
+        return refuse(Code::TooBig, text.to_owned());
+    }
+    for key in [mark(cursor, &by_id(dir)), mark(cursor, &record.name)] {
+        if cursor.lifetime == 0 {
+            txn.delete(Family::System, key);
+        } else if txn.get_bytes(Family::System, &key)?.is_some() {
+            let name = &cursor.name;
+            let text = format!(
+                "cursor '{name}' has expired, or was deleted with its directory or by another user, so changes \
+                 were missed: start again after 'quarry watch --forget --cursor {name} DIR'"
+            );
+            return refuse(Code::Stale, text);
+        }
+    }
+    Ok(())
+}
+
+fn mark_lost(txn: &mut Txn<'_>, cursor: &CursorName, dir: &[u8]) {
+    if !cursor.is_temporary() && cursor.lifetime > 0 {
+        txn.put(Family::System, mark(cursor, dir), &Present);
+    }
+}
+
+/// Deletes a snapshot of a cursor. The audit log omits these, because a watcher takes one every second.
+pub(crate) fn delete(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (dir, at): (InodeId, Version),
+    cursor: &CursorName,
+) -> OpResult<()> {
+    if cursor.uid != actor.caller.uid {
+        mark_lost(txn, cursor, &by_id(dir));
+    }
+    history::erase(txn, dir, at)
+}
+
+/// Deletes the cursors of a directory that is being removed, and returns its other snapshots.
+pub(crate) fn remove_with(
+    txn: &mut Txn<'_>,
+    dir: InodeId,
+    dir_name: &[u8],
+) -> OpResult<Vec<(Version, SnapshotRecord)>> {
+    let mut others = Vec::new();
+    for (at, snapshot) in
+        history::list(txn.state(), dir, Version(0), usize::MAX).map_err(OpError::Broken)?
+    {
+        let Some(cursor) = of(txn, &snapshot.name) else {
+            others.push((at, snapshot));
+            continue;
+        };
+        mark_lost(txn, &cursor, dir_name);
+        history::erase(txn, dir, at)?;
+    }
+    Ok(others)
+}
