@@ -55,7 +55,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `volume` | [`Volume`]: a file as a block device with one writer |
-//! | `watch` | [`Watcher`]: the changes below a directory, as they happen |
+//! | `watch` | [`ChangeFeed`]: the changes below a directory, as they happen |
 //! | `mirror` | Replication of snapshots to another cluster |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
@@ -151,4 +151,4 @@ pub use tree::{
     get_file, get_tree, local, move_by_copy, put_file, put_stream, put_tree,
 };
 pub use volume::{VOLUME_SECTOR_LEN, Volume, VolumeAccess, VolumeExtent};
-pub use watch::{Batch, Cursor, WatchOptions, Watcher};
+pub use watch::{Batch, ChangeFeed, Cursor, WatchOptions};

@@ -20,10 +20,10 @@ type ChangeRow<'py> = (
 type BatchRow<'py> = (u64, Vec<u8>, Vec<ChangeRow<'py>>);
 
 #[pyclass(frozen, module = "quarry._native")]
-pub(crate) struct Watcher(ProcessLocal<Arc<Mutex<quarry_client::Watcher>>>);
+pub(crate) struct Watcher(ProcessLocal<Arc<Mutex<quarry_client::ChangeFeed>>>);
 
 impl Watcher {
-    pub(crate) fn new(py: Python<'_>, watcher: quarry_client::Watcher) -> PyResult<Watcher> {
+    pub(crate) fn new(py: Python<'_>, watcher: quarry_client::ChangeFeed) -> PyResult<Watcher> {
         ProcessLocal::new(py, Arc::new(Mutex::new(watcher))).map(Watcher)
     }
 }
@@ -46,7 +46,7 @@ impl Watcher {
         let batch = run(py, async move {
             let mut watcher = watcher.lock().await;
             if waits {
-                watcher.next().await.map(Some)
+                watcher.next_batch().await.map(Some)
             } else {
                 watcher.poll().await
             }

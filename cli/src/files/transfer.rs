@@ -84,6 +84,8 @@ pub struct Extras {
     pub refusals_as_warnings: bool,
     /// See [`Transfer::with_copy_rules`].
     pub copy_rules: CopyRules,
+    /// See [`Transfer::with_resumed`].
+    pub is_resumed: bool,
     /// Bytes per second; 0 means no limit.
     pub rate_limit: u64,
 }
@@ -162,6 +164,7 @@ impl TransferReporter {
         let mut transfer = Transfer::new(options, progress)
             .with_listener(move |event| listener.handle(event))
             .with_copy_rules(extras.copy_rules)
+            .with_resumed(extras.is_resumed)
             .with_rate_limit(extras.rate_limit);
         if extras.verbose {
             let (events, is_json) = (events.clone(), context.json);

@@ -66,6 +66,11 @@ impl Unfinished {
         true
     }
 
+    /// Whether all of the destination is the work of this command, in this run or an earlier one.
+    pub fn is_new_tree(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Runs the copy, and records the identity of the destination when it appears.
     pub async fn during<T>(
         &self,

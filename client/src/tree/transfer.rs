@@ -71,6 +71,7 @@ pub(super) struct Destinations {
 pub struct Transfer {
     pub(crate) options: TreeOptions,
     pub(super) copy_rules: CopyRules,
+    pub(super) is_resumed: bool,
     pub(super) progress: Arc<Progress>,
     held: Semaphore,
     small_files: BlockingQueue,
@@ -113,6 +114,7 @@ impl Transfer {
             held: Semaphore::new((HELD_LEN_MAX / HELD_UNIT) as usize),
             small_files: BlockingQueue::default(),
             copy_rules: CopyRules::default(),
+            is_resumed: false,
             rate_limit: None,
             destinations: None,
             tolerates_refusals: false,
@@ -159,6 +161,13 @@ impl Transfer {
     /// Turns an owner or extended attribute that the destination refuses from a failure into a warning.
     pub fn with_refusals_as_warnings(mut self) -> Transfer {
         self.tolerates_refusals = true;
+        self
+    }
+
+    /// Says whether an unfinished copy has made the directories that exist, so that they lack their final modes.
+    #[doc(hidden)]
+    pub fn with_resumed(mut self, is_resumed: bool) -> Transfer {
+        self.is_resumed = is_resumed;
         self
     }
 

@@ -12,7 +12,7 @@ use quarry_common::wire::meta::cursor::CursorName;
 use quarry_common::wire::meta::{Op, OpReply, Snapshot, SnapshotChange};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The stored position of a [`Watcher`](super::Watcher).
+/// The stored position of a [`ChangeFeed`](super::ChangeFeed).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cursor {

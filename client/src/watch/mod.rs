@@ -55,7 +55,7 @@ pub struct Batch {
 }
 
 /// Reports the changes below a directory. It misses none, but may merge several changes of one entry.
-pub struct Watcher {
+pub struct ChangeFeed {
     client: Client,
     path: String,
     /// The name of the next snapshot.
@@ -78,7 +78,7 @@ impl Client {
         &'a self,
         path: &'a [u8],
         options: WatchOptions,
-    ) -> BoxFuture<'a, Result<Watcher>> {
+    ) -> BoxFuture<'a, Result<ChangeFeed>> {
         Box::pin(async move {
             let (name, lifetime) = match options.cursor {
                 Some(name) => (cursors::checked(name)?, NAMED_LIFETIME),
@@ -95,7 +95,7 @@ impl Client {
             let (dir, uid) = (self.directory(path).await?, self.own_uid().await?);
             let positions = self.positions(dir, uid, &name).await?;
             let newest = positions.iter().map(|position| position.name.step).max();
-            let mut watcher = Watcher {
+            let mut watcher = ChangeFeed {
                 client: self.until_restore(),
                 path: shown(path).to_string(),
                 next: CursorName {
@@ -126,12 +126,12 @@ impl Client {
     }
 }
 
-impl Watcher {
+impl ChangeFeed {
     /// Acknowledges the previous batch, and waits for the next one. Cancel-safe.
     ///
     /// # Errors
     /// `Stale` if the cursor was lost, or another watcher has moved it. After other errors the call can be repeated.
-    pub fn next(&mut self) -> BoxFuture<'_, Result<Batch>> {
+    pub fn next_batch(&mut self) -> BoxFuture<'_, Result<Batch>> {
         Box::pin(async move {
             loop {
                 let since = self.taken_at.map_or(POLL_EVERY, |at| at.elapsed());
@@ -144,10 +144,10 @@ impl Watcher {
         })
     }
 
-    /// Like [`Watcher::next`], but returns `None` at once if nothing has changed.
+    /// Like [`ChangeFeed::next_batch`], but returns `None` at once if nothing has changed.
     ///
     /// # Errors
-    /// As [`Watcher::next`].
+    /// As [`ChangeFeed::next_batch`].
     pub fn poll(&mut self) -> BoxFuture<'_, Result<Option<Batch>>> {
         Box::pin(async move {
             match self.advance().await {
@@ -239,8 +239,9 @@ impl Watcher {
         let mut text = format!("{}: cannot continue to watch: {why}", self.path);
         if !self.next.is_temporary() {
             let (name, path) = (&self.next.name, &self.path);
-            text +=
-                &format!("; to start again, run 'quarry watch --forget --cursor {name} {path}'");
+            text += &format!(
+                "; unless another watcher uses it, start again after 'quarry watch --forget --cursor {name} {path}'"
+            );
         }
         Error::new(Code::Stale, text)
     }

@@ -743,8 +743,15 @@ impl Filesystem for FileSystem {
         if self.state.lacks_xattr(number, name.as_bytes()) {
             return reply.error(Errno::ENODATA);
         }
-        let name = owned(name);
-        let work = |state: Arc<MountState>| async move { state.getxattr(number, &name).await };
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
+            if name.starts_with(b"user.") {
+                state
+                    .check_squashed(requester, number, AccessMask::READ)
+                    .await?;
+            }
+            state.getxattr(number, &name).await
+        };
         let operation = Operation::inspecting("getxattr", number);
         self.answer(request, operation, reply, work, move |_, reply, value| {
             xattr::answer(reply, &value, buffer_len)

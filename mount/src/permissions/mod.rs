@@ -90,7 +90,7 @@ impl PermissionMode {
             PermissionMode::Machine { has_root: true } => return Ok(PermissionMode::Subtree),
             PermissionMode::Machine { has_root: false } => {
                 let text = "-o containers and -o export need a machine whose root is not squashed: \
-                            an admin can grant that with 'quarry machine set NAME --root'";
+                            an admin can grant that with 'quarry machine set NAME DIR --root'";
                 return Err(Error::new(Code::NotPermitted, text));
             }
             _ => return Ok(PermissionMode::Containers),

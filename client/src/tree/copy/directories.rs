@@ -84,7 +84,7 @@ impl Context {
         let (wanted, options) = self.wanted(from, attr).await?;
         let opened = async {
             let mut change = Change::read(&self.client, there.clone(), wanted, options).await?;
-            if self.keep != Keep::All && !is_new {
+            if self.keep != Keep::All && !is_new && !self.transfer.is_resumed {
                 return self.merge(change, to).await;
             }
             self.apply_umask(&mut change, self.open_mode(attr).bits);

@@ -37,11 +37,14 @@ struct Origin {
     inode: Option<InodeId>,
 }
 
+/// The connection that has asked, the start, and the requests since.
+type Period = (ClientId, Instant, HashMap<Origin, Load>);
+
 /// The current period of each connection that has asked.
 #[derive(Default)]
 pub(super) struct Periods {
     is_any: AtomicBool,
-    all: Mutex<Vec<(ClientId, Instant, HashMap<Origin, Load>)>>,
+    all: Mutex<Vec<Period>>,
 }
 
 impl Periods {

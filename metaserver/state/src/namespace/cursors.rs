@@ -10,7 +10,7 @@ use crate::format::access_mask::AccessMask;
 use crate::format::data_records::Present;
 use crate::format::history_records::SnapshotRecord;
 use crate::format::op_error::{OpError, OpResult};
-use crate::format::records::InodeRecord;
+use crate::format::records::{InodeRecord, NumberRecord};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::cursor::{CursorName, LIFETIME_MAX, SNAPSHOTS_MAX};
@@ -22,7 +22,7 @@ pub(crate) fn of(txn: &Txn<'_>, snapshot: &[u8]) -> Option<CursorName> {
     CursorName::parse(snapshot).filter(|_| txn.level() >= FeatureLevel::V5)
 }
 
-/// The key of a mark. `dir` is the directory's id after a slash, or the name of a removed directory.
+/// The key of a mark. `dir` is `/ID`, `/PARENT/NAME`, or the name of a removed directory.
 fn mark(cursor: &CursorName, dir: &[u8]) -> Vec<u8> {
     let CursorName { uid, name, .. } = cursor;
     [format!("lost_cursor/{uid}/{name}/").as_bytes(), dir].concat()
@@ -52,17 +52,30 @@ pub(crate) fn admit(
         let text = "the directory has too many watchers: see 'quarry watch --list'";
         return refuse(Code::TooBig, text.to_owned());
     }
+    // A directory that has taken the place of the cursor's must not start with a new one.
+    let place = mark(
+        cursor,
+        &[&by_id(record.parent)[..], b"/", &record.name].concat(),
+    );
+    let watched = txn.get::<NumberRecord>(Family::System, &place)?;
+    let mut is_lost = watched.is_some_and(|NumberRecord(watched)| watched != dir.0);
     for key in [mark(cursor, &by_id(dir)), mark(cursor, &record.name)] {
+        is_lost |= txn.get_bytes(Family::System, &key)?.is_some();
         if cursor.lifetime == 0 {
             txn.delete(Family::System, key);
-        } else if txn.get_bytes(Family::System, &key)?.is_some() {
-            let name = &cursor.name;
-            let text = format!(
-                "cursor '{name}' has expired, or was deleted with its directory or by another user, so changes \
-                 were missed: start again after 'quarry watch --forget --cursor {name} DIR'"
-            );
-            return refuse(Code::Stale, text);
         }
+    }
+    if cursor.lifetime == 0 {
+        txn.delete(Family::System, place);
+    } else if is_lost {
+        let name = &cursor.name;
+        let text = format!(
+            "cursor '{name}' has expired or was deleted, or its directory was replaced, so changes were \
+             missed: start again after 'quarry watch --forget --cursor {name} DIR'"
+        );
+        return refuse(Code::Stale, text);
+    } else if !cursor.is_temporary() {
+        txn.put(Family::System, place, &NumberRecord(dir.0));
     }
     Ok(())
 }

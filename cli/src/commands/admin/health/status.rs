@@ -27,8 +27,8 @@ pub struct Status {
     /// Also list the background workers of every server, with their pace, progress and last error
     #[arg(long)]
     workers: bool,
-    /// Wait until the cluster is healthy, and exit with code 1 if it is not after this time [default: 10m]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "10m", conflicts_with = "watch")]
+    /// Wait until the cluster is healthy, and exit with code 1 if it is not after this time [default: 10min]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "10min", conflicts_with = "watch")]
     #[arg(value_parser = crate::parse::value::seconds)]
     wait: Option<Duration>,
 }

@@ -8,7 +8,9 @@ use crate::output::format::{local, rfc3339};
 use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, join, json_object};
 use anyhow::Result;
-use quarry_client::{Batch, Client, ClientFile, Options, SNAPSHOT_FOLDER, WatchOptions, Watcher};
+use quarry_client::{
+    Batch, ChangeFeed, Client, ClientFile, Options, SNAPSHOT_FOLDER, WatchOptions,
+};
 use quarry_common::{Code, Kind, note};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FileType;
@@ -96,7 +98,7 @@ impl Watch {
     async fn follow(
         &self,
         context: &Context,
-        watcher: &mut Watcher,
+        watcher: &mut ChangeFeed,
         dir: &RemotePath,
     ) -> Result<()> {
         if self.once {
@@ -111,7 +113,7 @@ impl Watch {
         let mut is_waiting = false;
         loop {
             let next = tokio::select! {
-                next = watcher.next() => next,
+                next = watcher.next_batch() => next,
                 closed = wait_for_reader(|| false) => return closed,
             };
             match next {
@@ -165,6 +167,11 @@ impl Watch {
 /// Prints a batch, and returns once it is in a file on disk or has left the pipe.
 async fn print(context: &Context, batch: &Batch, dir: &RemotePath) -> Result<()> {
     let snapshot = join(&join(dir.trimmed(), SNAPSHOT_FOLDER), &batch.snapshot.name);
+    // A newline in a name must not look like another change.
+    let escaping = Context {
+        terminal: true,
+        ..context.clone()
+    };
     let mut out = BufWriter::new(stdout());
     for (index, change) in batch.changes.iter().enumerate() {
         if context.json {
@@ -173,7 +180,7 @@ async fn print(context: &Context, batch: &Batch, dir: &RemotePath) -> Result<()>
             value["last"] = (index + 1 == batch.changes.len()).into();
             writeln!(out, "{value}")?;
         } else {
-            diff::write_line(context, &mut out, change)?;
+            diff::write_line(&escaping, &mut out, change)?;
         }
     }
     out.flush()?;

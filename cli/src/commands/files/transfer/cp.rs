@@ -110,6 +110,7 @@ impl Cp {
                 let target = self.target(client, &from, &to, &mut unfinished).await?;
                 let extras = Extras {
                     verbose: self.verbose,
+                    is_resumed: unfinished.is_new_tree(),
                     several_sources: from.len() > 1,
                     copy_rules: CopyRules {
                         only_newer: self.update,

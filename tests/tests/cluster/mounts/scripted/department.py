@@ -30,7 +30,7 @@ def space_and_time_are_attributed_to_users():
     assert sample["users"][0]["name"] == "anna" and sample["users"][0]["written_bytes_per_second"] > 0
     assert sample["directories"][0]["name"] == "/home/anna/far" and sample["machines"]
 
-    admin("status --wait 1m", "--cluster anna.toml schedule add /home/anna/far --every 1h")
+    admin("status --wait 60s", "--cluster anna.toml schedule add /home/anna/far --every 1h")
     port = Path("cluster/dashboard-port")
     until(port.exists)
     with urllib.request.urlopen(f"http://127.0.0.1:{port.read_text().strip()}/api/users") as reply:
@@ -42,12 +42,14 @@ def space_and_time_are_attributed_to_users():
 def an_interrupted_tree_is_completed_in_place():
     os.environ["XDG_STATE_HOME"] = str(Path("state").absolute())
     Path("set").mkdir()
+    Path("set").chmod(0o550)
     Path("set/big").write_bytes(os.urandom(5_000))
     admin("mkdir /full", "quota set /full --bytes 1K")
     for line in ["put -r set /full/put", "cp -r /full/put /full/cp"]:
         assert "quota" in refused(*line.split())
         admin("quota remove /full", line, "quota set /full --bytes 6K")
     assert quarry("find", "/full", "-name", "big").split() == [b"/full/cp/big", b"/full/put/big"]
+    assert quarry("stat", "-c", "%a", "/full/put", "/full/cp").split() == [b"550"] * 2
     # After a success, the destination is an existing directory, as for cp(1).
     admin("quota remove /full", "put -r set /full/put", "stat /full/put/set/big")
 

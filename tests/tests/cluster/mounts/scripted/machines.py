@@ -93,7 +93,7 @@ def a_machines_mount_serves_users_and_squashes_root():
     kept = "cd -P anna; mkdir t; exec 3>t/f 4<t/f; rm -r t; echo kept >&3; exec 3>&-; cat <&4; echo open >open"
     assert shell(2001, kept, home) == "kept\n"
     assert json.loads(quarry("stat", "--json", "/home/anna/h"))[0]["uid"] == 2001
-    assert shell(2001, "df -k --output=size anna anna/h", home).split()[1:] == ["10240"] * 2
+    assert shell(2001, "stat -f -c %bx%S anna anna/h", home).split() == ["2560x4096"] * 2
     admin("snapshot create /home before")
     assert shell(2001, "cat .snapshot/before/anna/open", home) == "open\n"
     for uid in (0, 2002, 2003):

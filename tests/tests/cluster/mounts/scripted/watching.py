@@ -93,6 +93,7 @@ def a_lost_cursor_never_continues_in_silence():
         lambda: admin("watch /top --cursor c --forget --user anna"),
         lambda: admin("rmdir /top/far /top", "mkdir -p /top/sub"),
         lambda: admin("rm -r /top", "mkdir /top"),
+        lambda: admin("mv /top /old", "mkdir /top"),
     ]:
         quarry(*watch, "--once")
         lose()
