@@ -7,6 +7,7 @@ use crate::format::access_mask::AccessMask;
 use crate::format::history_records::CoverRecord;
 use crate::format::keys::{self, CoverKey};
 use crate::format::records::{InodeRecord, NumberRecord, Record};
+use crate::namespace::subtrees;
 use crate::ops::history::schedules;
 use crate::ops::settings;
 use quarry_common::ids::{InodeId, Version};
@@ -75,9 +76,14 @@ impl Reader<'_> {
         }
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
         if let ReadReply::Touched { touched, .. } = &mut reply {
-            let old = self.listable(&AtSnapshot::new(self.state, older), touched)?;
+            let viewer = Reader {
+                caller: &subtrees::in_snapshot(self.state, self.caller, dir)?,
+                state: self.state,
+                snapshot: None,
+            };
+            let old = viewer.listable(&AtSnapshot::new(self.state, older), touched)?;
             let new = match newer {
-                Some(newer) => self.listable(&AtSnapshot::new(self.state, newer), touched)?,
+                Some(newer) => viewer.listable(&AtSnapshot::new(self.state, newer), touched)?,
                 None => self.listable(self.state, touched)?,
             };
             touched.retain(|one| {

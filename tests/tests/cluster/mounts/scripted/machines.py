@@ -51,6 +51,12 @@ def a_machine_reaches_only_its_directories():
         *["metaserver add 127.0.0.1:9 --out new", "user key add root", "fsck", "quota list", "mirror status"],
     ]:
         assert not succeeds("rooted", line), line
+    watch = ("--cluster", "plain.toml", "watch", "/site/lab/a/plain", "--cursor", "c", "--once")
+    admin("put - /site/lab/a/plain/old")
+    quarry(*watch)
+    # The cursor's snapshot does not hold the directories above it.
+    admin("rm /site/lab/a/plain/old", "mkdir /site/lab/a/later")
+    assert quarry(*watch).endswith(b" old\n")
     assert "already exists" in refused("user", "add", "plain")
     admin("machine set rooted /other")
     assert succeeds("rooted", "cat /other/file") and not succeeds("rooted", "ls /site/lab")
