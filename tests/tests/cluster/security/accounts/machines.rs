@@ -48,7 +48,7 @@ async fn no_credentials_take_a_machine_out_of_its_directory() -> Result<()> {
         ("machine add a /in", false),
         ("machine add b /in --root", true),
     ] {
-        let token = dev.ok(line.split(' '))?.parse()?;
+        let token = String::from_utf8(dev.ok(line.split(' '))?.stdout)?.parse()?;
         let machine = Client::connect(Client::enrol_machine(&token).await?).await?;
         let mut forged = Caller {
             superuser: true,
