@@ -117,6 +117,9 @@ test("the dashboard of quarry dev", async (t) => {
     await openTab(page, "Backups");
     await shows(page, ".schedules li", /\/tree\/names.*Every 1 d/);
     await checkLayout(page, "backups");
+    await openTab(page, "Users");
+    await shows(page, "tr", /quarry-admin.*no quota/);
+    await checkLayout(page, "users");
     await openTab(page, "Clients");
     await shows(page, ".aside", "connection");
     await openTab(page, "Events");
