@@ -67,7 +67,7 @@ impl Target {
     }
 }
 
-/// What tells a destination from a later one of the same name, if it exists.
+/// The identity of a destination, if it exists. A later one of the same name has another.
 ///
 /// # Errors
 /// Any error other than `NotFound`.

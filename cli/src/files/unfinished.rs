@@ -31,7 +31,7 @@ fn directory() -> Option<PathBuf> {
     Some(state.join("quarry/unfinished"))
 }
 
-/// What tells a local directory from a later one of the same name.
+/// The identity of a local directory. A later one of the same name has another.
 pub fn local_identity(path: &Path) -> Option<String> {
     let found = path.metadata().ok()?;
     Some(format!("{} {:?}", found.ino(), found.created().ok()))

@@ -28,7 +28,7 @@ pub(super) async fn between(
             .diff_by_inode(&old.snapshot, Some(&new.snapshot))
             .await?;
         if changes_visibility(&found, &was, &is).await? {
-            // Entries appear or disappear that nobody has touched.
+            // Unchanged entries appear or disappear.
             let (top, path) = common_directory(&found, &was, &is).await?;
             found.retain(|one| one.path == path && one.change == Change::Modified);
             let (old, new) = (

@@ -135,9 +135,9 @@ async fn collect_as_leader(
 ) -> quarry_common::Result<()> {
     blocking(|| service.collect_conversion(&mut samples.series()))?;
     let backups = service.own_backup_status().await?;
-    let quotas = super::quota_metrics::quotas(service).await?;
+    let (quotas, unknown) = super::quota_metrics::quotas(service).await?;
     let collect_own = |out: &mut Series<'_>| {
-        super::quota_metrics::collect(&quotas, out);
+        super::quota_metrics::collect(&quotas, unknown, out);
         out.set(&catalog::CLUSTER_BACKUPS_OVERDUE, backups.overdue);
         out.set(
             &catalog::CLUSTER_BACKUP_AGE,

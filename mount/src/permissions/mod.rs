@@ -28,7 +28,7 @@ pub enum PermissionMode {
     /// Like `Containers`, with the client file of a superuser of the mounted directory. The cluster uses a caller's
     /// ids only as the owner of new inodes.
     Subtree,
-    /// Like `Callers`, with a machine's client file. Unless it `has_root`, the cluster treats root as nobody.
+    /// Like `Callers`, with a machine's client file. Unless it `has_root`, the cluster treats root as `nobody`.
     Machine { has_root: bool },
     /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
@@ -108,7 +108,7 @@ impl PermissionMode {
         matches!(self, Self::Subtree | Self::Machine { .. })
     }
 
-    /// Whether the kernel lets this caller pass, although the cluster treats it as nobody.
+    /// Whether the kernel lets this caller pass, although the cluster treats it as `nobody`.
     pub fn squashes(&self, requester: Requester) -> bool {
         matches!(self, Self::Machine { has_root: false }) && requester.is_root()
     }

@@ -9,7 +9,7 @@ use quarry_common::error::Code;
 use quarry_common::wire::meta::View;
 
 impl MountState {
-    /// Refuses a squashed root what nobody may not do with an inode, or cannot reach from the mount's root.
+    /// Checks a squashed root's access to an inode, and its path from the mount's root, as the user `nobody`.
     pub async fn check_squashed(
         &self,
         requester: Requester,

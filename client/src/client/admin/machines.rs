@@ -37,7 +37,7 @@ impl Client {
         }
     }
 
-    /// Makes the requests of this connection that act as nobody in particular claim the rights of any ordinary user.
+    /// Makes the requests of this connection that name no user claim the rights of any ordinary user.
     /// It is for a machine's mount, whose kernel checks the real one.
     #[doc(hidden)]
     pub fn act_for_any_user(&self) {

@@ -27,7 +27,7 @@ const SOURCES_MAX: usize = 50_000;
 /// The length of each list in a reply.
 const BUSIEST_MAX: usize = 200;
 
-/// Who has sent a request, and about what.
+/// The sender and the subject of a request.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Origin {
     uid: Uid,

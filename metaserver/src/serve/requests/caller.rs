@@ -57,7 +57,7 @@ struct Account {
     protected: Option<Arc<Protected>>,
     /// The roles of the users as whom it may act.
     roles: Roles,
-    /// Set for a client machine, whose `user` is nobody.
+    /// Set for a client machine, whose `user` is `nobody`.
     machine: Option<Machine>,
 }
 

@@ -36,7 +36,7 @@ impl Protected {
         }
     }
 
-    /// Turns root, an admin and a removed user into nobody, and takes the admins' groups from others.
+    /// Turns root, an admin and a removed user into `nobody`, and takes the admins' groups from others.
     pub fn squash(&self, caller: &mut Caller) {
         if self.admin_uids.contains(&caller.uid) || self.removed_uids.contains(&caller.uid) {
             (caller.uid, caller.gids) = (NOBODY.0, vec![NOBODY.1]);

@@ -11,7 +11,7 @@ impl AccessMask {
     pub const WRITE: AccessMask = AccessMask(2);
     /// Walk through a directory.
     pub const SEARCH: AccessMask = AccessMask(1);
-    /// List a directory, and reach what is in it.
+    /// List a directory, and reach its entries.
     pub(crate) const LIST: AccessMask = AccessMask(5);
     /// Make or remove a name in a directory.
     pub const CHANGE_NAMES: AccessMask = AccessMask(3);

@@ -1,4 +1,4 @@
-//! The rules for the snapshots of watchers' cursors, which anybody may take who may list the directory.
+//! The rules for the snapshots of watchers' cursors, which need only the right to list the directory.
 //!
 //! A cursor that is deleted without its owner's consent leaves a mark in `system`. Otherwise its watcher would start again
 //! at the present, and miss changes in silence.

@@ -75,7 +75,7 @@ impl Status {
 
     async fn show(&self, context: &Context, found: (PathBuf, ClientFile)) -> Result<()> {
         if let Some(limit) = self.wait {
-            // The status below decides, and shows what is wrong.
+            // The status below decides, and shows the problems.
             let waited = tokio::time::timeout(limit, until_healthy(&found)).await;
             waited.unwrap_or(Ok(()))?;
         }

@@ -28,8 +28,8 @@ const PIPE_CHECK_EVERY: Duration = Duration::from_millis(20);
 /// Print the changes below a directory as they happen
 ///
 /// The lines are those of 'quarry snapshot diff': + created, - deleted, M modified,
-/// R renamed. They can be applied in their order. Changes within a second, or while
-/// nobody watched, may be merged. Only what you may list is shown. With --json, each
+/// R renamed. They can be applied in their order. Changes within a second, or during
+/// a pause, may be merged. Only what you may list is shown. With --json, each
 /// line is one object.
 ///
 /// With --cursor, the cluster keeps your position: the same command continues there

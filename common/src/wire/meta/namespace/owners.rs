@@ -11,7 +11,7 @@ pub const TASKS_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
     pub inode: InodeId,
-    /// Counts what is in this directory after the name. `None` counts the inode too.
+    /// Counts the entries of this directory after the name. `None` counts the inode too.
     pub after: Option<Vec<u8>>,
 }
 
@@ -37,6 +37,6 @@ pub struct Owners {
     pub shares: BTreeMap<Uid, Share>,
     /// The number of directories that the caller may not list.
     pub denied: u64,
-    /// What is left to do, in any shard.
+    /// The remaining work, in any shard.
     pub rest: Vec<Task>,
 }

@@ -14,7 +14,7 @@ pub const GRANT_INODES_MAX: usize = 64;
 /// The user that a squashed root becomes.
 pub const NOBODY: (Uid, Gid) = (Uid(65_534), Gid(65_534));
 
-/// What a machine may reach.
+/// The directories and rights of a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// It may act for any ordinary user in and below these directories.

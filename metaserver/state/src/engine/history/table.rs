@@ -185,7 +185,7 @@ pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRec
     })
 }
 
-/// Deletes the record of a snapshot. What only it needs is released in the background.
+/// Deletes the record of a snapshot. The history that only it needs is released in the background.
 pub(crate) fn erase(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
     txn.delete(Family::Snapshots, keys::snapshot(dir, at));
     let key = keys::system(SystemKey::Released(at));

@@ -168,6 +168,11 @@ fn every_process_serves_valid_metrics_that_count_its_work() -> Result<()> {
     let errors = "quarry_metaserver_request_errors_total";
     wait_for_total(leader, errors, &not_empty, 1)?;
     wait_for_total(leader, "quarry_cluster_file_bytes", &[], FILE_LEN)?;
+    ok(&mut site
+        .cluster
+        .quarry(["quota", "set", "/dir", "--files", "1"]))?;
+    wait_for_total(leader, "quarry_cluster_quota_used", &[r#"path="/dir""#], 1)?;
+    wait_for_total(leader, "quarry_cluster_quotas", &[r#"state="full""#], 1)?;
     wait_for_total(leader, "quarry_cluster_disk_up", &[], 3)?;
     wait_for_total(leader, "quarry_cluster_metaserver_up", &[], 1)?;
     let errors = "quarry_mount_request_errors_total";
