@@ -37,4 +37,4 @@ pub use runtime::{invariant, machine, memory, sync, test_hooks};
 #[doc(hidden)]
 pub use values::{filter, pattern, repository};
 #[doc(hidden)]
-pub use {local::encryption, local::mounts, local::small_work, posix::byte_path};
+pub use {local::encryption, local::mounts, posix::byte_path};

@@ -5,4 +5,3 @@ pub mod durable;
 pub mod encryption;
 pub mod input_file;
 pub mod mounts;
-pub mod small_work;

@@ -50,8 +50,6 @@ pub struct DiskBudget {
     /// The load and the number of disks on its device, or on each core of its machine if that is more.
     shared_load: f64,
     shared_by: f64,
-    /// The recent fraction of the time with small work on its file system, which includes a metaserver's.
-    small_load: f64,
     /// The pace of the latest job that asked, in percent.
     pace: u8,
     /// The seconds that background work may still use. Negative while it rests.
@@ -71,7 +69,7 @@ impl DiskBudget {
     }
 
     fn share(&self) -> f64 {
-        let load = self.load.max(self.shared_load).max(self.small_load);
+        let load = self.load.max(self.shared_load);
         let pressure = (load / HEAVY_LOAD).min(1.0);
         let rest = pressure * (1.0 - f64::from(self.pace.clamp(1, 100)) / 100.0);
         (1.0 - rest) / (1.0 - rest + rest * self.crowding())
@@ -118,16 +116,6 @@ impl DiskBudget {
     pub fn add_load(&mut self, time: Duration, now: Duration) {
         self.advance(now);
         self.load = (self.load + time.as_secs_f64() / LOAD_SECONDS).min(1.0);
-    }
-
-    /// Takes a sample of the small work on the disk's file system, which stands for the last `interval`.
-    pub(super) fn sample_small_work(&mut self, is_busy: bool, interval: Duration, now: Duration) {
-        self.advance(now);
-        let (sample, weight) = (
-            f64::from(is_busy),
-            (-interval.as_secs_f64() / LOAD_SECONDS).exp(),
-        );
-        self.small_load = sample + (self.small_load - sample) * weight;
     }
 
     /// This disk's part in the usage of a device or a machine.
@@ -246,16 +234,6 @@ mod tests {
         assert!(budget.clone().admit(1, 100, 3 * MINUTE).is_ok());
         budget.end_request(3 * MINUTE);
         assert!(budget.admit(1, 1, 3 * MINUTE + MINUTE / 6).is_ok());
-    }
-
-    #[test]
-    fn jobs_yield_to_the_clients_of_a_metaserver_on_the_same_file_system() {
-        let mut budget = DiskBudget::default();
-        budget.sample_small_work(true, MINUTE, MINUTE);
-        budget.admit(16 << 20, 10, MINUTE).unwrap();
-        assert!(budget.admit(16 << 20, 10, MINUTE).is_err());
-        budget.sample_small_work(false, MINUTE, MINUTE);
-        assert!(budget.admit(16 << 20, 10, MINUTE).is_ok());
     }
 
     #[test]

@@ -7,7 +7,6 @@ mod disk;
 
 pub use disk::DiskBudget;
 
-use crate::disk::Disk;
 use crate::node::Node;
 use crate::node::caller::Caller;
 use quarry_common::ids::DiskId;
@@ -26,13 +25,6 @@ const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
 /// The assumed time for each byte of a short-circuit read: 250 MB/s.
 const LOCAL_READ_PER_BYTE: Duration = Duration::from_nanos(4);
-
-/// The intervals between samples of small work, with and without any.
-const SAMPLE_EVERY: Duration = Duration::from_millis(50);
-const IDLE_SAMPLE_EVERY: Duration = Duration::from_millis(500);
-
-/// The assumed duration of a small request.
-const SMALL_REQUEST: Duration = Duration::from_millis(5);
 
 /// The budgets of a dataserver's disks.
 pub(crate) struct Budgets {
@@ -124,21 +116,6 @@ impl Budgets {
         self.with(disk, |budget, now| {
             budget.add_load(LOCAL_READ_PER_BYTE * len, now)
         });
-    }
-
-    /// Samples the small work on a disk's file system, until it is dropped.
-    pub async fn follow_small_work(&self, disk: &Disk) {
-        loop {
-            let interval = match disk.small_work().was_served_within(IDLE_SAMPLE_EVERY) {
-                true => SAMPLE_EVERY,
-                false => IDLE_SAMPLE_EVERY,
-            };
-            tokio::time::sleep(interval).await;
-            let is_busy = disk.small_work().was_served_within(SMALL_REQUEST);
-            self.with(disk.identity().disk, |budget, now| {
-                budget.sample_small_work(is_busy, interval, now)
-            });
-        }
     }
 
     /// Admits a job, or returns the delay after which to ask again.

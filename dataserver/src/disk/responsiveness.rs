@@ -2,7 +2,7 @@
 
 use super::Disk;
 use super::directory::watchdog::Watchdog;
-use quarry_common::small_work::SmallWork;
+use super::writes::bulk::SmallWork;
 use quarry_common::{Code, Error, Result};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};

@@ -99,7 +99,7 @@ impl Disk {
             missing: Missing::new(missing),
             trash,
             buffers,
-            bulk: Arc::new(BulkWrites::open(path, cluster, root_id.0)),
+            bulk: Arc::new(BulkWrites::open(cluster, root_id.0)),
             stopping: AtomicBool::new(false),
             active: Mutex::default(),
             retired: Default::default(),

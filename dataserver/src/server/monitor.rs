@@ -19,7 +19,6 @@ const SAMPLES: usize = 6;
 pub(super) async fn run(node: Arc<Node>, disk: Disk, stop: CancellationToken) {
     tokio::join!(
         stop.run_until_cancelled(tick(&node, &disk)),
-        stop.run_until_cancelled(node.budgets.follow_small_work(&disk)),
         time_syncs(&node, &disk, &stop)
     );
 }

@@ -3,10 +3,9 @@
 //! openraft handles no message during a sync, so a member with a slow disk looks silent. The timeouts grow only when no
 //! majority can do without such a member: a slow leader among fast followers is replaced as usual. No lease changes.
 
-use quarry_common::small_work::SmallWork;
 use quarry_common::sync::lock;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The configured timeouts suffice for shorter syncs.
@@ -48,7 +47,6 @@ struct State {
     needed: Duration,
     /// The next voter, which could take this member's place in that majority.
     spare: Option<Duration>,
-    small_work: Arc<SmallWork>,
 }
 
 impl State {
@@ -82,21 +80,11 @@ fn allowed(sync: Duration) -> Duration {
     }
 }
 
-impl crate::Raft {
-    /// Announces the syncs of the log to the dataservers that share its file system.
-    #[doc(hidden)]
-    pub fn announce_syncs(&self, small_work: Arc<SmallWork>) {
-        lock(&self.network.syncs().0).small_work = small_work;
-    }
-}
-
 impl SyncTimes {
     /// Runs a sync of this member's log, and records its duration.
     pub(crate) fn measure<T>(&self, sync: impl FnOnce() -> T) -> T {
         let began = Instant::now();
         lock(&self.0).running_since = Some(began);
-        let small_work = Arc::clone(&lock(&self.0).small_work);
-        let _sync = small_work.begin_sync();
         let result = sync();
         lock(&self.0).record(began.elapsed(), Instant::now());
         result

@@ -12,7 +12,6 @@ use crate::serve::{
 use quarry_common::identity::Authority;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::Endpoint;
-use quarry_common::small_work::SmallWork;
 use quarry_common::task::Stop;
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
@@ -98,14 +97,11 @@ impl Group {
             ..RaftOptions::new(&replica.dir, setup.server, replica.shard)
         };
         let invalidations = Arc::new(Invalidations::new(setup.config.registrations_mib, first));
-        let small_work = Arc::new(SmallWork::open(&replica.dir, setup.identity.name().cluster));
-        let machine = Machine::heard_by(Arc::clone(&invalidations) as Arc<_>)
-            .with_small_work(Arc::clone(&small_work));
+        let machine = Machine::heard_by(Arc::clone(&invalidations) as Arc<_>);
         let machine =
             Arc::new(machine.with_audit(audit.clone().map(|queue| queue as Arc<dyn Sink>)));
         let raft = Arc::new(Raft::rejoin(options, Arc::clone(&kv), machine).await?);
         alarm.attach(&raft);
-        raft.announce_syncs(small_work);
         let mut service = ShardService::new(
             Arc::clone(&raft) as Arc<dyn Consensus>,
             kv,

@@ -3,4 +3,3 @@
 pub mod apply;
 pub mod command;
 pub(crate) mod light;
-mod small;

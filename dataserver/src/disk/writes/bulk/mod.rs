@@ -1,14 +1,15 @@
 //! Makes bulk writes yield to small work on the same file system. Every whole frame of every chunk file passes here.
 
 mod rounds;
+mod small_work;
+
+pub use small_work::SmallWork;
 
 use quarry_common::Result;
 use quarry_common::ids::ClusterId;
-use quarry_common::small_work::SmallWork;
 use quarry_common::sync::lock;
 use rounds::Rounds;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,12 @@ const WAIT_MAX: Duration = Duration::from_millis(500);
 /// The interval at which a yielding writer checks for small work.
 const POLL_EVERY: Duration = Duration::from_micros(500);
 
+/// The time since the machine started.
+fn now() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+}
+
 /// The bulk writes of this process to one file system.
 struct BulkQueue {
     key: (ClusterId, u64),
@@ -28,6 +35,7 @@ struct BulkQueue {
     head: tokio::sync::Mutex<()>,
     rounds: Mutex<Rounds>,
     reopened: Condvar,
+    small_work: Arc<SmallWork>,
 }
 
 impl BulkQueue {
@@ -46,6 +54,7 @@ impl BulkQueue {
                 head: tokio::sync::Mutex::default(),
                 rounds: Mutex::default(),
                 reopened: Condvar::new(),
+                small_work: Arc::default(),
             });
             queues.push(Arc::downgrade(&queue));
             queue
@@ -57,7 +66,7 @@ impl BulkQueue {
         let _head = self.head.blocking_lock();
         let mut rounds = lock(&self.rounds);
         loop {
-            if let Some(admitted) = rounds.admit(len, SmallWork::now()) {
+            if let Some(admitted) = rounds.admit(len, now()) {
                 return Some(admitted);
             }
             let left = deadline.checked_duration_since(Instant::now())?;
@@ -67,19 +76,18 @@ impl BulkQueue {
     }
 }
 
-/// One disk's access to the queue, and to the marks of small work.
+/// One disk's access to the queue.
 pub struct BulkWrites {
     queue: Arc<BulkQueue>,
-    pub small_work: SmallWork,
+    pub small_work: Arc<SmallWork>,
 }
 
 impl BulkWrites {
-    /// For the disk at `dir`, whose device number is `file_system`. Blocks.
-    pub fn open(dir: &Path, cluster: ClusterId, file_system: u64) -> BulkWrites {
-        BulkWrites {
-            queue: BulkQueue::of(cluster, file_system),
-            small_work: SmallWork::open(dir, cluster),
-        }
+    /// For a disk whose device number is `file_system`.
+    pub fn open(cluster: ClusterId, file_system: u64) -> BulkWrites {
+        let queue = BulkQueue::of(cluster, file_system);
+        let small_work = Arc::clone(&queue.small_work);
+        BulkWrites { queue, small_work }
     }
 
     /// Calls `write` for consecutive ranges of `len` bytes as they are admitted, and `sync` where a round ends. Blocks.
@@ -97,7 +105,7 @@ impl BulkWrites {
             let began = Instant::now();
             let written = write(at..at + admitted);
             self.check_contention(began);
-            let is_last = lock(&self.queue.rounds).written(SmallWork::now());
+            let is_last = lock(&self.queue.rounds).written(now());
             match is_last {
                 // Also after a failure, because the other writers wait for the next round.
                 true => self.close_round(|| written.and_then(|()| sync()))?,
@@ -111,7 +119,7 @@ impl BulkWrites {
     /// Only small work that overlaps with bulk writes counts, so that `cp` does not yield to its own creates.
     fn check_contention(&self, since: Instant) {
         if self.small_work.was_served_within(since.elapsed()) {
-            lock(&self.queue.rounds).note_contention(SmallWork::now());
+            lock(&self.queue.rounds).note_contention(now());
         }
     }
 
@@ -119,13 +127,13 @@ impl BulkWrites {
     fn close_round(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         let began = Instant::now();
         let synced = sync();
-        let credit = lock(&self.queue.rounds).synced(SmallWork::now());
+        let credit = lock(&self.queue.rounds).synced(now());
         let synced_at = Instant::now();
         while synced_at.elapsed() < credit && self.small_work.was_syncing_within(LINGER) {
             std::thread::sleep(POLL_EVERY);
         }
         self.check_contention(began);
-        lock(&self.queue.rounds).reopen(synced_at.elapsed(), SmallWork::now());
+        lock(&self.queue.rounds).reopen(synced_at.elapsed(), now());
         self.queue.reopened.notify_one();
         synced
     }

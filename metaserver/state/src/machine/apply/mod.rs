@@ -25,7 +25,6 @@ use bytes::Bytes;
 use mutation::mutate;
 use quarry_common::ids::{Epoch, Version};
 use quarry_common::map::Topology;
-use quarry_common::small_work::SmallWork;
 use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result, codec};
@@ -62,8 +61,6 @@ pub struct Machine {
     /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
     audit: Option<Arc<dyn Sink>>,
-    small_work: Arc<SmallWork>,
-    uploaders: Mutex<super::small::Uploaders>,
     /// Kept between entries for its caches.
     journal: Mutex<Option<Box<Journal>>>,
 }
@@ -85,12 +82,6 @@ impl Machine {
     /// Passes a record of every change of the namespace to `audit`, if that is set.
     pub fn with_audit(self, audit: Option<Arc<dyn Sink>>) -> Machine {
         Machine { audit, ..self }
-    }
-
-    /// Announces clients' small changes to the dataservers that share this replica's file system.
-    #[doc(hidden)]
-    pub fn with_small_work(self, small_work: Arc<SmallWork>) -> Machine {
-        Machine { small_work, ..self }
     }
 
     fn journal(&self) -> MutexGuard<'_, Option<Box<Journal>>> {
@@ -168,7 +159,6 @@ impl Machine {
         self.begin_audit(&mut txn, last)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
-        let mut has_small = false;
         for (index, bytes) in entry.commands.iter().enumerate() {
             // The leader encoded these commands itself, so an undecodable one is corrupt or from a newer release. That
             // must stop the state machine instead of becoming a reply.
@@ -179,7 +169,6 @@ impl Machine {
                 answers.push(encode_answer(&Err(error)));
                 continue;
             }
-            has_small |= lock(&self.uploaders).is_small(&command.action, entry.time_us);
             let (answer, ran) = run(&mut txn, command.action)?;
             answers.push(answer);
             all_ran.extend(ran);
@@ -187,9 +176,6 @@ impl Machine {
             // A command can use several versions, for example a list that truncates a file or removes a name that it
             // created.
             last = txn.version();
-        }
-        if has_small {
-            self.small_work.note_served();
         }
         rejections.end_entry(&mut txn)?;
         txn.set_number(SystemKey::LastVersion, last.0);
