@@ -18,9 +18,10 @@ use quarry_common::wire::meta::{
     Attr, Changes, MetaAnswer, MetaBody, MetaReply, Op, Shown, Watched, left_by_op, shown_by_op,
     shown_by_read,
 };
+use std::collections::{BTreeSet, HashMap};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
@@ -88,8 +89,8 @@ pub struct SharedCache {
     /// Set by each cacheable reply, and cleared by the stream, which pings less often without them.
     pub(super) is_active: AtomicBool,
     last_change: Mutex<Option<LastChange>>,
-    /// The number of unanswered mutations that may change a name.
-    name_changes: AtomicUsize,
+    /// The number of unanswered mutations that may change a name, by directory. `None` stands for any.
+    name_changes: Mutex<HashMap<Option<InodeId>, usize>>,
 }
 
 /// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables
@@ -101,19 +102,27 @@ pub(crate) struct PendingRequest<'a> {
     /// The directories that it removes entries from.
     left: Vec<InodeId>,
     renamed: Vec<renaming::Place>,
-    changes_names: bool,
+    /// Its keys in [`SharedCache::name_changes`].
+    changed_dirs: BTreeSet<Option<InodeId>>,
 }
 
-fn may_change_names(op: &Op) -> bool {
-    !matches!(
-        op,
+/// The directories in which an operation may change names. `None` stands for any.
+fn changed_dirs(op: &Op) -> BTreeSet<Option<InodeId>> {
+    match op {
         Op::SetAttr { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::GrantRange { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-    )
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. } => BTreeSet::new(),
+        Op::Create { parent, .. }
+        | Op::Mkdir { parent, .. }
+        | Op::Unlink { parent, .. }
+        | Op::Rmdir { parent, .. } => [Some(*parent)].into(),
+        Op::Rename { from, to, .. } => [Some(*from), Some(*to)].into(),
+        Op::List { ops, .. } => ops.iter().flat_map(changed_dirs).collect(),
+        _ => [None].into(),
+    }
 }
 
 impl PendingRequest<'_> {
@@ -123,9 +132,11 @@ impl PendingRequest<'_> {
             return;
         };
         self.is_sent = true;
-        if !self.changes_names && may_change_names(op) {
-            self.changes_names = true;
-            self.cache.name_changes.fetch_add(1, Ordering::AcqRel);
+        if self.changed_dirs.is_empty() {
+            self.changed_dirs = changed_dirs(op);
+            for dir in &self.changed_dirs {
+                *lock(&self.cache.name_changes).entry(*dir).or_default() += 1;
+            }
         }
         if !self.hides_names() && self.cache.is_enabled.load(Ordering::Relaxed) {
             (self.left, self.renamed) = (left_by_op(op), renaming::places(op));
@@ -152,8 +163,11 @@ impl Drop for PendingRequest<'_> {
             entries.end_removal(&self.left);
             entries.renaming.end(&self.renamed);
         }
-        if self.changes_names {
-            self.cache.name_changes.fetch_sub(1, Ordering::AcqRel);
+        for dir in &self.changed_dirs {
+            let mut counts = lock(&self.cache.name_changes);
+            if let Some(count @ 2..) = counts.remove(dir) {
+                counts.insert(*dir, count - 1);
+            }
         }
     }
 }
@@ -192,7 +206,7 @@ impl SharedCache {
             is_sent: false,
             left: Vec::new(),
             renamed: Vec::new(),
-            changes_names: false,
+            changed_dirs: BTreeSet::new(),
         }
     }
 
@@ -253,15 +267,20 @@ impl SharedCache {
         self.is_active.store(true, Ordering::Relaxed);
         let mut entries = self.entries_mut();
         // Only its reply announces a change of this client. Until then, the source of a rename may be cached as it was.
-        if self.name_changes.load(Ordering::Acquire) > 1 {
-            let mut sources = Changes::default();
-            for thing in &shown {
-                if let Shown::Moved { from, .. } = thing {
-                    sources.names.push((from.0, from.1.to_vec()));
-                }
+        let mut sources = Changes::default();
+        for thing in &shown {
+            if let Shown::Moved { from, .. } = thing
+                && let counts = lock(&self.name_changes)
+                && [Some(from.0), None]
+                    .iter()
+                    .filter_map(|dir| counts.get(dir))
+                    .sum::<usize>()
+                    > 1
+            {
+                sources.names.push((from.0, from.1.to_vec()));
             }
-            entries.handle_changed(&sources);
         }
+        entries.handle_changed(&sources);
         let (own, gone) = entries.handle_reply(sent_at, &shown, watched);
         let inodes = std::mem::take(&mut entries.evicted);
         drop(entries);
