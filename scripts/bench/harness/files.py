@@ -67,8 +67,16 @@ def read_small(path: str) -> bool:
     return True
 
 
+def rename(path: str) -> bool:
+    try:
+        os.rename(path, f"{path}.renamed")
+    except FileNotFoundError:
+        return False
+    return True
+
+
 def worker(operation: Operation, directory: str, parent: Connection) -> None:
-    if operation is not read_small:
+    if operation not in (read_small, rename):
         os.mkdir(directory)
     parent.send("ready")
     deadline = parent.recv()
@@ -216,7 +224,7 @@ def main(operation: str, path: str, *rest: str) -> Sample:
         case "pgbench":
             return pgbench(path, rest[0], int(rest[1]))
     small = {"create": create, "write-synced": write_synced, "write-small": write_small, "read-small": read_small}
-    return in_parallel(small[operation], path, int(rest[0]), float(rest[1]))
+    return in_parallel({**small, "rename": rename}[operation], path, int(rest[0]), float(rest[1]))
 
 
 if __name__ == "__main__":

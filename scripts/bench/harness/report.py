@@ -42,6 +42,7 @@ def cell(results: Results, layout: Table, row: Row, column: str) -> str:
 
 def measurements(results: Results, layout: Table) -> str:
     columns = [column for column in COLUMNS if any((row.key, column) in results.cells for row in layout.rows)]
+    columns = [column for column in columns if column not in layout.hidden]
     rows = [[row.label, *(cell(results, layout, row, column) for column in columns)] for row in layout.rows]
     rows = [row for row in rows if any(row[1:])]
     return table([layout.heading, *(COLUMNS[column] for column in columns)], rows) if rows else ""

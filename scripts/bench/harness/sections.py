@@ -3,7 +3,7 @@
 from dataclasses import replace
 from functools import partial
 
-from . import scale_out
+from . import everyday, scale_out
 from . import workloads as work
 from .ceph import CephFs
 from .inputs import Size
@@ -24,6 +24,7 @@ def sections(size: Size) -> dict[str, Section]:
     baseline = Setup("baseline", ("baseline",), Quarry)
     moosefs = Setup("moosefs", ("moosefs",), MooseFs)
     cephfs = Setup("cephfs", ("cephfs",), partial(CephFs, osd_mib=size.osd_mib))
+    writeback = Setup("quarry-writeback", ("quarry",), partial(everyday.WriteBack, metaservers=3))
     durable = [one, baseline, moosefs, three, cephfs]
 
     linked = Setup("quarry", ("quarry",), Quarry, ethernet)
@@ -35,7 +36,8 @@ def sections(size: Size) -> dict[str, Section]:
             durable,
             [
                 Step(rows("files", "write read"), work.small_files),
-                *(Step([f"create-{n}"], partial(work.repeated, "create", n)) for n in (1, work.THREADS)),
+                Step(["create-1"], partial(work.repeated, "create", 1)),
+                Step(["create-32", "rename-32"], work.create_and_rename),
                 Step(["synced-1"], partial(work.repeated, "write-synced", 1)),
                 Step(["untar"], partial(work.untar, False)),
                 Step(["untar-writeback"], partial(work.untar, True), [one, baseline, three]),
@@ -60,6 +62,10 @@ def sections(size: Size) -> dict[str, Section]:
                 Step(["beside-clients"], work.beside_clients, [one, baseline, three]),
                 Step(["beside-upload"], work.beside_upload),
             ],
+        ),
+        "everyday": Section(
+            [one, baseline, moosefs, three, writeback],
+            [Step([f"everyday-{key}" for key, _, _ in everyday.JOBS], everyday.jobs)],
         ),
         "trips": Section([one, baseline, cephfs], [Step(rows("trips", "tar cp rsync"), work.round_trips)]),
         "meta": Section(

@@ -3,11 +3,13 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from .everyday import JOBS
 from .meter import Sample
 
 COLUMNS = {
     "quarry": "Quarry",
     "quarry-3": "Quarry×3",
+    "quarry-writeback": "Quarry×3, write-back",
     "baseline": "Baseline",
     "moosefs": "MooseFS",
     "cephfs": "CephFS",
@@ -27,6 +29,7 @@ class Unit:
 RATE = Unit(lambda sample: sample.amount / sample.seconds)
 MEGABYTES = Unit(lambda sample: sample.amount / sample.seconds / 1e6)
 MILLISECONDS = Unit(lambda sample: sample.seconds / sample.amount * 1e3, is_cost=True)
+SECONDS = Unit(lambda sample: sample.seconds, is_cost=True)
 TRIPS = Unit(lambda sample: sample.seconds / sample.amount, is_cost=True)
 CPU_PER_CALL = Unit(lambda sample: sample.cpu_seconds / sample.amount * 1e6, is_cost=True)
 CPU_PER_GB = Unit(lambda sample: sample.cpu_seconds / sample.amount * 1e9, is_cost=True)
@@ -47,6 +50,8 @@ class Table:
     title: str | None = None
     # The columns whose ratio is not that of Quarry with one metaserver, and the column that takes its place.
     opponents: Sequence[tuple[str, str]] = (("cephfs", "quarry-3"),)
+    # The columns that it leaves out, because another table has the same rows.
+    hidden: Sequence[str] = ()
 
 
 SHARING = {
@@ -60,6 +65,8 @@ SHARING = {
 
 CALLS = {"create-32": "Create", "stat": "Stat", "rename": "Rename", "delete": "Delete"}
 
+EVERYDAY = [Row(f"everyday-{key}", label, SECONDS) for key, label, _ in JOBS]
+
 TABLES = {
     "mount": Table(
         "Per second",
@@ -70,6 +77,7 @@ TABLES = {
             Row("files-read", "Read 4 KiB files, 32 threads"),
             Row("create-1", "Create, 1 thread"),
             Row("create-32", "Create, 32 threads"),
+            Row("rename-32", "Rename, 32 threads"),
             Row("untar", "`tar x`"),
             Row("untar-writeback", "`tar x` with `-o writeback`"),
             Row("synced-1", "4 KiB and fsync, 1 thread"),
@@ -81,6 +89,13 @@ TABLES = {
     "mount-cpu": Table(
         "CPU s/GB, client and servers",
         [Row(f"mount-{name}", f"{name.title()} a large file", CPU_PER_GB) for name in ("write", "read")],
+    ),
+    "everyday": Table("Default mount, seconds", EVERYDAY, hidden=["quarry-writeback"]),
+    "writeback": Table(
+        "Below a quota, seconds",
+        EVERYDAY,
+        opponents=[("moosefs", "quarry-writeback")],
+        hidden=["quarry", "quarry-3", "baseline"],
     ),
     "apart": Table(
         "Apart, per second", [Row(f"apart-{key}", label) for key, label in SHARING.items()], "Four mounts, apart"

@@ -63,6 +63,11 @@ def small_files(system: System, inputs: Inputs) -> Samples:
     yield on_mount("read-small", system.mount(1) / inputs.name, THREADS, str(inputs.size.seconds))
 
 
+def create_and_rename(system: System, inputs: Inputs) -> Samples:
+    yield from repeated("create", THREADS, system, inputs)
+    yield on_mount("rename", system.mount(1) / inputs.name, THREADS, str(inputs.size.seconds))
+
+
 def untar(writeback: bool, system: System, inputs: Inputs) -> Samples:
     tree = inputs.tree(inputs.size.archive_files)
     root = system.mount(0, "-o", "writeback") if writeback else system.mount(0)
