@@ -124,6 +124,7 @@ features! {
     Machines: V5, "identities for client machines";
     PrivateHomes: V5, "private home directories";
     Watching: V5, "watching directories for changes";
+    Adoption: V5, "write-back in existing directories, below quotas and on client machines";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -59,6 +59,8 @@ metrics! {
     METASERVER_REQUEST_DURATION: Histogram = "quarry_metaserver_request_duration_seconds";
     /// Requests that ended with an error.
     METASERVER_REQUEST_ERRORS: Counter = "quarry_metaserver_request_errors_total";
+    /// Keys of the metadata that reads and commands have looked up or scanned, in all shards.
+    METASERVER_KEYS_READ: Counter = "quarry_metaserver_keys_read_total";
     /// The size of the file system of the metaserver's directory.
     METASERVER_DISK_SIZE: Gauge = "quarry_metaserver_disk_size_bytes";
     /// Free space on the file system of the metaserver's directory.

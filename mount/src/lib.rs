@@ -7,7 +7,7 @@
 //! - `idle` gives up those caches, and stops all periodic messages, while the mount is unused.
 //! - `permissions` decides who checks permissions, and as which user.
 //! - `state` holds what requests share, such as open handles and listings.
-//! - `writeback` answers for new directory trees without waiting, with `-o writeback`.
+//! - `writeback` answers for delegated directories without waiting, with `-o writeback`.
 //! - `fuse` reads requests, and converts attributes, errors and interrupts.
 //! - `metrics` counts requests for Prometheus.
 //! - `lifecycle` mounts and unmounts, as configured by `options`.

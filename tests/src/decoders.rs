@@ -167,6 +167,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<gateway::calls::CallRecord>("CallRecord"),
         record::<gateway::leases::LeaseRecord>("LeaseRecord"),
         record::<quarry_metaserver::state::delegation::DelegationRecord>("DelegationRecord"),
+        record::<quarry_metaserver_state::engine::delegations::AdoptionRecord>("AdoptionRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
         record::<recovery::CheckpointsRecord>("CheckpointsRecord"),

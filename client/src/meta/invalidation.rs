@@ -227,9 +227,16 @@ async fn follow(
                     }
                     sink.lock().await.send(PushReply::Evicted).await?;
                 }
-                Push::Changed { number, changes } => {
-                    // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
-                    meta.cache.entries_mut().handle_changed(&changes);
+                Push::Changed {
+                    number,
+                    mut changes,
+                } => {
+                    {
+                        // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
+                        let mut entries = meta.cache.entries_mut();
+                        entries.expand(&mut changes);
+                        entries.handle_changed(&changes);
+                    }
                     let handler = Arc::clone(handler);
                     // An acknowledgement covers all earlier invalidations, so it must not overtake one.
                     let is_inline = changes.len() <= INLINE_ITEMS_MAX

@@ -3,10 +3,12 @@
 use super::ShardService;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_metaserver_raft::Raft;
+use quarry_metaserver_state::engine::tracked::KEYS_READ;
 use quarry_metaserver_state::ops::history::schedules;
 use quarry_metaserver_store::{DiskSpace, blocking};
 use quarry_monitor::{BoxFuture, Samples, Series, Source, catalog, collect_server};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// The time for the cluster's metrics. It is below the exporter's timeout, so that the metaserver's own still arrive.
@@ -68,6 +70,10 @@ fn collect_own(service: &ShardService, leads: bool, out: &mut Series<'_>) {
     collect_server(out, &service.endpoint.identity(), &service.workers);
     collect_requests(service, out);
     let raft = service.consensus.metrics();
+    out.set(
+        &catalog::METASERVER_KEYS_READ,
+        KEYS_READ.load(Ordering::Relaxed),
+    );
     out.set(&catalog::RAFT_IS_LEADER, leads);
     out.set(&catalog::RAFT_TERM, raft.term);
     out.set(&catalog::RAFT_LAST_INDEX, raft.last_log.unwrap_or(0));

@@ -8,6 +8,7 @@
 //! A client trusts its cache until it learns that its stream has ended, or its lease expires. The leader therefore first
 //! *revokes* a stream that it wants to end: mutations still wait for it, but its lease is no longer extended.
 
+mod adoption;
 mod budget;
 mod ordering;
 mod reclaim;
@@ -18,7 +19,7 @@ use self::ordering::{AckGuard, Evictions, Renames};
 use self::reclaim::Offer;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_TIMEOUT};
-use quarry_common::wire::meta::{Changes, FileKind, Push, PushReply, Shown, Watched};
+use quarry_common::wire::meta::{ALL_NAMES, Changes, FileKind, Push, PushReply, Shown, Watched};
 use quarry_metaserver_state::engine::txn::{AppliedCommand, Touched};
 use quarry_metaserver_state::format::keys;
 use std::collections::btree_map::Entry;
@@ -98,6 +99,8 @@ struct InvalidationStream {
     /// The number of its interests, or the number that it had when it was revoked.
     interests: usize,
     is_revoked: bool,
+    /// The client does not understand [`ALL_NAMES`].
+    is_old: bool,
     /// When the client first sent a message after it last received a cacheable item.
     quiet_since: Option<Instant>,
     /// Whether the client has kept pinging for [`IDLE_AFTER`] since then.
@@ -181,6 +184,7 @@ impl InvalidationTable {
             wake,
             interests: 0,
             is_revoked: false,
+            is_old: false,
             quiet_since: None,
             is_idle: false,
             pong: None,
@@ -292,22 +296,30 @@ impl InvalidationTable {
         // outstanding.
         let is_behind = !(known.out.is_empty() && known.unacked.is_empty());
         let mut changes = Changes::default();
+        // The last directory whose `ALL_NAMES` was registered.
+        let mut registered_dir = None;
         for thing in shown {
             let is_ahead = match thing {
                 Shown::Inode(_, Some(attr)) => is_behind && attr.kind == FileKind::Directory,
                 _ => false,
             };
-            let touched = item_of(thing);
-            let key = key_of(&touched);
+            let (touched, dir) = (item_of(thing), directory_of(thing));
+            let all_names = dir.filter(|_| dir != registered_dir).map(all_names_in);
+            let keys = [Some(key_of(&touched)), all_names.as_ref().map(key_of)];
+            let keys = keys.into_iter().flatten();
             if let Some(offer) = &mut known.offer {
-                offer.withdraw(key);
+                keys.clone().for_each(|key| offer.withdraw(key));
             }
-            if !all_known || is_ahead || fresh.contains(&key) {
+            if !all_known || is_ahead || keys.clone().any(|key| fresh.contains(&key)) {
                 note(&mut changes, &touched);
-            } else if self.interests.insert((key, watch)) {
-                known.interests += 1;
-                self.live += 1;
+                continue;
             }
+            registered_dir = dir.or(registered_dir);
+            let added = keys
+                .filter(|key| self.interests.insert((*key, watch)))
+                .count();
+            known.interests += added;
+            self.live += added;
         }
         if known.interests > self.budget.per_stream() {
             self.revoke(watch);
@@ -397,21 +409,33 @@ impl InvalidationTable {
             return;
         }
         for inode in inodes {
-            let key = key_of_inode(*inode);
-            let interested = remember(
-                &mut self.changed,
-                &mut self.recent,
-                (&self.interests, &self.unacked_keys),
-                key,
-            );
-            for of in interested.into_iter().filter(|of| by != Some(of.1)) {
-                self.end_interest(of);
-                if let Some(known) = self.watches.get_mut(&of.1) {
-                    *self.unacked_keys.entry(of).or_default() += 1;
-                    known.out.inodes.push(*inode);
-                    known.out_since.get_or_insert(now);
-                    known.wake.notify_one();
-                }
+            self.invalidate_except(by, &Touched::Inode(*inode), None, now);
+        }
+    }
+
+    /// Queues the invalidation of an item for all streams but `spared`. `guard` is held until they have acknowledged.
+    fn invalidate_except(
+        &mut self,
+        spared: Option<InvalidationStreamId>,
+        item: &Touched,
+        guard: Option<&AckGuard>,
+        now: Instant,
+    ) {
+        let registered = (&self.interests, &self.unacked_keys);
+        let interested = remember(
+            &mut self.changed,
+            &mut self.recent,
+            registered,
+            key_of(item),
+        );
+        for of in interested.into_iter().filter(|of| spared != Some(of.1)) {
+            self.end_interest(of);
+            if let Some(known) = self.watches.get_mut(&of.1) {
+                *self.unacked_keys.entry(of).or_default() += 1;
+                note(&mut known.out, item);
+                known.out_since.get_or_insert(now);
+                known.waiting.extend(guard.cloned());
+                known.wake.notify_one();
             }
         }
     }
@@ -579,6 +603,18 @@ fn item_of(shown: &Shown<'_>) -> Touched {
             to: (parent, name), ..
         } => Touched::Name(keys::dentry(*parent, name).into()),
     }
+}
+
+/// The directory of a name that a client may cache.
+fn directory_of(shown: &Shown<'_>) -> Option<InodeId> {
+    match *shown {
+        Shown::Inode(..) => None,
+        Shown::Name(dir, ..) | Shown::Left(dir, _) | Shown::Moved { to: (dir, _), .. } => Some(dir),
+    }
+}
+
+fn all_names_in(dir: InodeId) -> Touched {
+    Touched::Name(keys::dentry(dir, ALL_NAMES).into())
 }
 
 fn keys_of(changes: &Changes) -> impl Iterator<Item = Key> {

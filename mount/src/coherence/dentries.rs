@@ -79,7 +79,7 @@ impl MountState {
     }
 
     /// Expires those of the names that may have a long TTL.
-    fn expire_leased(&self, mut all: Names) {
+    pub fn expire_leased(&self, mut all: Names) {
         for (dir, names) in &mut all {
             names.retain(|name| self.restart.names.lease(*dir, name).is_some());
         }
@@ -166,14 +166,20 @@ impl MountState {
         });
     }
 
-    /// Removes dentries that another client changed, together with `inodes`. If one with a long TTL is late, the mount stops
+    /// Removes or expires dentries that another client changes, together with `inodes`. If one with a long TTL is late, the mount stops
     /// caching dentries, paths through the directory wait where they can, and opens look their paths up again.
-    pub async fn remove_dentries(&self, dir: InodeId, names: Vec<Box<[u8]>>, inodes: &[InodeId]) {
+    pub async fn retract_dentries(
+        &self,
+        (dir, names): (InodeId, Vec<Box<[u8]>>),
+        is_removal: bool,
+        inodes: &[InodeId],
+    ) {
         let is_leased = (names.iter()).any(|name| self.restart.names.lease(dir, name).is_some());
         // A change across shards also notifies its own client, whose request then waits for this.
-        let is_own = (names.iter()).all(|name| self.changing_names.contains((dir, name.clone())))
+        let is_own = is_removal
+            && (names.iter()).all(|name| self.changing_names.contains((dir, name.clone())))
             && self.client.metadata_caches().count() > 1;
-        let mut sent = self.invalidate_dentries(vec![(dir, names)], true);
+        let mut sent = self.invalidate_dentries(vec![(dir, names)], is_removal);
         if !is_own {
             self.note_change(dir, Side::Elsewhere);
             if !is_leased {

@@ -7,7 +7,7 @@ use crate::state::MountState;
 use quarry_client::{BoxFuture, InvalidationHandler, Names, OwnChange};
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
-use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
+use quarry_common::wire::meta::{ALL_NAMES, Changes, SEARCH_RIGHT};
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -102,9 +102,16 @@ impl MountState {
                 move |state| async move { state.recheck_search_permission(dir).await },
             );
         }
-        for (dir, names) in by_dir(changed) {
+        for (dir, mut names) in by_dir(changed) {
             self.invalidate_changed_pages(dir).await;
-            self.remove_dentries(dir, names, &inodes).await;
+            // Another mount is adopting the directory. Its names are still right, so mounts below them must stay.
+            let is_adopted = names.extract_if(.., |name| **name == *ALL_NAMES).count() > 0;
+            if is_adopted {
+                let names = vec![(dir, names.clone())];
+                self.after_replies(|state| async move { state.expire_leased(names) });
+            }
+            self.retract_dentries((dir, names), !is_adopted, &inodes)
+                .await;
         }
     }
 

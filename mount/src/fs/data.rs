@@ -115,6 +115,9 @@ impl MountState {
                 }
             }
         }
+        if (self.writeback.as_ref()).is_some_and(|cache| cache.is_near_quota(inode, end)) {
+            Box::pin(self.sync(open.clone())).await?;
+        }
         Ok(len)
     }
 

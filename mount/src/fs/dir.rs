@@ -449,6 +449,8 @@ impl MountState {
                 stream.map(|stream| self.inodes.dentry_key(stream, open.dir.inode, &found.name));
             by.is_some_and(|by| self.inodes.is_dentry_cached(found.inode, by))
         };
+        // A listing from before the adoption of its directory must not bring back a removed name.
+        let is_delegated = self.is_delegated(open.dir.inode);
         for (number, found) in entries.from(listed.number).take(most) {
             let written = listed.written.get(&found.inode);
             // A caller without search permission gets no attributes.
@@ -462,8 +464,9 @@ impl MountState {
                 },
                 kind: file_type(found.kind),
                 name: &found.name,
-                attr: attr
-                    .filter(|_| !is_dentry_cached(found) && listed.is_as_found(cached, found)),
+                attr: attr.filter(|_| {
+                    !is_delegated && !is_dentry_cached(found) && listed.is_as_found(cached, found)
+                }),
             };
             if reply.add_entry(self, cached, &entry) {
                 return;

@@ -397,8 +397,11 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
         let is_covered =
             state.leases_names_in(&cached, dir) && cached.name(dir, name, now).is_some();
         drop(cached);
-        // A dentry in a delegated tree expires before the delegation ends.
-        !is_covered && !state.is_delegated(dir)
+        if state.is_delegated(dir) {
+            // The cache is behind. A short TTL expires before the delegation ends.
+            return state.restart.names.lease(dir, name).is_some();
+        }
+        !is_covered
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
     expire(state, unknown);

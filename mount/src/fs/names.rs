@@ -41,13 +41,16 @@ impl MountState {
             return Box::pin(self.find_by_handle(parent, name == b"..")).await;
         }
         let parent = self.inodes.inode(parent);
-        if let Some(attr) = self.lookup_delegated(parent, name).await? {
-            return Ok(attr);
-        }
-        self.fetch_search_permission(parent).await?;
-        let attr = match self.cached_attr(parent, name)? {
-            Some(attr) => attr,
-            None => self.fetch_attr(parent, name).await?,
+        let attr = match self.lookup_delegated(parent, name).await? {
+            Some(attr) if self.is_delegated(attr.inode) => return Ok(attr),
+            Some(subdirectory) => subdirectory,
+            None => {
+                self.fetch_search_permission(parent).await?;
+                match self.cached_attr(parent, name)? {
+                    Some(attr) => attr,
+                    None => self.fetch_attr(parent, name).await?,
+                }
+            }
         };
         if self.is_delegated(attr.inode) {
             return Ok(self.current_attr(attr.inode).await?);

@@ -16,11 +16,13 @@ use crate::writeback::QueuedFile;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
-use quarry_common::ids::{LockOwner, Version};
+use quarry_common::ids::{InodeId, LockOwner, Version};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// An open file description, shared by all descriptors that came from one open(2).
 pub struct OpenFile {
@@ -193,15 +195,7 @@ impl MountState {
             return Ok(self.with_options(open, &attr, flags));
         }
         self.hand_over(inode, is_for_change).await?;
-        let opened = match self.permissions.is_admin() && !self.permissions.is_subtree() {
-            // The kernel has checked other callers, and an admin keeps access after a mode change.
-            true => self.client.open_shared(inode).await,
-            false => {
-                let want = AccessMask::of_open(flags).bits();
-                self.client.open_shared_to(inode, want).await
-            }
-        };
-        let (file, attr) = opened?;
+        let (file, attr) = self.open_live(inode, AccessMask::of_open(flags)).await?;
         if attr.links == 0 && is_for_change && may_retry {
             // If a stale dentry led here, the writes would be lost with the deleted file.
             return Err(Errno::ESTALE.into());
@@ -226,6 +220,32 @@ impl MountState {
             self.note_read(&open).await;
         }
         Ok(open)
+    }
+
+    /// Opens a live file, without a request if the mount needs no token for it.
+    async fn open_live(
+        &self,
+        inode: InodeId,
+        want: AccessMask,
+    ) -> FsResult<(Arc<SharedFile>, Attr)> {
+        // A machine can become read-only, which ends its stream. So its first open for writing in each stream asks.
+        let stream = (want != AccessMask::READ && self.permissions.is_subtree()).then(|| {
+            let cached = self.client.metadata_cache_of(inode);
+            (inode.shard(), cached.stream_id(Instant::now()))
+        });
+        let is_allowed = stream.is_none_or(|(shard, id)| {
+            id.is_some() && lock(&self.writable_streams).get(&shard) == Some(&id)
+        });
+        if is_allowed && self.permissions.overrides_modes() {
+            // The kernel has checked the caller.
+            let attr = self.client.stat_inode(inode).await?;
+            if !self.permissions.spares(&attr) {
+                return Ok((self.client.shared_file(&attr)?, attr));
+            }
+        }
+        let opened = self.client.open_shared_to(inode, want.bits()).await?;
+        lock(&self.writable_streams).extend(stream);
+        Ok(opened)
     }
 
     pub async fn create(

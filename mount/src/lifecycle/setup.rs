@@ -180,8 +180,10 @@ pub async fn new_state(
     if options.containers {
         permissions = permissions.for_containers(&client, root.inode).await?;
     }
-    if settings.writeback.is_some() && (settings.export || permissions.is_subtree()) {
-        let text = "-o writeback cannot be used with -o export, with a machine's client file, or with -o containers and a subtree superuser's";
+    if settings.writeback.is_some()
+        && (settings.export || matches!(permissions, PermissionMode::Subtree))
+    {
+        let text = "-o writeback cannot be used with -o export, nor with -o containers unless the client file is an admin's";
         return Err(Error::new(Code::Configuration, text));
     }
     if options.allow_other && !permissions.kernel_checks() {
@@ -213,6 +215,7 @@ pub async fn new_state(
         itself: itself.clone(),
         refreshing: Mutex::default(),
         writeback,
+        writable_streams: Mutex::default(),
         temporary: TemporaryFiles::new(client.clone(), root.inode, store.clone()),
         restart: Restart::new(&store, &client),
         pending: Arc::new(PendingRequests::new(store.clone())),

@@ -147,11 +147,11 @@ fn commit_queue(place: &Path, waits: bool) -> Result<()> {
             true if losses == 0 => return Ok(()),
             true => (
                 Code::Io,
-                "some changes in new directories were not committed: the mount's log lists their paths",
+                "some changes were not committed: the mount's log lists their paths",
             ),
             false if reached.1.elapsed() > EXIT_TIMEOUT => (
                 Code::Unreachable,
-                "the cluster has not confirmed the latest changes in new directories: the mount keeps trying for one minute, and then logs their paths",
+                "the cluster has not confirmed the latest changes: the mount keeps trying for one minute, and then logs their paths",
             ),
             false => {
                 std::thread::sleep(POLL_INTERVAL);

@@ -18,7 +18,7 @@ const WRITEBACK_DELAY_MAX: Duration = Duration::from_secs(60);
 pub struct MountSettings {
     /// The basic options.
     pub options: MountOptions,
-    /// Answer changes in new directories at once, and start to commit them after this delay.
+    /// Answer changes in delegated directories at once, and start to commit them after this delay.
     /// Closing a file there does not make it durable. Default: off.
     pub writeback: Option<Duration>,
     /// Serve Prometheus metrics and health checks over HTTP on this address. Default: off.

@@ -29,7 +29,11 @@ pub enum PermissionMode {
     /// ids only as the owner of new inodes.
     Subtree,
     /// Like `Callers`, with a machine's client file. Unless it `has_root`, the cluster treats root as `nobody`.
-    Machine { has_root: bool },
+    Machine {
+        has_root: bool,
+        /// The owners whose files the mount's own requests reach only as their modes allow: root and the admins.
+        spared: Vec<Uid>,
+    },
     /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
 }
@@ -73,11 +77,16 @@ impl PermissionMode {
         let Some(Machine { grant, .. }) = client.own_machine().await? else {
             return Ok((PermissionMode::new(&client.user().await?, local), true));
         };
-        if !grant.root {
+        let (has_root, mut spared) = (grant.root, Vec::new());
+        if !has_root {
             client.act_for_any_user();
+            let admins = accounts.users.iter().filter(|user| user.admin);
+            spared.extend(admins.map(|user| user.uid).chain([Uid(0)]));
         }
-        let has_root = grant.root;
-        Ok((PermissionMode::Machine { has_root }, !grant.read_only))
+        Ok((
+            PermissionMode::Machine { has_root, spared },
+            !grant.read_only,
+        ))
     }
 
     /// The mode with `-o containers` for the directory `root`. It is unchanged if the user lacks the rights.
@@ -87,8 +96,10 @@ impl PermissionMode {
     pub async fn for_containers(self, client: &Client, root: InodeId) -> Result<PermissionMode> {
         let one = match &self {
             PermissionMode::SingleUser(one) => one,
-            PermissionMode::Machine { has_root: true } => return Ok(PermissionMode::Subtree),
-            PermissionMode::Machine { has_root: false } => {
+            PermissionMode::Machine { has_root: true, .. } => return Ok(PermissionMode::Subtree),
+            PermissionMode::Machine {
+                has_root: false, ..
+            } => {
                 let text = "-o containers and -o export need a machine whose root is not squashed: \
                             an admin can grant that with 'quarry machine set NAME DIR --root'";
                 return Err(Error::new(Code::NotPermitted, text));
@@ -110,7 +121,13 @@ impl PermissionMode {
 
     /// Whether the kernel lets this caller pass, although the cluster treats it as `nobody`.
     pub fn squashes(&self, requester: Requester) -> bool {
-        matches!(self, Self::Machine { has_root: false }) && requester.is_root()
+        matches!(
+            self,
+            Self::Machine {
+                has_root: false,
+                ..
+            }
+        ) && requester.is_root()
     }
 
     /// Whether the kernel checks permissions, using the modes and owners that the mount reports.
@@ -144,6 +161,16 @@ impl PermissionMode {
             PermissionMode::SingleUser(one) => one.user.superuser,
             _ => true,
         }
+    }
+
+    /// Whether the mount's own requests reach some files regardless of their modes. Opening those needs no token.
+    pub fn overrides_modes(&self) -> bool {
+        self.is_admin() && !matches!(self, Self::Subtree)
+    }
+
+    /// Whether a file is an exception to [`PermissionMode::overrides_modes`].
+    pub fn spares(&self, attr: &Attr) -> bool {
+        matches!(self, Self::Machine { spared, .. } if spared.contains(&attr.uid))
     }
 
     /// The client that makes changes on behalf of a caller.

@@ -23,6 +23,10 @@ impl MountState {
             Some(snap) => snap.seen(),
             None => (self.client.clone(), self.inodes.inode(number)),
         };
+        if let Some(cache) = self.writeback.as_ref().filter(|it| it.contains(inode)) {
+            // The cluster decides, so it must have the inode as it is now.
+            cache.flush().await?;
+        }
         let (mut client, mut want) = (viewer.act_as(requester.caller()), want);
         loop {
             let parent = match client.check_access(inode, want.bits()).await {

@@ -59,8 +59,10 @@ pub struct MountState {
     pub runtime: Handle,
     /// The client, acting as the user of the client file.
     pub client: Client,
-    /// Answers for new directory trees, with `-o writeback`.
+    /// Answers for delegated directories, with `-o writeback`.
     pub writeback: Option<Arc<WritebackCache>>,
+    /// For each shard, the invalidation stream during which a machine was last allowed to write.
+    pub writable_streams: Mutex<HashMap<quarry_common::ids::ShardId, Option<u64>>>,
     /// Who checks permissions, and as which user.
     pub permissions: PermissionMode,
     /// The inodes that the kernel has cached.

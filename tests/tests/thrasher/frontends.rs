@@ -38,6 +38,7 @@ impl Frontends {
             let mut command = admin::command(drill, user, words);
             command
                 .env("QUARRY_LOG", "info,quarry_client::meta::invalidation=debug")
+                .env("QUARRY_TEST_EAGER_ADOPTION", "1")
                 .env("QUARRY_TEST_DAY_SECONDS", DAY_SECONDS)
                 .stderr(admin::log(drill, name)?);
             anyhow::Ok(command)

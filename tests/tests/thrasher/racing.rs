@@ -1,5 +1,6 @@
 //! The racers alone, at full speed on a small cluster, with short faults.
 
+use crate::admin;
 use crate::frontends::{Frontends, MOUNTS};
 use crate::shape::Shape;
 use crate::workers::Workers;
@@ -18,6 +19,8 @@ const SHAPE: Shape = Shape {
     erasure: None,
 };
 
+const LARGE_QUOTA: &str = "quota set / --bytes 10G";
+
 #[derive(Clone, Copy, Debug)]
 enum Round {
     /// The dataservers pause, so that truncations overtake reads and writes.
@@ -26,6 +29,7 @@ enum Round {
     MountPause,
     Takeover,
     MountCrash,
+    FullQuota,
 }
 
 /// The fields are dropped in this order, so that no racer waits for a mount when it is killed.
@@ -44,7 +48,9 @@ fn clients_see_only_what_a_shared_file_has_held() -> Result<()> {
             Round::MountPause,
             Round::Takeover,
             Round::MountCrash,
+            Round::FullQuota,
         ];
+        admin::run(drill, LARGE_QUOTA)?;
         rounds.shuffle(&mut drill.random);
         let mut racing = Racing {
             frontends: Frontends::start(drill)?,
@@ -69,7 +75,12 @@ impl Racing<'_> {
         // On either side of the cache lease.
         let pause = Duration::from_millis(drill.random.random_range(200..1_600));
         drill.say(&format!("round: {round:?}"));
-        self.racers.ask(&format!("tolerate {round:?} {mount}"))?;
+        let victim = if let Round::FullQuota = round {
+            ""
+        } else {
+            mount
+        };
+        self.racers.ask(&format!("tolerate {round:?} {victim}"))?;
         match round {
             Round::LateData => {
                 let fault = Fault::Paused(drill.dataservers());
@@ -93,6 +104,14 @@ impl Racing<'_> {
                 self.frontends.signal(mount, Signal::CONT).map(drop)
             }
             Round::Takeover => Frontends::take_over_mounts(drill),
+            Round::FullQuota => {
+                // The racers reach this limit within moments.
+                let used = admin::json(drill, "quota get /")?["quotas"][0]["bytes_used"].as_u64();
+                let limit = used.unwrap_or(0) + drill.random.random_range(1..20_000);
+                admin::run(drill, &format!("quota set / --bytes {limit}"))?;
+                sleep(pause);
+                admin::run(drill, LARGE_QUOTA)
+            }
             Round::MountCrash => self.frontends.crash(drill, mount),
         }
     }

@@ -33,6 +33,7 @@ WITHOUT_CAUSE = "SIGBUS|Bad address|short write"
 UNAVAILABLE = "^(?!.*(denied|not permitted|NotFound|no ?such))"
 TOLERATED = {
     "FullDrives": f"space|full|{WITHOUT_CAUSE}",
+    "FullQuota": f"quota|{WITHOUT_CAUSE}",
     "MountCrash": f"Input/output error|{WITHOUT_CAUSE}",
     "MountPause": None,
     "PowerCut": UNAVAILABLE,

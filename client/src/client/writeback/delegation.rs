@@ -3,11 +3,15 @@
 
 use super::queue::Origin;
 use super::tree::Tree;
+use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::predict::Inode;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::delegation::{DELEGATED_INODES_MAX, Grant, InodeRange};
-use quarry_common::wire::meta::{Attr, Caller};
+use quarry_common::wire::meta::delegation::{
+    Adoption, Allowance, DELEGATED_INODES_MAX, Grant, InodeRange,
+};
+use quarry_common::wire::meta::{Attr, Caller, DirEntry};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +30,8 @@ const TTL: Duration = Duration::from_millis(20);
 /// The kernel rounds a TTL up to its tick, and starts it only when the caller runs again.
 const TTL_MARGIN: Duration = Duration::from_millis(30);
 
-/// Answers get a TTL from this many changes on, so that a short-lived directory is returned without a wait.
+/// Answers get a TTL from this many changes on, so that a short-lived directory is returned without a wait. A delegation
+/// with fewer changes has saved little.
 const CHANGES_FOR_TTL: u64 = 64;
 
 /// The life of a delegation, in order.
@@ -47,7 +52,7 @@ pub struct Scope {
     pub root: InodeId,
     /// The directory above the root.
     pub parent: InodeId,
-    /// The root's name there.
+    /// The root's name there. Empty if the delegation adopts directories, which are then among the ranges.
     pub name: Vec<u8>,
     ranges: Vec<InodeRange>,
 }
@@ -56,6 +61,19 @@ impl Scope {
     /// Whether an inode is in the tree, if it exists.
     pub fn contains(&self, inode: InodeId) -> bool {
         inode == self.root || self.ranges.iter().any(|range| range.contains(inode))
+    }
+
+    /// Whether the delegation adopts directories.
+    pub fn adopts(&self) -> bool {
+        self.name.is_empty()
+    }
+
+    /// The place of the tree, for messages.
+    pub fn describe(&self) -> String {
+        if self.adopts() {
+            return "some directories".to_owned();
+        }
+        format!("the new directory '{}'", escaped(&self.name))
     }
 
     /// Whether the root has this name.
@@ -79,12 +97,18 @@ pub struct Delegation {
     pub changed_at: Instant,
     /// Until when a cache above the client may have predicted answers.
     pub cached_until: Instant,
-    /// Who made the last change.
-    act_as: Option<Arc<Caller>>,
+    /// The usage that further changes may add.
+    pub allowance: Allowance,
+    /// The directory that was adopted last.
+    pub last_adopted: Option<InodeId>,
+    /// The user who made the last change, or requested the delegation.
+    pub act_as: Option<Arc<Caller>>,
     changes: u64,
     /// The metaserver's time at the grant, and when the grant arrived.
     granted: (Nanos, Instant),
     unused: VecDeque<InodeRange>,
+    /// The size of the last range of ids.
+    last_count: u32,
 }
 
 impl Delegation {
@@ -98,23 +122,56 @@ impl Delegation {
         grant: &Grant,
         now: Instant,
     ) -> Result<Delegation> {
-        Ok(Delegation {
+        let start = (grant.inodes, Allowance::UNLIMITED);
+        let mut held = Delegation::empty(session, root.inode, start, (root.btime, now));
+        (held.scope.parent, held.scope.name) = (root.parent, name.to_vec());
+        held.tree.add_top(Inode::root(root.clone(), grant)?, None);
+        Ok(held)
+    }
+
+    /// A delegation without directories. `granted` is the metaserver's time, and the arrival of its reply.
+    pub fn empty(
+        session: SessionId,
+        root: InodeId,
+        (ids, allowance): (InodeRange, Allowance),
+        granted: (Nanos, Instant),
+    ) -> Delegation {
+        Delegation {
             scope: Scope {
-                root: root.inode,
-                parent: root.parent,
-                name: name.to_vec(),
-                ranges: vec![grant.inodes],
+                root,
+                parent: root,
+                name: Vec::new(),
+                ranges: vec![ids],
             },
             session,
-            tree: Tree::new(root, grant)?,
+            tree: Tree::default(),
             phase: Phase::Active,
-            changed_at: now,
-            cached_until: now,
+            changed_at: granted.1,
+            cached_until: granted.1,
+            allowance,
+            last_adopted: None,
             act_as: None,
             changes: 0,
-            granted: (root.btime, now),
-            unused: VecDeque::from([grant.inodes]),
-        })
+            granted,
+            unused: VecDeque::from([ids]),
+            last_count: ids.count,
+        }
+    }
+
+    /// Adds a directory that the metaserver has adopted.
+    pub fn adopt(&mut self, adoption: Adoption, entries: Vec<DirEntry>, now: Instant) {
+        let (first, count) = (adoption.attr.inode, 1);
+        self.scope.ranges.push(InodeRange { first, count });
+        (self.last_adopted, self.changed_at) = (Some(first), now);
+        // No change may be dated before the directory's last one.
+        self.granted = (self.time(now).max(adoption.time), now);
+        let top = Inode::existing(adoption.attr, adoption.xattrs);
+        self.tree.add_top(top, Some(entries));
+    }
+
+    /// Whether the delegation has cost more than it has saved so far.
+    pub fn is_unprofitable(&self) -> bool {
+        self.changes < CHANGES_FOR_TTL
     }
 
     /// Whether the client answers for the tree.
@@ -188,7 +245,7 @@ impl Delegation {
 
     /// The size of the range to request, once half of the last one is used.
     pub fn wanted_ids(&self) -> Option<u32> {
-        let last = self.scope.ranges.last()?.count;
+        let last = self.last_count;
         let unused: u32 = self.unused.iter().map(|range| range.count).sum();
         let size = (last * GROWTH).min(DELEGATED_INODES_MAX);
         (self.is_active() && unused <= last / 2).then_some(size)
@@ -198,5 +255,6 @@ impl Delegation {
     pub fn handle_reserved(&mut self, range: InodeRange) {
         self.scope.ranges.push(range);
         self.unused.push_back(range);
+        self.last_count = range.count;
     }
 }

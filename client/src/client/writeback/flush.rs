@@ -307,19 +307,22 @@ impl Shared {
         let read = self.client.read(Read::Paths {
             view: View::Live,
             base: InodeId::ROOT,
-            inodes: vec![damage.scope.root],
+            inodes: damage.paths.keys().copied().collect(),
         });
-        let found = match timeout(REPORT_TIMEOUT, read).await {
-            Ok(Ok(ReadReply::Paths(mut paths))) => paths.pop().and_then(Result::ok),
-            _ => None,
-        };
-        let root = match found {
-            Some(path) => format!("/{}", escaped(&path)),
-            None => format!(".../{}", escaped(&damage.scope.name)),
+        let mut found = match timeout(REPORT_TIMEOUT, read).await {
+            Ok(Ok(ReadReply::Paths(paths))) => paths.into_iter(),
+            _ => Vec::new().into_iter(),
         };
         tracing::error!("{}", damage.error);
-        for path in &damage.paths {
-            tracing::error!("not committed: {root}{}", escaped(path));
+        for (top, paths) in &damage.paths {
+            let top = match found.next() {
+                Some(Ok(path)) => format!("/{}", escaped(&path)),
+                _ if damage.scope.adopts() => format!("(directory {top})"),
+                _ => format!(".../{}", escaped(&damage.scope.name)),
+            };
+            for path in paths {
+                tracing::error!("not committed: {top}{}", escaped(path));
+            }
         }
     }
 }

@@ -3,7 +3,6 @@
 use super::WritebackCache;
 use super::delegation::Scope;
 use super::state::{Loss, Reporter, State};
-use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -55,8 +54,8 @@ impl WritebackCache {
     /// Reports a tree of an earlier process as one that has lost changes.
     pub fn inherit_loss(&self, TreeAtRisk { scope, reported_by }: TreeAtRisk) {
         let text = format!(
-            "an earlier process of this mount may have lost the latest changes in the new directory '{}' (inode {})",
-            escaped(&scope.name),
+            "an earlier process of this mount may have lost the latest changes in {} (inode {})",
+            scope.describe(),
             scope.root
         );
         tracing::error!("{text}");

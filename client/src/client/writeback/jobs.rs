@@ -5,12 +5,14 @@ use super::delegation::{Delegation, Phase, Scope};
 use super::queue::{Origin, Step};
 use super::state::{Loss, State};
 use super::tree::Node;
-use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::wire::meta::delegation::{
-    DELEGATIONS_PER_SESSION_MAX, InodeRange, RECALL_BACKOFF, RecallPoll,
+    Adoption, DELEGATIONS_PER_SESSION_MAX, InodeRange, RECALL_BACKOFF, RecallPoll,
 };
+use quarry_common::wire::meta::{Caller, DirEntry};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// From this many delegations on, each new one replaces the one that was changed least recently.
@@ -54,8 +56,8 @@ pub struct Damage {
     pub scope: Scope,
     /// The error for callers.
     pub error: Error,
-    /// The changed paths, from the root on.
-    pub paths: Vec<Vec<u8>>,
+    /// The changed paths below each top of the tree.
+    pub paths: BTreeMap<InodeId, Vec<Vec<u8>>>,
     /// The inodes whose open files must fail.
     pub inodes: Vec<InodeId>,
 }
@@ -66,7 +68,7 @@ impl State {
         all.find(|held| held.scope.root == root)
     }
 
-    /// Returns whether a new directory in `shard` should be delegated. If so, [`State::handle_requested`] must follow.
+    /// Returns whether a directory in `shard` should be delegated. If so, [`State::handle_requested`] must follow.
     pub fn begin_request(&mut self, shard: ShardId, now: Instant) -> bool {
         let is_free = self.delegations.is_empty()
             && self.requesting == 0
@@ -98,6 +100,24 @@ impl State {
         self.has_work = true;
     }
 
+    /// The delegations that could adopt a directory for a user, the newest first.
+    pub fn joinable(&self, act_as: &Option<Arc<Caller>>) -> Vec<InodeId> {
+        let all = self.delegations.iter().rev();
+        let fit =
+            all.filter(|held| held.is_active() && held.scope.adopts() && self.serves(held, act_as));
+        fit.map(|held| held.scope.root).collect()
+    }
+
+    /// Adds a directory to its delegation, unless that is being returned.
+    pub fn handle_adopted(&mut self, adoption: Adoption, entries: Vec<DirEntry>, now: Instant) {
+        if let Some(held) = self
+            .delegation(adoption.root)
+            .filter(|held| held.is_active())
+        {
+            held.adopt(adoption, entries, now);
+        }
+    }
+
     /// The poll to send, if a session holds or may hold a delegation.
     pub fn next_poll(&self) -> Option<RecallPoll> {
         let session = (self.delegations.iter().rfind(|held| held.is_active()))
@@ -116,10 +136,16 @@ impl State {
     pub fn handle_recalled(&mut self, session: SessionId, roots: &[InodeId], now: Instant) -> bool {
         let mut are_known = true;
         for root in roots {
-            self.backoff_until = self.backoff_until.max(Some(now + RECALL_BACKOFF));
+            let backoff = RECALL_BACKOFF / if self.candidates.is_eager { 20 } else { 1 };
+            self.backoff_until = self.backoff_until.max(Some(now + backoff));
             self.has_work = true;
             if let Some(held) = self.delegation(*root) {
+                // A client that is using a directory recalls it as soon as it is adopted.
+                let contended = held.last_adopted.filter(|_| held.is_active());
                 held.begin_return();
+                if let Some(dir) = contended {
+                    self.candidates.handle_failed(dir, now);
+                }
             } else if self.requesting > 0 {
                 are_known = false;
             } else if !self.strays.contains(&(session, *root)) {
@@ -214,8 +240,8 @@ impl State {
             _ => Code::Io,
         };
         let text = format!(
-            "the latest changes in the new directory '{}' were not committed, and must be repeated: {cause}",
-            escaped(&held.scope.name)
+            "the latest changes in {} were not committed, and must be repeated: {cause}",
+            held.scope.describe()
         );
         let fails = |node: &Node| node.last >= first || node.is_open && node.is_local;
         Some(Damage {

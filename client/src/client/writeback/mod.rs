@@ -1,14 +1,17 @@
-//! [`WritebackCache`]: answers for the directory trees that this client has just created, and commits their changes
-//! later, in ordered batches.
+//! [`WritebackCache`]: answers for the directories that are delegated to this client, and commits their changes later,
+//! in ordered batches.
 //!
 //! | Module | Job |
 //! | --- | --- |
 //! | `tree` | The predicted names and inodes of one tree |
 //! | `queue` | The uncommitted changes, and the choice of a batch |
 //! | `delegation` | One tree with its inode ids and its phase |
+//! | `candidates`, `adopt` | Which existing directories to adopt, and the requests for them |
 //! | `state`, `jobs` | Every decision, for callers and for the background tasks |
-//! | `flush`, `recall` | The two background tasks, which do all IO |
+//! | `flush`, `recall` | The two background tasks |
 
+mod adopt;
+mod candidates;
 mod delegation;
 mod flush;
 pub mod handover;
@@ -47,14 +50,14 @@ const IDLE_AFTER: Duration = Duration::from_secs(3);
 /// How long a cluster that cannot delegate is not asked again. Its upgrade may be finalized meanwhile.
 const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(600);
 
-/// A cache that answers for new directory trees without waiting for the cluster, as `quarry mount -o writeback` does.
+/// A cache that answers for delegated directories without waiting for the cluster, as `quarry mount -o writeback` does.
 ///
-/// [`WritebackCache::mkdir`] obtains a delegation for a new directory. **Changes in it are not durable until
+/// It obtains delegations for new directories, and for those in which it changes many names. **Changes in them are not durable until
 /// [`WritebackCache::flush`]**, and the cluster does not know its latest state. So ask the cache first in every
 /// operation. Where it answers `None` or false, use the [`Client`]: the cluster then has all that the operation needs.
 /// Before an operation for which the cache has no method, call [`WritebackCache::hand_over`].
 ///
-/// The cache holds delegations in one shard at a time. Meanwhile, new directories in other shards are not delegated.
+/// The cache holds delegations in one shard at a time. Meanwhile, directories in other shards are not delegated.
 ///
 /// Methods that wait fail with `Unreachable` after [`Options::meta_deadline`](crate::Options::meta_deadline). Dropping
 /// the cache discards its queue, so call [`WritebackCache::close`] first.
@@ -142,7 +145,7 @@ impl Shared {
                 .await
                 .is_err()
             {
-                let text = "timed out waiting for the cluster to confirm the changes in a new directory; they stay queued";
+                let text = "timed out waiting for the cluster to confirm earlier changes; they stay queued";
                 return Err(Error::new(Code::Unreachable, text));
             }
         }
@@ -155,6 +158,44 @@ struct Requesting<'a> {
     granted: Option<Delegation>,
     /// The session, while it may have got a delegation that this client does not know.
     in_doubt: Option<SessionId>,
+}
+
+impl Requesting<'_> {
+    fn new(shared: &Shared) -> Requesting<'_> {
+        Requesting {
+            shared,
+            granted: None,
+            in_doubt: None,
+        }
+    }
+
+    /// Sends the request, which is about `dir`, as the user that `client` acts as.
+    async fn send(
+        &mut self,
+        client: &Client,
+        dir: InodeId,
+        op: DelegationOp,
+    ) -> Result<(SessionId, DelegationReply)> {
+        let (sessions, deadline) = (
+            self.shared.sessions(dir.shard()),
+            client.context.meta_deadline(),
+        );
+        self.in_doubt = Some(sessions.session(deadline).await?);
+        let act_as = client.context.act_as.as_deref();
+        let done = sessions
+            .mutate_in(None, act_as, Op::Delegation(op), deadline)
+            .await;
+        let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
+        self.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
+        match done? {
+            (session, OpReply::Delegation(reply)) => Ok((session, reply)),
+            _ => Err(unexpected("a delegation")),
+        }
+    }
+
+    fn finish(mut self, granted: Option<Delegation>) {
+        (self.granted, self.in_doubt) = (granted, None);
+    }
 }
 
 impl Drop for Requesting<'_> {
@@ -174,12 +215,18 @@ impl WritebackCache {
     /// # Errors
     /// Same as [`Client::user`].
     pub async fn new(client: Client, delay: Duration) -> Result<WritebackCache> {
-        let user = caller_of(client.user().await?);
+        let mut user = caller_of(client.user().await?);
+        // The kernel checks the reads of a machine's users.
+        let is_machine = client.own_machine().await?.is_some();
+        user.superuser |= is_machine;
         let len_max = QUEUE_LEN_MAX.min(client.context.shared.options.memory_max / 4);
         let queue = Queue::new(delay, len_max.max(1));
+        let mut state = State::new(user, queue, delay + IDLE_AFTER);
+        state.is_machine = is_machine;
+        state.candidates.is_eager = quarry_common::test_hooks::value("EAGER_ADOPTION").is_some();
         let shared = Arc::new(Shared {
             client,
-            state: Mutex::new(State::new(user, queue, delay + IDLE_AFTER)),
+            state: Mutex::new(state),
             work: Notify::new(),
             polling: Notify::new(),
             changed: Notify::new(),
@@ -213,7 +260,13 @@ impl WritebackCache {
         if let Some(attr) = self.change(client, op).await? {
             return Ok(attr);
         }
-        if (self.shared).update(|state, now| state.begin_request(parent.shard(), now.instant)) {
+        let may_request = self.shared.update(|state, now| {
+            if state.is_machine {
+                state.candidates.handle_made(now.instant);
+            }
+            !state.is_machine && state.begin_request(parent.shard(), now.instant)
+        });
+        if may_request {
             match self.request(client, (parent, name), mode).await {
                 Err(error) if error.code == Code::NotSupported => {
                     tracing::warn!("changes wait for the cluster despite write-back: {error}");
@@ -234,32 +287,25 @@ impl WritebackCache {
         mode: NewMode,
     ) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
-            let mut requesting = Requesting {
-                shared: &self.shared,
-                granted: None,
-                in_doubt: None,
-            };
-            let op = Op::Delegation(DelegationOp::Mkdir {
+            let mut requesting = Requesting::new(&self.shared);
+            let op = DelegationOp::Mkdir {
                 parent,
                 name: name.to_vec(),
                 mode,
                 inodes: FIRST_INODES,
-            });
-            let sessions = self.shared.sessions(parent.shard());
-            let deadline = client.context.meta_deadline();
-            requesting.in_doubt = Some(sessions.session(deadline).await?);
-            let act_as = client.context.act_as.as_deref();
-            let done = sessions.mutate_in(None, act_as, op, deadline).await;
-            let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
-            requesting.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
-            let (session, OpReply::Delegation(DelegationReply::Made { attr, grant })) = done?
+            };
+            let (session, DelegationReply::Made { attr, grant }) =
+                requesting.send(client, parent, op).await?
             else {
                 return Err(unexpected("a new directory"));
             };
-            let granted =
-                grant.map(|grant| Delegation::new(session, (&attr, name), &grant, Instant::now()));
-            requesting.granted = granted.transpose()?;
-            requesting.in_doubt = None;
+            let now = Instant::now();
+            let granted = grant.map(|grant| Delegation::new(session, (&attr, name), &grant, now));
+            if granted.is_none() {
+                self.shared
+                    .update(|state, _| state.candidates.handle_made(now));
+            }
+            requesting.finish(granted.transpose()?);
             Ok(attr)
         })
     }
@@ -298,8 +344,17 @@ impl WritebackCache {
     }
 
     async fn submit(&self, client: &Client, op: Op, opens: bool) -> Result<Option<Attr>> {
+        self.adopt_for(client, &op).await?;
+        let cached = state::places(&op).map_or([None; 2], |places| {
+            places.map(|(dir, name)| {
+                client
+                    .metadata_cache_of(dir)
+                    .name(dir, name, Instant::now())?
+            })
+        });
         let request = self.shared.update(|state, _| Request {
             op,
+            cached,
             act_as: client.context.act_as.clone(),
             opens,
             barrier: state.queue.last(),
@@ -317,6 +372,12 @@ impl WritebackCache {
     pub async fn write(&self, inode: InodeId, offset: Option<u64>, data: &[u8]) -> Result<bool> {
         let attempt = |state: &mut State, now| state.write(inode, offset, data, now);
         Ok(self.shared.answer(attempt).await?.is_some())
+    }
+
+    /// Whether a write up to `end` that was not queued must be committed at once, so that it fails if it exceeds a quota.
+    pub fn is_near_quota(&self, inode: InodeId, end: u64) -> bool {
+        self.shared
+            .update(|state, _| state.is_near_quota(inode, end))
     }
 
     /// Records that a file was closed, which completes its entry in the queue.
@@ -407,7 +468,7 @@ impl WritebackCache {
             let entry = |(name, inode): (&Vec<u8>, &InodeId)| DirEntry {
                 name: name.clone(),
                 inode: *inode,
-                kind: tree.node(*inode).inode.attr.kind,
+                kind: tree.kind(*inode),
                 attr: None,
             };
             Ok((entries.len() <= limit).then(|| entries.iter().map(entry).collect()))
@@ -526,7 +587,7 @@ impl WritebackCache {
         if earlier == 0 && left.is_empty() {
             return Ok(());
         }
-        let text = "some changes in new directories were not committed: the log lists their paths";
+        let text = "some changes were not committed: the log lists their paths";
         Err(Error::new(Code::Io, text))
     }
 }

@@ -52,7 +52,6 @@ pub enum Step {
 }
 
 /// The total length of the names and values in an operation.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub fn payload_len(op: &Op) -> u64 {
     let len = match op {
         Op::Create { name, .. }
@@ -67,35 +66,7 @@ pub fn payload_len(op: &Op) -> u64 {
         Op::Rename {
             from_name, to_name, ..
         } => from_name.len() + to_name.len(),
-        Op::RemoveTree { .. }
-        | Op::SetAttr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => 0,
+        _ => 0,
     };
     len as u64
 }
@@ -214,6 +185,13 @@ impl Queue {
                 first.map(|entry| entry.position)
             }
         }
+    }
+
+    /// Whether another tree than `root` has an uncommitted entry up to `position`.
+    pub fn has_other_than(&self, root: InodeId, position: Position) -> bool {
+        let queued = self.entries.iter().map(|it| (it.origin.root, it.position));
+        let in_flight = self.in_flight.map(|(of, first, _)| (of, first));
+        (in_flight.into_iter().chain(queued)).any(|(of, at)| of != root && at <= position)
     }
 
     /// Makes the entries up to `position` due, and returns whether they are settled already.

@@ -72,7 +72,9 @@ impl Shared {
         let sessions = self.sessions(session.shard());
         let (len, user) = tokio::join!(sessions.renew_now(session), user);
         self.update(|state, _| {
-            if let Ok(Ok(user)) = user {
+            if let Ok(Ok(user)) = user
+                && !state.is_machine
+            {
                 state.user = super::caller_of(user);
             }
             if let Some(len) = len {

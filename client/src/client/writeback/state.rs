@@ -3,14 +3,15 @@
 //! Each function for a caller returns an [`Answer`]. After [`Answer::Wait`], the caller repeats the call when the state
 //! has changed. [`super::jobs`] has the side of the background tasks.
 
+use super::candidates::Candidates;
 use super::delegation::{Delegation, Scope};
 use super::queue::{Position, Queue, Step};
 use super::tree::{Change, Tree};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId};
-use quarry_common::wire::meta::delegation::BatchStep;
+use quarry_common::wire::meta::delegation::{Allowance, BatchStep};
 use quarry_common::wire::meta::{Attr, Caller, Op};
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -80,12 +81,39 @@ pub struct Request {
     pub op: Op,
     /// The user that the client acts as.
     pub act_as: Option<Arc<Caller>>,
+    /// The inodes that have the names of [`places`], as far as the metadata cache knows.
+    pub cached: [Option<InodeId>; 2],
     /// The new file stays open until [`State::release`].
     pub opens: bool,
     /// The end of the queue when the call began.
     pub barrier: Position,
     /// [`State::loss_count`] when the call began.
     pub loss_count: u64,
+}
+
+/// The names from which an operation may take a directory.
+pub fn places(op: &Op) -> Option<[(InodeId, &[u8]); 2]> {
+    match op {
+        Op::Rmdir { parent, name } => Some([(*parent, name); 2]),
+        Op::Rename {
+            from,
+            from_name,
+            to,
+            to_name,
+            ..
+        } => Some([(*from, from_name), (*to, to_name)]),
+        _ => None,
+    }
+}
+
+/// The usage that an operation adds.
+fn usage_of(op: &Op) -> Allowance {
+    let (bytes, files) = match op {
+        Op::Create { .. } | Op::Mkdir { .. } | Op::MakeNode { .. } => (0, 1),
+        Op::Symlink { target, .. } => (target.len() as u64, 1),
+        _ => (0, 0),
+    };
+    Allowance { bytes, files }
 }
 
 /// A tree whose queued changes were discarded.
@@ -117,6 +145,12 @@ pub enum Reporter {
 pub struct State {
     /// The client's own user.
     pub user: Caller,
+    /// The client is a machine. The cluster may squash its users, so a delegation serves only the one who requested it.
+    pub is_machine: bool,
+    /// The directories that may be adopted.
+    pub candidates: Candidates,
+    /// The open files whose writes have exceeded an allowance.
+    near_quota: HashSet<InodeId>,
     /// The uncommitted changes.
     pub queue: Queue,
     /// The shard of all delegations.
@@ -148,6 +182,9 @@ impl State {
     pub fn new(user: Caller, queue: Queue, idle_after: Duration) -> State {
         State {
             user,
+            is_machine: false,
+            candidates: Candidates::default(),
+            near_quota: HashSet::new(),
             queue,
             shard: ShardId::FIRST,
             delegations: Vec::new(),
@@ -165,8 +202,19 @@ impl State {
 
     /// The index of the delegation whose tree has an inode.
     pub fn find(&self, inode: InodeId) -> Option<usize> {
-        let has = |held: &Delegation| held.scope.contains(inode) && held.tree.get(inode).is_some();
+        let has = |held: &Delegation| held.tree.get(inode).is_some();
         self.delegations.iter().position(has)
+    }
+
+    /// The inode of a name in a directory of a tree.
+    pub fn entry(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+        let dir = self.delegations[self.find(parent)?].tree.node(parent);
+        dir.entries.get(name).copied()
+    }
+
+    /// Whether a user's changes can be predicted in a delegation.
+    pub fn serves(&self, held: &Delegation, act_as: &Option<Arc<Caller>>) -> bool {
+        !self.is_machine || held.act_as == *act_as
     }
 
     /// The index of the delegation that predicts an inode's attributes.
@@ -185,7 +233,14 @@ impl State {
 
     /// Makes the caller wait until a delegation is returned.
     fn give_back<T>(&mut self, at: usize) -> Answer<T> {
-        self.delegations[at].begin_return();
+        let held = &mut self.delegations[at];
+        if let Some(dir) = held
+            .last_adopted
+            .filter(|_| held.is_active() && held.is_unprofitable())
+        {
+            self.candidates.handle_failed(dir, held.changed_at);
+        }
+        held.begin_return();
         Answer::Wait
     }
 
@@ -239,7 +294,6 @@ impl State {
     ///
     /// # Errors
     /// The error that the metaserver would return, or that of a loss that a rename would hide.
-    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn change(&mut self, request: &Request, now: Now) -> Result<Answer<Attr>> {
         let (inode, other) = match &request.op {
             Op::SetAttr { inode, set } if set.size.is_some() => {
@@ -260,119 +314,68 @@ impl State {
             Op::Link { inode, parent, .. } => (*parent, *inode),
             Op::Rename { from, to, .. } => (*from, *to),
             // Anything else may concern any tree.
-            Op::RemoveTree { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::List { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Transact(_)
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. } => return Ok(self.return_all()),
+            _ => return Ok(self.return_all()),
         };
         if self.return_moved(request)? {
             return Ok(Answer::Wait);
         }
+        // Programs publish their work with a rename, and then remove its source. Neither must overtake that work.
+        let is_ordered = matches!(request.op, Op::Rename { .. } | Op::Unlink { .. });
         match (self.find(inode), self.find(other)) {
-            // Programs publish their work with a rename, and then remove its source. Neither must overtake that work.
-            (None, None) if matches!(request.op, Op::Rename { .. } | Op::Unlink { .. }) => {
-                return Ok(self.after(request.barrier));
-            }
+            (None, None) if is_ordered => return Ok(self.after(request.barrier)),
             (one, two) if one != two => {
                 for at in one.into_iter().chain(two) {
-                    self.delegations[at].begin_return();
+                    self.give_back::<()>(at);
                 }
                 return Ok(Answer::Wait);
             }
             _ => {}
         }
         let at = local!(self.enter(inode, now));
+        let scope = &self.delegations[at].scope;
+        if is_ordered
+            && scope.adopts()
+            && self.delegations.len() > 1
+            && self.queue.has_other_than(scope.root, request.barrier)
+        {
+            self.queue.hurry(request.barrier);
+            return Ok(Answer::Wait);
+        }
         self.predict(at, request, now.instant)
     }
 
-    /// Returns the delegations whose roots an operation moves, replaces or removes, and says whether there are any.
+    /// Returns the delegations whose tops an operation moves, replaces or removes from outside, and says whether there
+    /// are any.
     ///
     /// # Errors
     /// A rename may publish a tree that has lost changes.
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn return_moved(&mut self, request: &Request) -> Result<bool> {
-        let places = match &request.op {
-            Op::Rmdir { parent, name } => [(*parent, name); 2],
-            Op::Rename {
-                from,
-                from_name,
-                to,
-                to_name,
-                ..
-            } => {
-                self.report_loss(Reporter::Rename, |loss| {
-                    loss.number > request.loss_count
-                        || loss.scope.is_at(*from, from_name)
-                        || loss.scope.contains(*from)
-                })?;
-                [(*from, from_name), (*to, to_name)]
-            }
-            Op::Create { .. }
-            | Op::Mkdir { .. }
-            | Op::MakeNode { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::RemoveTree { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::List { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Transact(_)
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. } => return Ok(false),
+        let Some(places) = places(&request.op) else {
+            return Ok(false);
         };
+        let named = [0, 1].map(|at| match (places[at], self.find(places[at].0)) {
+            ((parent, name), Some(_)) => self.entry(parent, name),
+            (_, None) => request.cached[at],
+        });
+        let ((from, from_name), is_rename) = (places[0], matches!(request.op, Op::Rename { .. }));
+        if is_rename {
+            self.report_loss(Reporter::Rename, |loss| {
+                loss.number > request.loss_count
+                    || loss.scope.is_at(from, from_name)
+                    || loss.scope.contains(from)
+                    || named[0].is_some_and(|moved| loss.scope.contains(moved))
+            })?;
+        }
         let mut is_any = false;
-        for held in &mut self.delegations {
-            if (places.iter()).any(|(parent, name)| held.scope.is_at(*parent, name)) {
-                held.begin_return();
+        for at in 0..self.delegations.len() {
+            let Delegation { scope, tree, .. } = &self.delegations[at];
+            let is_top = |inode: &InodeId| tree.get(*inode).is_some_and(|node| node.is_top);
+            if places
+                .iter()
+                .any(|(parent, name)| scope.is_at(*parent, name))
+                || named.iter().flatten().any(is_top) && (is_rename || tree.get(from).is_none())
+            {
+                self.give_back::<()>(at);
                 is_any = true;
             }
         }
@@ -381,9 +384,11 @@ impl State {
 
     fn predict(&mut self, at: usize, request: &Request, now: Instant) -> Result<Answer<Attr>> {
         let memory = self.delegations.iter().map(|held| held.tree.memory());
-        if memory.sum::<u64>() > TREES_LEN_MAX {
+        let held = &self.delegations[at];
+        let fits = memory.sum::<u64>() <= TREES_LEN_MAX && self.serves(held, &request.act_as);
+        let Some(allowance) = held.allowance.less(usage_of(&request.op)).filter(|_| fits) else {
             return Ok(self.give_back(at));
-        }
+        };
         let held = &mut self.delegations[at];
         let Some(new_inode) = held.next_id().filter(|_| self.queue.admit()) else {
             return Ok(Answer::Wait);
@@ -400,6 +405,7 @@ impl State {
         let Some(effect) = held.tree.apply(&request.op, change)? else {
             return Ok(self.give_back(at));
         };
+        held.allowance = allowance;
         let creates = effect.subject == new_inode;
         if creates {
             held.take_id();
@@ -459,9 +465,17 @@ impl State {
         if !node.is_open || !is_plain || end > FILE_LEN_MAX || data.is_empty() {
             return Ok(self.hand_over(inode, self.queue.last()));
         }
+        let (bytes, files) = (data.len() as u64, 0);
+        let Some(allowance) = held.allowance.less(Allowance { bytes, files }) else {
+            // The rest of the allowance goes back to the quota, and the metaserver decides.
+            self.near_quota.insert(inode);
+            held.begin_return();
+            return Ok(Answer::Wait);
+        };
         if !self.queue.admit() {
             return Ok(Answer::Wait);
         }
+        held.allowance = allowance;
         let (origin, time) = (held.last_origin(), held.time(now.instant));
         held.handle_changed(&origin, now.instant);
         let node = held.tree.node_mut(inode);
@@ -477,8 +491,14 @@ impl State {
         Ok(Answer::Local(()))
     }
 
+    /// Whether a write up to `end` would have been queued, had the allowance sufficed.
+    pub fn is_near_quota(&self, inode: InodeId, end: u64) -> bool {
+        end <= FILE_LEN_MAX && self.near_quota.contains(&inode)
+    }
+
     /// Records that a file from [`Request::opens`] was closed.
     pub fn release(&mut self, inode: InodeId) {
+        self.near_quota.remove(&inode);
         if let Some(at) = self.find(inode) {
             let node = self.delegations[at].tree.node_mut(inode);
             node.is_open = false;

@@ -6,13 +6,17 @@ use super::queue::{Position, Queue, Step};
 use super::state::{Answer, Lease, Now, Reporter, Request, State};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, SessionId, ShardId, Uid};
-use quarry_common::wire::meta::delegation::{BATCH_STEPS_MAX, Grant, InodeRange};
-use quarry_common::wire::meta::{Attr, Caller, FileKind, Op, RenameMode, SetAttr};
+use quarry_common::wire::meta::delegation::{
+    Adoption, Allowance, BATCH_STEPS_MAX, Grant, InodeRange,
+};
+use quarry_common::wire::meta::{Attr, Caller, DirEntry, FileKind, Op, RenameMode, SetAttr};
 use std::time::Duration;
 
 const SESSION: SessionId = SessionId(7);
 const OUTSIDE: InodeId = InodeId::ROOT;
 const TREE: InodeId = InodeId(100_000);
+const ADOPTED: InodeId = InodeId(50);
+const OLD_FILE: InodeId = InodeId(51);
 const DELAY: Duration = Duration::from_millis(100);
 const IDLE: Duration = Duration::from_secs(3);
 const LEASE: Duration = Duration::from_secs(60);
@@ -96,6 +100,41 @@ impl Holder {
         self.state.handle_requested(Some(granted.unwrap()));
     }
 
+    /// Adopts a directory with a file and a subdirectory.
+    fn adopt(&mut self, allowance: Allowance) {
+        let (root, now) = (InodeId(900_000), self.now.instant);
+        let (first, count) = (InodeId(root.0 + 1), 1_000);
+        let adoption = Adoption {
+            root,
+            start: None,
+            attr: Attr {
+                inode: ADOPTED,
+                kind: FileKind::Directory,
+                mode: 0o777,
+                links: 3,
+                size: 2,
+                ..Attr::default()
+            },
+            xattrs: Vec::new(),
+            time: Default::default(),
+        };
+        let start = (InodeRange { first, count }, allowance);
+        assert!(self.state.begin_request(ShardId::FIRST, now));
+        let held = Delegation::empty(SESSION, root, start, (adoption.time, now));
+        self.state.handle_requested(Some(held));
+        let entries = [
+            ("file", OLD_FILE, FileKind::File),
+            ("sub", InodeId(52), FileKind::Directory),
+        ];
+        let entries = entries.map(|(name, inode, kind)| DirEntry {
+            name: name.into(),
+            inode,
+            kind,
+            attr: None,
+        });
+        self.state.handle_adopted(adoption, entries.into(), now);
+    }
+
     fn pass(&mut self, time: Duration) {
         self.now.instant += time;
         self.now.wall += time;
@@ -105,6 +144,7 @@ impl Holder {
         let request = Request {
             opens: matches!(op, Op::Create { .. }),
             op,
+            cached: [None; 2],
             act_as: None,
             barrier: self.state.queue.last(),
             loss_count: self.state.loss_count,
@@ -284,7 +324,7 @@ fn a_refused_batch_discards_the_rest_of_its_tree_and_is_reported() {
     let Job::Discard(damage) = holder.job() else {
         panic!("the queue is kept");
     };
-    assert_eq!(damage.paths, [&b""[..], b"/queued", b"/refused"]);
+    assert_eq!(damage.paths[&TREE], [&b""[..], b"/queued", b"/refused"]);
     holder.state.handle_discarded(damage.scope, damage.error);
     holder.give_back();
     holder.pass(DELAY);
@@ -337,4 +377,57 @@ fn idle_and_unknown_delegations_are_returned() {
     holder.pass(IDLE);
     holder.give_back();
     assert_eq!(holder.state.next_poll(), None);
+}
+
+#[test]
+fn replacing_an_old_file_overtakes_no_other_tree() {
+    let mut holder = Holder::new();
+    holder.adopt(Allowance::UNLIMITED);
+    holder.file(ADOPTED, "new");
+    holder.file(TREE, "copy");
+    let replace = rename((ADOPTED, "new"), (ADOPTED, "file"));
+    for _ in 0..2 {
+        assert_eq!(holder.change(replace.clone()).unwrap(), Answer::Wait);
+        assert_eq!(kinds(&holder.commit()), ["Create"]);
+    }
+    holder.local(replace);
+    assert_eq!(
+        holder.state.hand_over::<()>(OLD_FILE, Position::default()),
+        Answer::Wait
+    );
+    assert_eq!(kinds(&holder.commit()), ["Rename"]);
+}
+
+#[test]
+fn only_the_metaserver_moves_or_removes_an_old_subdirectory() {
+    let (parent, name) = (ADOPTED, "sub".into());
+    for op in [
+        rename((ADOPTED, "sub"), (ADOPTED, "moved")),
+        Op::Rmdir { parent, name },
+    ] {
+        let mut holder = Holder::new();
+        holder.adopt(Allowance::UNLIMITED);
+        assert_eq!(holder.change(op.clone()).unwrap(), Answer::Wait);
+        holder.give_back();
+        assert_eq!(holder.change(op).unwrap(), Answer::Remote);
+    }
+}
+
+#[test]
+fn a_call_beyond_the_allowance_goes_to_the_metaserver() {
+    let mut holder = Holder::new();
+    holder.adopt(Allowance { bytes: 3, files: 1 });
+    let file = holder.local(create(ADOPTED, "new"));
+    assert_eq!(holder.write(file, 0, b"abc"), Answer::Local(()));
+    assert_eq!(holder.write(file, 3, b"d"), Answer::Wait);
+    assert_eq!(kinds(&holder.commit()), ["Create", "Write abc"]);
+    holder.give_back();
+    assert_eq!(holder.write(file, 3, b"d"), Answer::Remote);
+    assert!(holder.state.is_near_quota(file, 4));
+
+    holder.adopt(Allowance::default());
+    assert_eq!(
+        holder.change(create(ADOPTED, "more")).unwrap(),
+        Answer::Wait
+    );
 }

@@ -1,5 +1,8 @@
 //! The names and inodes of one delegated tree, as they will be once its queued changes are committed. This module
 //! performs no IO and reads no clock.
+//!
+//! A tree has one *top* if its delegation began with a new directory, and otherwise one for each adopted directory.
+//! The subdirectories that an adopted directory already had are only names, unless they are adopted too.
 
 use super::queue::{Position, payload_len};
 use crate::client::namespace::escape::escaped;
@@ -9,8 +12,8 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::DIRECTORY_DEPTH_MAX;
 use quarry_common::predict::{Inode, New, check_name};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::delegation::{DELEGATED_DEPTH_MAX, Grant};
-use quarry_common::wire::meta::{Attr, Caller, FileKind, NewMode, Op, RenameMode};
+use quarry_common::wire::meta::delegation::DELEGATED_DEPTH_MAX;
+use quarry_common::wire::meta::{Attr, Caller, DirEntry, FileKind, NewMode, Op, RenameMode};
 use std::collections::{BTreeMap, HashMap};
 
 /// The metaserver decides about names that lie deeper in a tree than this.
@@ -36,6 +39,10 @@ pub struct Node {
     /// All changes to the inode go through the queue. Otherwise it was handed over to the ordinary paths, and the tree
     /// has only its names.
     pub is_local: bool,
+    /// The inode is older than the delegation: an adopted directory, or a file that was in one.
+    pub is_adopted: bool,
+    /// The directory is not below another one of the tree, as far as the tree is concerned.
+    pub is_top: bool,
     /// The file is still open from its creation.
     pub is_open: bool,
     /// The last entry of the queue that changes the inode.
@@ -51,6 +58,8 @@ impl Node {
         Node {
             inode,
             is_local: true,
+            is_adopted: false,
+            is_top: false,
             is_open: false,
             last: Position::default(),
             entries: BTreeMap::new(),
@@ -85,9 +94,8 @@ pub struct Change<'a> {
 }
 
 /// A delegated tree. A node stays after its last name is removed, so the tree only grows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Tree {
-    root: InodeId,
     nodes: HashMap<InodeId, Node>,
     /// The longest default ACL so far. A new inode may inherit it twice.
     acl_len: u64,
@@ -95,24 +103,34 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Creates a tree that has only its root.
-    ///
-    /// # Errors
-    /// The grant's ACL is invalid.
-    pub fn new(root: &Attr, grant: &Grant) -> Result<Tree> {
+    /// Adds a top. With `entries`, it is an adopted directory.
+    pub fn add_top(&mut self, mut top: Inode, entries: Option<Vec<DirEntry>>) {
         // Like those of the other nodes, the versions match no state of the metaserver.
-        let attr = Attr {
-            data_version: Version::default(),
-            modified_at: Version::default(),
-            ..root.clone()
-        };
-        let node = Node::new(Inode::root(attr, grant)?);
-        Ok(Tree {
-            root: root.inode,
-            nodes: HashMap::from([(root.inode, node)]),
-            acl_len: grant.default_acl.as_ref().map_or(0, Vec::len) as u64,
-            memory: NODE_LEN,
-        })
+        (top.attr.data_version, top.attr.modified_at) = (Version::default(), Version::default());
+        let acl = top.get_xattr(&Caller::ordinary(Default::default()), DEFAULT);
+        self.acl_len = self.acl_len.max(acl.map_or(0, |acl| acl.len() as u64));
+        let mut node = Node::new(top);
+        (node.is_top, node.is_adopted) = (true, entries.is_some());
+        self.memory += NODE_LEN + 2 * self.acl_len;
+        for DirEntry {
+            name, inode, kind, ..
+        } in entries.unwrap_or_default()
+        {
+            self.memory += NODE_LEN + name.len() as u64;
+            node.entries.insert(name, inode);
+            if kind != FileKind::Directory {
+                let attr = Attr {
+                    inode,
+                    kind,
+                    links: 1,
+                    ..Attr::default()
+                };
+                let mut file = Node::new(Inode::existing(attr, Vec::new()));
+                (file.is_local, file.is_adopted) = (false, true);
+                self.nodes.insert(inode, file);
+            }
+        }
+        self.nodes.insert(node.inode.attr.inode, node);
     }
 
     /// An upper estimate of the tree's memory, in bytes.
@@ -142,22 +160,36 @@ impl Tree {
         wanted.map(|(inode, _)| *inode).collect()
     }
 
-    /// The paths of the inodes that entries from `first` on change. Each is empty or begins with a slash.
-    pub fn paths_changed_from(&self, first: Position) -> Vec<Vec<u8>> {
-        let (mut paths, mut rest) = (Vec::new(), vec![(self.root, Vec::new())]);
-        while let Some((inode, path)) = rest.pop() {
+    /// The paths below each top of the inodes that entries from `first` on change. Each is empty or begins with a slash.
+    pub fn paths_changed_from(&self, first: Position) -> BTreeMap<InodeId, Vec<Vec<u8>>> {
+        let tops = self.inodes(|node| node.is_top).into_iter();
+        let mut rest: Vec<_> = tops.map(|top| (top, top, Vec::new())).collect();
+        let mut paths = BTreeMap::<_, Vec<_>>::new();
+        while let Some((top, inode, path)) = rest.pop() {
             let node = self.node(inode);
             for (name, child) in node.entries.iter().rev() {
-                let node = self.node(*child);
-                if node.is_directory() || node.last >= first {
-                    rest.push((*child, [&path[..], b"/", name].concat()));
+                let is_wanted =
+                    |node: &Node| !node.is_top && (node.is_directory() || node.last >= first);
+                if self.get(*child).is_some_and(is_wanted) {
+                    rest.push((top, *child, [&path[..], b"/", name].concat()));
                 }
             }
             if node.last >= first {
-                paths.push(path);
+                paths.entry(top).or_default().push(path);
             }
         }
         paths
+    }
+
+    /// The type of an inode that has a name in the tree.
+    pub fn kind(&self, inode: InodeId) -> FileKind {
+        self.get(inode)
+            .map_or(FileKind::Directory, |node| node.inode.attr.kind)
+    }
+
+    /// Whether an inode is a directory that was not created in the tree. Only the metaserver can move it.
+    fn is_fixed(&self, inode: InodeId) -> bool {
+        self.get(inode).is_none_or(|node| node.is_top)
     }
 
     fn find(&self, caller: &Caller, (parent, name): Place<'_>) -> Result<Option<InodeId>> {
@@ -180,15 +212,16 @@ impl Tree {
         self.find(caller, place)?.ok_or_else(missing)
     }
 
-    /// A directory and those above it, up to the root or to [`DEPTH_MAX`].
+    /// A directory and those above it, up to a top or to [`DEPTH_MAX`].
     fn ancestors(&self, dir: InodeId) -> impl Iterator<Item = InodeId> {
-        let parent = |dir: &InodeId| (*dir != self.root).then(|| self.node(*dir).inode.attr.parent);
+        let parent =
+            |dir: &InodeId| (!self.is_fixed(*dir)).then(|| self.node(*dir).inode.attr.parent);
         std::iter::successors(Some(dir), parent).take(DEPTH_MAX)
     }
 
-    /// Whether a directory is in the tree, and near enough to its root to take a new name.
+    /// Whether a directory is in the tree, and near enough to a top to take a new name.
     fn is_shallow(&self, dir: InodeId) -> bool {
-        self.ancestors(dir).any(|dir| dir == self.root)
+        self.ancestors(dir).any(|dir| self.is_fixed(dir))
     }
 
     /// Whether a name can be added: it is unused, and not too deep.
@@ -196,10 +229,12 @@ impl Tree {
         Ok(self.find(caller, place)?.is_none() && self.is_shallow(place.0))
     }
 
-    /// Checks that the caller may take a name from `victim`. Returns false if that depends on an owner that the tree no
-    /// longer knows.
+    /// Checks that the caller may take a name from `victim`. Returns false if that depends on something that the tree does
+    /// not know.
     fn check_remove(&self, caller: &Caller, parent: InodeId, victim: InodeId) -> Result<bool> {
-        let (dir, victim) = (&self.node(parent).inode, self.node(victim));
+        let (dir, Some(victim)) = (&self.node(parent).inode, self.get(victim)) else {
+            return Ok(false);
+        };
         if dir.attr.mode & STICKY != 0 && !victim.is_local && !caller.superuser {
             return Ok(false);
         }
@@ -233,7 +268,6 @@ impl Tree {
     ///
     /// # Errors
     /// The error that the metaserver would return. Nothing is changed.
-    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn apply(&mut self, op: &Op, change: Change<'_>) -> Result<Option<Effect>> {
         let Change { caller, time, .. } = change;
         let only = |subject: &InodeId| {
@@ -273,6 +307,17 @@ impl Tree {
                 to_name,
                 mode,
             } => self.rename((*from, from_name), (*to, to_name), *mode, change)?,
+            // The kernel may have cached names that depend on the permissions of an adopted directory.
+            Op::SetAttr { inode, set }
+                if self.node(*inode).is_adopted && !set.changes_only_times() =>
+            {
+                None
+            }
+            Op::SetXattr { inode, .. } | Op::RemoveXattr { inode, .. }
+                if self.node(*inode).is_adopted =>
+            {
+                None
+            }
             Op::SetAttr { inode, set } if set.size.is_none() => {
                 (self.node_mut(*inode).inode).set_attr(caller, set, false, time)?;
                 only(inode)
@@ -293,36 +338,7 @@ impl Tree {
                 (self.node_mut(*inode).inode).remove_xattr(caller, name, time)?;
                 only(inode)
             }
-            Op::Symlink { .. }
-            | Op::RemoveTree { .. }
-            | Op::SetAttr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::List { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Transact(_)
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. } => None,
+            _ => None,
         };
         if effect.is_some() {
             self.memory += payload_len(op);
@@ -359,7 +375,7 @@ impl Tree {
         place: Place<'_>,
         Change { caller, time, .. }: Change<'_>,
     ) -> Result<Option<Effect>> {
-        if !self.is_free(caller, place)? {
+        if !self.is_free(caller, place)? || self.node(subject).is_adopted {
             return Ok(None);
         }
         self.node(place.0).inode.check_add(caller)?;
@@ -416,6 +432,10 @@ impl Tree {
             RenameMode::Exchange => false,
         };
         if !is_usual
+            || replaced
+                .into_iter()
+                .chain([subject])
+                .any(|inode| self.is_fixed(inode))
             || !self.is_shallow(to.0)
             || self.ancestors(to.0).any(|dir| dir == subject)
             || !self.check_remove(caller, from.0, subject)?

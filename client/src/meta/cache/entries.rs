@@ -15,7 +15,9 @@
 use super::renaming::Renaming;
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::machine::Machine;
-use quarry_common::wire::meta::{Attr, Changes, DirEntry, FileKind, Shown, Watched};
+use quarry_common::wire::meta::{
+    ALL_NAMES, Attr, Changes, DirEntry, FileKind, SEARCH_RIGHT, Shown, Watched,
+};
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -366,6 +368,15 @@ impl MetadataCache {
         }
     }
 
+    /// Adds to `changes` the cached names that [`ALL_NAMES`] stands for.
+    pub(crate) fn expand(&self, changes: &mut Changes) {
+        let whole = changes.names.iter().filter(|(_, name)| name == ALL_NAMES);
+        for dir in Vec::from_iter(whole.map(|(dir, _)| *dir)) {
+            let names = self.names_in(dir).filter(|name| *name != SEARCH_RIGHT);
+            changes.names.extend(names.map(|name| (dir, name.to_vec())));
+        }
+    }
+
     /// Invalidates `changes`, both in the cache and in replies that are still in flight.
     pub fn handle_changed(&mut self, changes: &Changes) {
         if changes.is_empty() {
@@ -396,7 +407,7 @@ impl MetadataCache {
             None => self.attrs.iter().any(|attrs| attrs.contains_key(&inode)),
             Some(name) => {
                 let mut known = self.names.iter().filter_map(|dirs| dirs.get(&inode));
-                known.any(|dir| dir.names.contains_key(name))
+                known.any(|dir| name == ALL_NAMES || dir.names.contains_key(name))
             }
         }
     }
@@ -451,7 +462,8 @@ impl MetadataCache {
         // Decide what to cache from the state at the time of the request.
         let (mut attrs, mut names) = (Vec::new(), Vec::new());
         let is_as_asked = |parent, name| {
-            self.covers(parent) && self.is_fresh(sent_at, self.key(parent, Some(name)))
+            let is_fresh = |name| self.is_fresh(sent_at, self.key(parent, Some(name)));
+            self.covers(parent) && is_fresh(name) && is_fresh(ALL_NAMES)
         };
         let cached = |parent: InodeId, name: &[u8]| {
             let mut known = self.names.iter().filter_map(|dirs| dirs.get(&parent));

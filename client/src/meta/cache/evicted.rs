@@ -3,6 +3,7 @@
 use super::Names;
 use quarry_common::ids::InodeId;
 use quarry_common::sync::lock;
+use quarry_common::wire::meta::ALL_NAMES;
 use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +38,8 @@ impl Evicted {
 
     pub(super) fn add_names(&self, names: Names) {
         for (dir, names) in names {
-            self.add(names.into_iter().map(|name| (dir, Some(name))));
+            let names = names.into_iter().chain([ALL_NAMES.into()]);
+            self.add(names.map(|name| (dir, Some(name))));
         }
     }
 

@@ -93,6 +93,12 @@ impl Inode {
         Ok(Inode::inheriting(attr, acl.as_ref()))
     }
 
+    /// An inode that exists.
+    pub fn existing(attr: Attr, xattrs: Vec<(Vec<u8>, Vec<u8>)>) -> Inode {
+        let xattrs = xattrs.into_iter().collect();
+        Inode { attr, xattrs }
+    }
+
     fn inheriting(attr: Attr, default_acl: Option<&Acl>) -> Inode {
         let xattrs = BTreeMap::new();
         let mut inode = Inode { attr, xattrs };

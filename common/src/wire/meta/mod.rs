@@ -56,8 +56,8 @@ pub use op::{
     PLACEMENT_XATTR, Publish, Range, RangeGrant, RenameMode, Source, XattrMode,
 };
 pub use push::{
-    Changes, Push, PushReply, Release, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op,
-    shown_by_read,
+    ALL_NAMES, Changes, Push, PushReply, Release, SEARCH_RIGHT, Shown, Watched, left_by_op,
+    shown_by_op, shown_by_read,
 };
 pub use read::{DirEntry, Extent, ExtentPage, ExtentSource, Page, Read, ReadReply, Resolved, View};
 pub use snapshot::{Settled, Snapshot, SnapshotChange, SnapshotUsage, Touched};

@@ -5,13 +5,15 @@ use super::holders::Contact;
 use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
 use quarry_common::fair_queue::ClientId;
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, RequestNumber, SessionId};
 use quarry_common::trace::{self, Phase};
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::delegation::{
     DelegationReply, RECALL_POLL_WAIT, RECALL_READ_WAIT, RecallPoll,
 };
-use quarry_common::wire::meta::{MetaReply, Op, Read, View};
+use quarry_common::wire::meta::{Caller, MetaReply, Op, Read, View};
 use quarry_common::{Code, Error, Result};
+use quarry_metaserver_state::dispatch::delegation::adoption;
 use quarry_metaserver_state::engine::callers;
 use quarry_metaserver_state::engine::tracked::Tracked;
 use quarry_metaserver_store::KvRead;
@@ -88,16 +90,51 @@ impl ShardService {
             .await;
     }
 
+    /// Why a directory should not be adopted, if there is a reason. This evicts it from other clients' caches. A client that
+    /// has one of its files open fetches that again before it acknowledges, and so shows that the directory is in use.
+    pub(super) async fn admit_adoption(
+        &self,
+        request: (SessionId, RequestNumber),
+        caller: &Caller,
+        dir: InodeId,
+    ) -> Result<Option<Error>> {
+        self.require(Feature::Adoption, "write-back in a directory that exists")?;
+        if let Some(error) = adoption::objection(&*self.kv.view(), caller, dir)? {
+            return Ok(Some(error));
+        }
+        let table = || self.invalidations.table();
+        let is_used = table().is_cached_by_old_client(request, dir);
+        let is_used = is_used || {
+            let files = self.evict_elsewhere(request, dir).await?;
+            table().is_cached_elsewhere(request, dir, &files)
+        };
+        Ok(is_used.then(|| adoption::declined(dir, "another client is using it")))
+    }
+
+    /// Waits until no other client has a directory cached. Returns its files.
+    pub(super) async fn evict_elsewhere(
+        &self,
+        request: (SessionId, RequestNumber),
+        dir: InodeId,
+    ) -> Result<Vec<InodeId>> {
+        let files = adoption::files_in(&*self.kv.view(), dir)?;
+        let mut acked =
+            (self.invalidations.table()).evict_elsewhere(request, (dir, &files), Instant::now());
+        let _timer = trace::phase(Phase::Invalidate);
+        while acked.changed().await.is_ok() {}
+        Ok(files)
+    }
+
     /// Why a mutation has not been applied yet. Clients of every release resend it.
     pub(super) fn recall_pending(&self, roots: &[InodeId]) -> Result<Error> {
         let recalls = &self.invalidations.recalls;
         let mut held = roots.iter().map(|root| (root, recalls.holder(*root)));
         let text = match held.find(|(_, holder)| holder.is_some()) {
-            Some((root, Some(session))) => {
+            Some((_, Some(session))) => {
                 let machine = self.machine_of(session)?;
                 format!(
-                    "directory {root} has changes that a write-back mount on {machine} has not \
-                     committed yet: try again when that mount responds or its session has expired"
+                    "a write-back mount on {machine} has not committed its changes in that directory or \
+                     quota yet: try again when that mount responds or its session has expired"
                 )
             }
             _ => "a write-back mount had uncommitted changes there: try again".to_owned(),

@@ -134,6 +134,9 @@ impl ShardService {
         self.check_leading()?;
         let wake = Arc::new(Notify::new());
         let watch = self.invalidations.table().open(Arc::clone(&wake));
+        if peer.connection.revision() < Revision::V5 {
+            self.invalidations.table().handle_old_client(watch);
+        }
         peer.set_watch(watch);
         let mut cached_until = Instant::now();
         let ending = tokio::select! {

@@ -7,6 +7,7 @@ use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::sync::lock;
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
+use quarry_common::wire::meta::delegation::DelegationReply;
 use quarry_common::wire::meta::{Op, OpReply, RangeGrant, Shown, Watched, shown_by_op};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_state::cluster::map_state::pools;
@@ -30,7 +31,7 @@ impl ShardService {
         let (request, watch) = ((mutation.session, mutation.number), peer.watch());
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
-        let reply = if matches!(mutation.op, Op::Lock { .. } | Op::Unlock { .. }) {
+        let mut reply = if matches!(mutation.op, Op::Lock { .. } | Op::Unlock { .. }) {
             Box::pin(self.mutate_lock(peer, mutation)).await
         } else {
             match self.check_lock(peer, request, &mutation.op).await {
@@ -43,6 +44,12 @@ impl ShardService {
         };
         if reply.is_ok() {
             self.handle_overwritten(overwritten);
+        }
+        if let Ok(Reply::Op(OpReply::Delegation(DelegationReply::Adopted(adoption)))) = &reply
+            // A client may have read the directory between its admission and its adoption.
+            && let Err(error) = Box::pin(self.evict_elsewhere(request, adoption.attr.inode)).await
+        {
+            reply = Err(Error::new(Code::UnknownOutcome, error.text));
         }
         let told = self.invalidations.table().told(request);
         if let Some(mut told) = told {

@@ -92,7 +92,13 @@ impl ShardService {
     /// later.
     async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
-        let refusal = self.admit_staged(&mutation.op)?;
+        let refusal = match &mutation.op {
+            Op::Delegation(DelegationOp::Adopt { dir, .. }) => {
+                let request = (mutation.session, mutation.number);
+                Box::pin(self.admit_adoption(request, &mutation.caller, *dir)).await?
+            }
+            op => self.admit_staged(op)?,
+        };
         if refusal.is_some() || mutation.op.receipts().next().is_none() {
             let _permit = self.handlers.queues.mutation(client, cost).await?;
             return self

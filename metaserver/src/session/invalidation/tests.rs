@@ -475,7 +475,7 @@ fn a_return_spares_items_that_were_kept_or_shown_again() {
     world.show(stream, &[shown("crossed")]);
     assert!(world.run(None, 1, &[name("changed")]).is_some());
     world.watches.handle_confirmed(stream, 7, &names(&["kept"]));
-    assert_eq!(world.watches.live, 2);
+    assert_eq!(world.watches.live, 2 + 1, "two names and their directory");
     let waits = all.map(|text| world.run(None, 2, &[name(text)]).is_some());
     assert_eq!(waits, [false, true, true, true]);
 }
@@ -490,7 +490,11 @@ fn a_late_or_repeated_step_of_a_return_ends_no_interest() {
     world.watches.handle_offer(stream, 8, &names(&["a"]));
     world.watches.handle_confirmed(stream, 7, &names(&[]));
     world.watches.handle_confirmed(next, 8, &names(&[]));
-    assert_eq!(world.watches.live, 2);
+    assert_eq!(
+        world.watches.live,
+        2 * 2,
+        "each has a name and its directory"
+    );
 }
 
 #[test]
@@ -570,4 +574,45 @@ fn an_item_stays_registered_when_its_authors_replies_are_reordered() {
         world.watches.finish(request(number), &[inode(7)]).unwrap();
     }
     assert!(world.run(None, 3, &touched).is_some());
+}
+
+#[test]
+fn an_adoption_takes_missing_names_from_others_and_leaves_the_holders_cache() {
+    let mut world = World::new();
+    let [holder, other, old] = [(); 3].map(|()| world.open());
+    world.watches.handle_old_client(old);
+    for stream in [holder, other] {
+        world.show(stream, &[shown("missing"), inode(7)]);
+    }
+    let (files, now, before) = ([InodeId(7)], world.now, world.watches.point());
+    world.watches.begin(Some(holder), request(1));
+    let acked = world
+        .watches
+        .evict_elsewhere(request(1), (DIR, &files), now);
+    assert_eq!(world.watches.next(holder, now), Some(None));
+    let (number, changes) = changed(world.watches.next(other, now));
+    assert_eq!(changes.inodes, files);
+    assert_eq!(changes.names, [(DIR, ALL_NAMES.to_vec())]);
+    assert!(acked.has_changed().is_ok());
+    world
+        .watches
+        .handle_reply(other, PushReply::Told(number), now);
+    assert!(acked.has_changed().is_err());
+
+    let late = world.watches.handle_shown(other, before, &[shown("late")]);
+    assert_eq!(
+        late,
+        Some(names(&["late"])),
+        "a read from before must not be cached"
+    );
+    assert!(!world.watches.is_cached_elsewhere(request(1), DIR, &files));
+    world.show(old, &[shown("missing")]);
+    assert!(world.watches.is_cached_by_old_client(request(1), DIR));
+    let acked = world
+        .watches
+        .evict_elsewhere(request(1), (DIR, &files), now);
+    assert_eq!(world.watches.next(old, now), None);
+    assert!(acked.has_changed().is_ok());
+    world.watches.end(old);
+    assert!(acked.has_changed().is_err());
 }

@@ -164,7 +164,10 @@ impl Lowering<'_, '_> {
             | Op::Object(_)
             | Op::ChangeSnapshot { .. }
             | Op::Delegation(
-                DelegationOp::Reserve { .. } | DelegationOp::Batch(_) | DelegationOp::Return { .. },
+                DelegationOp::Adopt { .. }
+                | DelegationOp::Reserve { .. }
+                | DelegationOp::Batch(_)
+                | DelegationOp::Return { .. },
             )
             | Op::Lease(
                 LeaseOp::CreatePath { .. }

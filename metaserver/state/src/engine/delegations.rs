@@ -1,10 +1,10 @@
 //! The record of a delegation, and the index of all delegations that each metaserver keeps in memory.
 
-use super::txn::Txn;
+use super::txn::{Txn, load};
 use crate::format::records::Record;
 use quarry_common::ids::{InodeId, SessionId, Version};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::delegation::InodeRange;
+use quarry_common::wire::meta::delegation::{Allowance, InodeRange};
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,13 @@ use std::sync::Arc;
 
 /// The prefix of the records in `system`. The id of the root follows.
 const PREFIX: &[u8] = b"delegation/";
+
+/// The same for [`AdoptionRecord`].
+const ADOPTION_PREFIX: &[u8] = b"adoption/";
+
+pub(crate) fn adoption_key(root: InodeId) -> Vec<u8> {
+    [ADOPTION_PREFIX, &root.0.to_be_bytes()].concat()
+}
 
 pub(crate) fn key(root: InodeId) -> Vec<u8> {
     [PREFIX, &root.0.to_be_bytes()].concat()
@@ -24,7 +31,8 @@ pub struct DelegationRecord {
     pub session: SessionId,
     /// When the root was created. No change in the tree is dated earlier.
     pub granted_at: Nanos,
-    /// The directories from the root's parent up to `/`. Moving one of them recalls the delegation.
+    /// The directories from the root's parent up to `/`, or the adopted ones and all above them. Moving one of them
+    /// recalls the delegation.
     pub above: Vec<InodeId>,
     /// The ids of all inodes below the root, ascending.
     pub ranges: Vec<InodeRange>,
@@ -36,6 +44,23 @@ impl Record for DelegationRecord {
     const WHAT: &'static str = "a delegation";
 }
 
+/// `system`: the further state of a delegation that has adopted directories.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AdoptionRecord {
+    /// The directories.
+    pub dirs: Vec<InodeId>,
+    /// The nearest directory with a quota, which is the same for all of them.
+    pub quota: Option<InodeId>,
+    /// The usage that is reserved until the delegation ends.
+    pub reserved: Allowance,
+    /// The part of it that no batch has used.
+    pub left: Allowance,
+}
+
+impl Record for AdoptionRecord {
+    const WHAT: &'static str = "the directories of a delegation";
+}
+
 /// Inode ids that belong to one delegation: its root, or one of its ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Span {
@@ -44,13 +69,29 @@ struct Span {
     session: SessionId,
 }
 
-/// All delegations. It is copied when it changes, so it consists of two flat lists.
+/// All delegations. It is copied when it changes, so it consists of flat lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     /// Sorted by their first ids. They do not overlap.
     spans: Vec<Span>,
     /// Each directory above a delegated tree with the root of that tree, sorted.
     above: Vec<(InodeId, InodeId)>,
+    /// Each adopted directory with the root of its delegation, sorted.
+    adopted: Vec<(InodeId, InodeId)>,
+    /// The root and the reservation of each delegation that adopts directories, sorted by root.
+    reserved: Vec<(InodeId, Allowance)>,
+}
+
+/// The value of a key in a list that is sorted by keys.
+fn value_of<T: Copy>(sorted: &[(InodeId, T)], key: InodeId) -> Option<T> {
+    let at = sorted.binary_search_by_key(&key, |(key, _)| *key).ok()?;
+    Some(sorted[at].1)
+}
+
+fn insert_sorted(sorted: &mut Vec<(InodeId, InodeId)>, pair: (InodeId, InodeId)) {
+    if let Err(at) = sorted.binary_search(&pair) {
+        sorted.insert(at, pair);
+    }
 }
 
 impl Table {
@@ -64,6 +105,13 @@ impl Table {
         let mut table = Table::default();
         for (root, record) in records {
             table.insert(root, &record);
+            let key = adoption_key(root);
+            if let Some(adoption) = load::<AdoptionRecord>(state, Family::System, &key)? {
+                table.reserve(root, adoption.reserved);
+                for dir in adoption.dirs {
+                    table.adopt(root, dir, &[]);
+                }
+            }
         }
         Ok(table)
     }
@@ -82,6 +130,26 @@ impl Table {
     /// The root of the delegation that an inode belongs to, or will once it is committed.
     pub fn root_of(&self, inode: InodeId) -> Option<InodeId> {
         self.span_of(inode).map(|span| span.root)
+    }
+
+    /// The root of the delegation that has adopted a directory.
+    pub fn adopter(&self, dir: InodeId) -> Option<InodeId> {
+        value_of(&self.adopted, dir)
+    }
+
+    /// Whether any directory is adopted.
+    pub(crate) fn has_adopted(&self) -> bool {
+        !self.adopted.is_empty()
+    }
+
+    /// The number of directories in the table, which is the cost of copying it.
+    pub(crate) fn directory_count(&self) -> usize {
+        self.above.len()
+    }
+
+    /// The usage that a delegation has reserved. `None` unless it adopts directories.
+    pub(crate) fn reserved_by(&self, root: InodeId) -> Option<Allowance> {
+        value_of(&self.reserved, root)
     }
 
     /// The session that holds the delegation with this root.
@@ -116,8 +184,19 @@ impl Table {
             self.add_range(root, record.session, *range);
         }
         for dir in &record.above {
-            let at = self.above.partition_point(|pair| *pair < (*dir, root));
-            self.above.insert(at, (*dir, root));
+            insert_sorted(&mut self.above, (*dir, root));
+        }
+    }
+
+    pub(crate) fn reserve(&mut self, root: InodeId, allowance: Allowance) {
+        let at = self.reserved.partition_point(|(other, _)| *other < root);
+        self.reserved.insert(at, (root, allowance));
+    }
+
+    pub(crate) fn adopt(&mut self, root: InodeId, dir: InodeId, path: &[InodeId]) {
+        insert_sorted(&mut self.adopted, (dir, root));
+        for above in path {
+            insert_sorted(&mut self.above, (*above, root));
         }
     }
 
@@ -129,6 +208,8 @@ impl Table {
     pub(crate) fn remove(&mut self, root: InodeId) {
         self.spans.retain(|span| span.root != root);
         self.above.retain(|(_, below)| *below != root);
+        self.adopted.retain(|(_, adopter)| *adopter != root);
+        self.reserved.retain(|(other, _)| *other != root);
     }
 }
 
@@ -180,5 +261,8 @@ pub(crate) fn end_all(txn: &mut Txn<'_>, session: SessionId) {
 
 pub(crate) fn end(txn: &mut Txn<'_>, root: InodeId) {
     txn.delete(Family::System, key(root));
+    if txn.delegations.reserved_by(root).is_some() {
+        txn.delete(Family::System, adoption_key(root));
+    }
     Arc::make_mut(&mut txn.delegations).remove(root);
 }

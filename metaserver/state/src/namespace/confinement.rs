@@ -7,6 +7,7 @@ use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::InodeRecord;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Caller, Expectation, FileKind, Op};
 use quarry_common::{Code, Error, Result};
@@ -103,8 +104,15 @@ pub(crate) fn check_op(txn: &Txn<'_>, caller: &Caller, op: &Op) -> OpResult<()> 
         Op::Transact(_) | Op::PublishPath(_) => Vec::new(),
         // These give up what the session holds.
         Op::Unlock { .. } | Op::ReleaseUnnamed { .. } => Vec::new(),
-        Op::Delegation(_) | Op::Lease(_) | Op::Object(_) | Op::Direct(_) => {
-            let text = "a machine's identity cannot be used for gateways or with -o writeback";
+        // These use a delegation that the session holds. The steps of a batch come here one by one.
+        Op::Delegation(
+            DelegationOp::Reserve { .. } | DelegationOp::Batch(_) | DelegationOp::Return { .. },
+        ) => Vec::new(),
+        Op::Delegation(DelegationOp::Mkdir { .. })
+        | Op::Lease(_)
+        | Op::Object(_)
+        | Op::Direct(_) => {
+            let text = "a machine's identity cannot be used for gateways";
             return Err(Error::new(Code::NotPermitted, text).into());
         }
         _ => Vec::from_iter(op.main_inode()),

@@ -149,7 +149,7 @@ pub(crate) fn enforce(
         | Op::ChangeSchedule { .. }
         | Op::CreateUnnamed { .. }
         | Op::Lease(LeaseOp::Acquire { .. })
-        | Op::Delegation(DelegationOp::Mkdir { .. }) => {
+        | Op::Delegation(DelegationOp::Mkdir { .. } | DelegationOp::Adopt { .. }) => {
             fences.check(txn, Vec::from_iter(op.main_inode()))?
         }
         _ => {}

@@ -40,6 +40,8 @@ pub(crate) fn note_shadow(txn: &mut Txn<'_>, ancestor: &Ancestor, shard: ShardId
     let mut record = txn.find_ancestor(ancestor.dir)?.ok_or_else(outdated)?;
     require(is_named(&record, &ancestor.at) && record.undelete == ancestor.undelete)?;
     require(record.quota() == ancestor.quota)?;
+    // A batch cannot remove a directory that has shadows.
+    txn.tracked().note_inode(ancestor.dir, &record);
     record.set_shadowed_by(record.shadowed_by().with(shard));
     // Clients and snapshots see no change, so the record keeps its version.
     txn.put(Family::Inodes, keys::inode(ancestor.dir), &record);

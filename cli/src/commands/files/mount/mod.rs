@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf, absolute};
 ///
 /// When close(2) or fsync(2) returns, the written data is on stable storage,
 /// replicated, and visible to later reads on any machine. '-o writeback' gives
-/// that up for close(2) in new directories, to create small files much faster.
+/// that up for close(2), to create, rename and remove small files much faster.
 ///
 /// Unchanged data is cached as on a local disk. A change on another machine
 /// invalidates the cache before the call that made it returns. '-o strict' turns
@@ -97,9 +97,9 @@ pub struct Mount {
     /// strict              do not cache
     /// ttl=SECONDS         cache names and attributes for this long,
     ///                     even if other clients change them
-    /// writeback[=SECONDS] commit changes in new directories in batches,
-    ///                     after 0.1 s or SECONDS; a crash can lose
-    ///                     closed files there that were not synced
+    /// writeback[=SECONDS] commit changes in batches, after 0.1 s or
+    ///                     SECONDS; a crash can lose closed files
+    ///                     that were not synced
     /// distant             save round trips to a faraway cluster: small
     ///                     files are first stored with their metadata
     /// log=FILE            log to FILE instead of the system log

@@ -144,3 +144,11 @@ pub struct SetAttr {
     /// Last access.
     pub atime: Option<SetTime>,
 }
+
+impl SetAttr {
+    /// Whether it leaves the mode, the owners and the size alone.
+    #[doc(hidden)]
+    pub fn changes_only_times(&self) -> bool {
+        (self.mode, self.uid, self.gid, self.size) == (None, None, None, None)
+    }
+}

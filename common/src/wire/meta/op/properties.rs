@@ -72,7 +72,7 @@ impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::SetSchedule { .. } => FeatureLevel::V5,
+            Op::SetSchedule { .. } | Op::Delegation(DelegationOp::Adopt { .. }) => FeatureLevel::V5,
             Op::Direct(_) => FeatureLevel::V4,
             Op::Object(ObjectOp::DeleteWithUmask { .. } | ObjectOp::PutWithAccess(..))
             | Op::Lease(LeaseOp::CreatePath { .. }) => FeatureLevel::V3,
@@ -169,6 +169,7 @@ impl Op {
             | Op::PurgeRemoved { dir: inode, .. }
             | Op::Delegation(
                 DelegationOp::Mkdir { parent: inode, .. }
+                | DelegationOp::Adopt { dir: inode, .. }
                 | DelegationOp::Reserve { root: inode, .. },
             )
             | Op::Lease(
@@ -401,6 +402,7 @@ impl Op {
             | Op::SetQuota { .. }
             | Op::Delegation(
                 DelegationOp::Mkdir { .. }
+                | DelegationOp::Adopt { .. }
                 | DelegationOp::Reserve { .. }
                 | DelegationOp::Return { .. },
             ) => 1,
@@ -481,6 +483,7 @@ impl Op {
             )
             | Op::Delegation(
                 DelegationOp::Mkdir { .. }
+                | DelegationOp::Adopt { .. }
                 | DelegationOp::Reserve { .. }
                 | DelegationOp::Return { .. },
             )

@@ -1,7 +1,8 @@
-//! Delegations: a session's exclusive right to a directory tree that it has just created.
+//! Delegations: a session's exclusive right to a directory that it has just created, or to directories that it has
+//! adopted, and to everything that it creates in them.
 //!
-//! The holder changes the tree locally and commits the changes later, in ordered batches. Every inode in the tree has
-//! an id from the delegation's ranges, so an id alone tells whether an inode is delegated.
+//! The holder makes changes locally and commits them later, in ordered batches. Every inode that it creates has an id
+//! from the delegation's ranges.
 
 use crate::ids::{InodeId, SessionId};
 use crate::limits::LIST_OPS_MAX;
@@ -27,6 +28,9 @@ pub const DELEGATED_RANGES_MAX: usize = 64;
 /// Directories above a delegated one. The delegation lists them all.
 pub const DELEGATED_DEPTH_MAX: usize = 128;
 
+/// Entries of a directory that can be adopted. The state machine reads the inode of each.
+pub const ADOPTED_ENTRIES_MAX: u64 = 4_096;
+
 /// Steps in one batch, and open files for which it requests tokens.
 pub const BATCH_STEPS_MAX: usize = LIST_OPS_MAX;
 
@@ -39,7 +43,8 @@ pub const RECALL_READ_WAIT: Duration = Duration::from_millis(1_200);
 /// A holder requests no new delegation for this long after a recall, so that the waiting client gets its turn.
 pub const RECALL_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Obtains, uses or returns a delegation. A delegation is named by its root directory.
+/// Obtains, uses or returns a delegation. A delegation is named by its root: the directory that it began with, or an
+/// id without an inode if it adopts directories.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DelegationOp {
     /// Like [`Op::Mkdir`], and delegates the new directory if possible. → [`DelegationReply::Made`]
@@ -68,6 +73,17 @@ pub enum DelegationOp {
         /// The delegations.
         #[serde(deserialize_with = "bounds::at_most::<_, _, DELEGATIONS_PER_SESSION_MAX>")]
         roots: Vec<InodeId>,
+    },
+    /// Delegates the names in a directory that exists, but not its subdirectories. Fails with `Changed` if the directory
+    /// is in use or unsuitable. From feature level 5 on. → [`DelegationReply::Adopted`]
+    Adopt {
+        /// The directory.
+        dir: InodeId,
+        /// Delegations of the session that may take it. Unless one can, it starts a new one.
+        #[serde(deserialize_with = "bounds::at_most::<_, _, DELEGATIONS_PER_SESSION_MAX>")]
+        join: Vec<InodeId>,
+        /// The size of a new delegation's first range, 1 to [`DELEGATED_INODES_MAX`].
+        inodes: u32,
     },
 }
 
@@ -98,7 +114,8 @@ pub struct BatchStep {
     /// batch to batch, which proves them unused.
     pub new_inode: Option<InodeId>,
     /// `Create`, `Mkdir`, `MakeNode`, `Symlink`, `Publish` with extents, `Link`, `Unlink`, `Rmdir`, `Rename`, `SetAttr`,
-    /// `SetXattr`, `RemoveXattr`, `CommitExtents` or `Append`. Every inode that it names must be in the tree.
+    /// `SetXattr`, `RemoveXattr`, `CommitExtents` or `Append`. Every inode that it names must be in the tree. Of an
+    /// adopted directory, only the names and the times can change.
     pub op: Op,
 }
 
@@ -130,6 +147,46 @@ pub struct Grant {
     pub default_acl: Option<Vec<u8>>,
 }
 
+/// The usage that a delegation may add. It is reserved in every quota above.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Allowance {
+    /// The lengths of files and symbolic links.
+    pub bytes: u64,
+    /// Inodes, including directories.
+    pub files: u64,
+}
+
+impl Allowance {
+    /// The allowance outside quotas.
+    pub const UNLIMITED: Allowance = Allowance {
+        bytes: u64::MAX,
+        files: u64::MAX,
+    };
+
+    /// The remainder after `used`, or `None` if that exceeds the allowance.
+    pub fn less(self, used: Allowance) -> Option<Allowance> {
+        Some(Allowance {
+            bytes: self.bytes.checked_sub(used.bytes)?,
+            files: self.files.checked_sub(used.files)?,
+        })
+    }
+}
+
+/// A directory that has joined a delegation. The holder lists its entries.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Adoption {
+    /// The delegation.
+    pub root: InodeId,
+    /// The ids and the allowance of the delegation, if it is new.
+    pub start: Option<(InodeRange, Allowance)>,
+    /// The directory's attributes.
+    pub attr: Attr,
+    /// Its extended attributes, including ACLs.
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The metaserver's time.
+    pub time: Nanos,
+}
+
 /// The reply to a [`DelegationOp`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DelegationReply {
@@ -147,6 +204,8 @@ pub enum DelegationReply {
         /// One token per entry of [`Batch::open`], signed by the leader.
         openings: Vec<OpenFileToken>,
     },
+    /// The directory is delegated.
+    Adopted(Box<Adoption>),
 }
 
 /// Waits until one of a session's delegations is recalled, for [`RECALL_POLL_WAIT`] at most. A holder always has one

@@ -18,11 +18,16 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::wire::meta::op::properties::left_by_op;
 
-/// The name that stands for the right to search its directory, and leads to nothing. It is shown to who asks for that right and has it, and
-/// changes with the mode, the owners and the access list of the directory: far less often than its inode.
+/// The name that stands for the right to search its directory. It is shown to a client that asks for that right and has
+/// it. It changes with the directory's mode, owners and ACL, and so far less often than the inode.
 pub const SEARCH_RIGHT: &[u8] = b"";
 
-/// What changed: who has any of it cached forgets it.
+/// The name that stands for all names in its directory, including missing ones. It is registered with each of them, and
+/// invalidated when the directory is delegated. Clients understand it from revision 5 on.
+#[doc(hidden)]
+pub const ALL_NAMES: &[u8] = b"/";
+
+/// Items that have changed, and must be dropped from caches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
     /// Inodes: their attributes, extended attributes, contents.

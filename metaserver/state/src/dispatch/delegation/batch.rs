@@ -9,7 +9,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{BATCH_STEPS_MAX, Batch, BatchStep, DelegationReply};
-use quarry_common::wire::meta::{Contents, Op, Publish};
+use quarry_common::wire::meta::{Contents, FileKind, Op, Publish};
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
@@ -28,7 +28,6 @@ pub(super) fn apply(
 ) -> OpResult<DelegationReply> {
     let root = batch.root;
     let mut record = super::held(txn, actor.session, root)?;
-    // Open files need no token. The holder has created every file in the tree, so it may act as the owner of each.
     let mut caller = actor.caller.clone();
     let (mark, now) = (txn.mark(), txn.time());
     for (done, step) in batch.steps.iter().enumerate() {
@@ -37,7 +36,10 @@ pub(super) fn apply(
         }
         let inodes = check(txn, root, &mut record, step).map_err(|error| in_step(error, done))?;
         caller.close_files();
-        caller.opened.push((inodes[0], READ_WRITE));
+        // The files that the holder has created need no token.
+        if txn.delegations.root_of(inodes[0]) == Some(root) {
+            caller.opened.push((inodes[0], READ_WRITE));
+        }
         let actor = Actor {
             caller: &caller,
             ..*actor
@@ -58,9 +60,11 @@ pub(super) fn apply(
         check_inside(txn, root, *inode)?;
         openings.push(OpenFileToken::unsigned(*inode, may & READ_WRITE));
     }
-    match batch.is_last {
-        true => delegations::end(txn, root),
-        false => txn.put(Family::System, delegations::key(root), &record),
+    super::adoption::charge(txn, root)?;
+    if batch.is_last {
+        delegations::end(txn, root);
+    } else {
+        txn.put(Family::System, delegations::key(root), &record);
     }
     Ok(DelegationReply::Applied { openings })
 }
@@ -77,7 +81,11 @@ fn check(
         return Err(invalid(text.to_owned()));
     };
     for inode in inodes {
-        check_inside(txn, root, inode)?;
+        if txn.delegations.adopter(inode) == Some(root) {
+            check_adopted(txn, root, inode, &step.op)?;
+        } else {
+            check_inside(txn, root, inode)?;
+        }
     }
     match (step.new_inode, creates) {
         (None, false) => {}
@@ -98,8 +106,37 @@ fn check(
     Ok(inodes)
 }
 
+/// Checks an operation on the adopted directory `dir`. Its subdirectories may contain the delegations of others, so it
+/// can move only new ones, and remove only new or adopted ones.
+fn check_adopted(txn: &Txn<'_>, root: InodeId, dir: InodeId, op: &Op) -> OpResult<()> {
+    let places = match op {
+        Op::Rename {
+            from,
+            from_name,
+            to,
+            to_name,
+            ..
+        } => vec![(*from, from_name), (*to, to_name)],
+        Op::Rmdir { parent, name } => vec![(*parent, name)],
+        Op::SetAttr { set, .. } if set.changes_only_times() => Vec::new(),
+        Op::SetAttr { .. } | Op::SetXattr { .. } | Op::RemoveXattr { .. } => {
+            return check_inside(txn, root, dir);
+        }
+        _ => Vec::new(),
+    };
+    for (parent, name) in places {
+        if let Some(entry) = txn.dentry(parent, name)?
+            && entry.kind == FileKind::Directory
+            && !(matches!(op, Op::Rmdir { .. })
+                && txn.delegations.adopter(entry.inode) == Some(root))
+        {
+            check_inside(txn, root, entry.inode)?;
+        }
+    }
+    Ok(())
+}
+
 /// The inodes that an operation names, and whether it creates one. `None` if it cannot be a step.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
     match op {
         Op::Create { parent, .. }
@@ -119,35 +156,7 @@ fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
         | Op::RemoveXattr { inode, .. }
         | Op::CommitExtents { inode, .. }
         | Op::Append { inode, .. } => Some(([*inode; 2], false)),
-        Op::RemoveTree { .. }
-        | Op::CreateUnnamed { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. }
-        | Op::Publish(Publish {
-            contents: Contents::Unnamed(_) | Contents::Shared(_),
-            ..
-        }) => None,
+        _ => None,
     }
 }
 

@@ -3,6 +3,9 @@
 //! Only its holder changes a delegated tree, and its names only in batches. Any other mutation that reads one of its inodes or
 //! directories, or moves a directory above it, is rolled back and answered with the delegations to recall.
 
+pub mod adoption;
+#[cfg(test)]
+mod adoption_tests;
 mod batch;
 #[cfg(test)]
 mod prediction_tests;
@@ -16,6 +19,7 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::namespace::acls;
 use crate::ops::entries::mkdir;
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::delegation::{
     DELEGATED_DEPTH_MAX, DELEGATED_INODES_MAX, DELEGATED_RANGES_MAX, DELEGATIONS_MAX,
     DELEGATIONS_PER_SESSION_MAX, DelegationOp, DelegationReply, Grant, InodeRange,
@@ -36,6 +40,9 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DelegationOp) -> OpResult<
             mode,
             inodes,
         } => make(txn, actor, (*parent, name), *mode, *inodes)?,
+        DelegationOp::Adopt { dir, join, inodes } => {
+            adoption::adopt(txn, actor, *dir, join, *inodes)?
+        }
         DelegationOp::Reserve { root, inodes } => reserve(txn, actor.session, *root, *inodes)?,
         DelegationOp::Batch(batch) => batch::apply(txn, actor, batch)?,
         DelegationOp::Return { roots } => {
@@ -63,9 +70,13 @@ pub(crate) fn unless_delegated<T>(
         return run(txn).map(Ok);
     }
     let (mark, before) = (txn.mark(), Arc::clone(&txn.delegations));
-    let (result, mut entered) = entered_by(txn, run);
+    let run = |txn: &mut Txn<'_>| (run(txn), txn.tracked().needs_quota());
+    let ((result, needs_quota), mut entered) = entered_by(txn, run);
     let result = result?;
-    if keeps_names(op) {
+    // The holder predicts the attributes of its adopted directories.
+    let changes_adopted = !matches!(op, Op::PurgeRemoved { .. })
+        && op.main_inode().and_then(|it| before.adopter(it)).is_some();
+    if keeps_names(op) && !needs_quota && !changes_adopted {
         entered.retain(|root| before.holder(*root) != Some(session));
     }
     if entered.is_empty() {
@@ -89,7 +100,6 @@ pub(crate) fn entered_by<T>(
 
 /// Whether an operation leaves all names alone. A holder may send those outside a batch, so that a large or locked file
 /// does not end the delegation.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn keeps_names(op: &Op) -> bool {
     match op {
         Op::List { ops, .. } => ops.iter().all(keeps_names),
@@ -102,36 +112,14 @@ fn keeps_names(op: &Op) -> bool {
         | Op::Lock { .. }
         | Op::PurgeRemoved { .. }
         | Op::Unlock { .. } => true,
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::GrantRange { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => false,
+        _ => false,
     }
+}
+
+/// Whether the limits allow a session another delegation.
+fn has_space(txn: &Txn<'_>, session: SessionId) -> bool {
+    txn.delegations.roots().count() < DELEGATIONS_MAX
+        && txn.delegations.held_by(session).count() < DELEGATIONS_PER_SESSION_MAX
 }
 
 fn make(
@@ -146,11 +134,10 @@ fn make(
         return Err(OpError::Broken(Error::bug("mkdir returned no attributes")));
     };
     let (root, session) = (attr.inode, actor.session);
-    let has_space = txn.delegations.roots().count() < DELEGATIONS_MAX
-        && txn.delegations.held_by(session).count() < DELEGATIONS_PER_SESSION_MAX;
     // A transaction across shards only creates the directory.
-    let may_grant = has_space && !txn.is_planning();
-    let Some(above) = delegable_path(txn, parent)?.filter(|_| may_grant) else {
+    let may_grant = has_space(txn, session) && !txn.is_planning();
+    // A `Grant` has no allowance. Below a quota, the client adopts the new directory instead.
+    let Some((above, None)) = delegable_path(txn, parent)?.filter(|_| may_grant) else {
         return Ok(DelegationReply::Made { attr, grant: None });
     };
     let record = txn.referred_inode(root)?;
@@ -174,22 +161,29 @@ fn make(
     Ok(DelegationReply::Made { attr, grant })
 }
 
-/// `parent` and all directories above it. `None` if they are too many, if they do not lead to `/`, or if one has a
-/// storage policy or a quota, which the holder could not apply.
-fn delegable_path(txn: &Txn<'_>, parent: InodeId) -> OpResult<Option<Vec<InodeId>>> {
-    let (mut path, mut next) = (Vec::new(), Some(parent));
+/// `dir` and all directories above it, and the first of them with a quota. `None` if they are too many, if they do not
+/// lead to `/`, or if one has a storage policy, which the holder could not apply.
+fn delegable_path(
+    txn: &Txn<'_>,
+    dir: InodeId,
+) -> OpResult<Option<(Vec<InodeId>, Option<InodeId>)>> {
+    let (mut path, mut next, mut quota) = (Vec::new(), Some(dir), None);
     while let Some(dir) = next {
         let record = txn.referred_ancestor(dir)?;
         if path.len() == DELEGATED_DEPTH_MAX || record.policy != 0 || record.project != 0 {
             return Ok(None);
         }
         if record.quota() != Quota::NONE {
-            return Ok(None);
+            // Below level 5, the walk's reads must stay those of earlier releases, because they decide about recalls.
+            if txn.level() < FeatureLevel::V5 {
+                return Ok(None);
+            }
+            quota.get_or_insert(dir);
         }
         path.push(dir);
         next = usage::parent_of(txn, dir)?;
     }
-    Ok((path.last() == Some(&InodeId::ROOT)).then_some(path))
+    Ok((path.last() == Some(&InodeId::ROOT)).then_some((path, quota)))
 }
 
 fn reserve(

@@ -60,7 +60,7 @@ pub(super) fn send(world: &mut World, caller: &Caller, batch: Batch) -> Result<O
     world.op(caller, Op::Delegation(DelegationOp::Batch(batch)))
 }
 
-fn step(new_inode: impl Into<Option<InodeId>>, op: Op) -> BatchStep {
+pub(super) fn step(new_inode: impl Into<Option<InodeId>>, op: Op) -> BatchStep {
     BatchStep {
         time: Nanos(0),
         new_inode: new_inode.into(),
@@ -68,7 +68,7 @@ fn step(new_inode: impl Into<Option<InodeId>>, op: Op) -> BatchStep {
     }
 }
 
-fn create(parent: InodeId, name: &str) -> Op {
+pub(super) fn create(parent: InodeId, name: &str) -> Op {
     Op::Create {
         parent,
         name: name.into(),
@@ -77,12 +77,12 @@ fn create(parent: InodeId, name: &str) -> Op {
     }
 }
 
-fn unlink(parent: InodeId, name: &str) -> Op {
+pub(super) fn unlink(parent: InodeId, name: &str) -> Op {
     let name = name.into();
     Op::Unlink { parent, name }
 }
 
-fn rename((from, from_name): (InodeId, &str), (to, to_name): (InodeId, &str)) -> Op {
+pub(super) fn rename((from, from_name): (InodeId, &str), (to, to_name): (InodeId, &str)) -> Op {
     Op::Rename {
         from,
         from_name: from_name.into(),
@@ -92,7 +92,7 @@ fn rename((from, from_name): (InodeId, &str), (to, to_name): (InodeId, &str)) ->
     }
 }
 
-fn chmod(inode: InodeId) -> Op {
+pub(super) fn chmod(inode: InodeId) -> Op {
     let set = SetAttr {
         mode: Some(0o700),
         ..SetAttr::default()
@@ -100,12 +100,12 @@ fn chmod(inode: InodeId) -> Op {
     Op::SetAttr { inode, set }
 }
 
-fn give_back(root: InodeId) -> Op {
+pub(super) fn give_back(root: InodeId) -> Op {
     Op::Delegation(DelegationOp::Return { roots: vec![root] })
 }
 
 /// Continues in a new session, and returns the previous one.
-fn switch_session(world: &mut World) -> SessionId {
+pub(super) fn switch_session(world: &mut World) -> SessionId {
     let open = Action::OpenSession {
         user: "ann".into(),
         certificate: [6; 32],
@@ -123,7 +123,7 @@ fn namespace(world: &World) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
 }
 
 /// The delegations for which an operation must wait. It must not have changed anything.
-fn recalled_by(world: &mut World, op: Op) -> Vec<InodeId> {
+pub(super) fn recalled_by(world: &mut World, op: Op) -> Vec<InodeId> {
     let (before, action) = (namespace(world), world.mutation(&root(), op.clone()));
     match world.act(action) {
         Ok(Reply::Recall(roots)) => {

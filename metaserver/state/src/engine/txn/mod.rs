@@ -155,8 +155,10 @@ fn missing(inode: InodeId) -> OpError {
 impl<'a> Txn<'a> {
     /// A transaction over `base`; [`Txn::begin`] comes before the first operation.
     pub fn new(base: &'a dyn KvRead) -> Txn<'a> {
+        let mut state = Tracked::new(Box::new(Overlay::new(base)));
+        state.spares_ancestors = true;
         Txn {
-            state: Tracked::new(Box::new(Overlay::new(base))),
+            state,
             delegations: Arc::default(),
             preset: None,
             touched: Vec::new(),
@@ -483,6 +485,11 @@ impl<'a> Txn<'a> {
         &mut self.state
     }
 
+    /// See [`Tracked::handle_shortage`].
+    pub(crate) fn handle_shortage(&self, dir: InodeId) {
+        self.state.handle_shortage(dir);
+    }
+
     /// The usage changes that have not been written yet.
     pub fn usage(&mut self) -> &mut UsageChanges {
         &mut self.usage
@@ -567,7 +574,8 @@ impl<'a> Txn<'a> {
         if let Some(reads) = &self.state.reads {
             reads.note_checked(inode);
         }
-        self.get(Family::Inodes, &keys::inode(inode))
+        let found = self.get(Family::Inodes, &keys::inode(inode))?;
+        Ok(found.inspect(|record| self.state.note_inode(inode, record)))
     }
 
     /// Reads an inode that another record refers to. If it is missing, the state is corrupt.

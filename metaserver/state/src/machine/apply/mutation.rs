@@ -10,6 +10,8 @@ use crate::sessions::session::Request;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::token::Receipt;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::{Caller, Op};
 
 /// The result of an attempt to run an operation.
@@ -61,7 +63,10 @@ pub(super) fn mutate(
 }
 
 fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
-    let has_quotas = quota::begin(txn)?;
+    // A batch is checked against its allowance instead.
+    let is_reserved =
+        matches!(op, Op::Delegation(DelegationOp::Batch(_))) && txn.level() >= FeatureLevel::V5;
+    let has_quotas = quota::begin(txn)? && !is_reserved;
     let run = |txn: &mut Txn<'_>| {
         let reply = dispatch::run(txn, actor, op)?;
         if has_quotas {
@@ -81,46 +86,6 @@ fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
 }
 
 /// Whether an operation stores the usage of a directory, which must therefore be current.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn stores_usage(op: &Op) -> bool {
-    match op {
-        Op::TakeSnapshot { .. } | Op::RemoveTree { .. } => true,
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => false,
-    }
+    matches!(op, Op::TakeSnapshot { .. } | Op::RemoveTree { .. })
 }

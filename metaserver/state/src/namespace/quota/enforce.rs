@@ -1,5 +1,6 @@
 //! Refuses the commands that would take a directory over its quota.
 
+use super::allowance;
 use super::record::{self, ancestry, path_of};
 use super::shares::{self, Share};
 use crate::engine::txn::Txn;
@@ -86,7 +87,7 @@ pub(crate) fn check_part(txn: &mut Txn<'_>, steps: &[Step]) -> OpResult<()> {
     let changed = quotas_above(txn, pending)?;
     for Share { dir, unit, amount } in shares {
         let added = changed.get(&dir).map_or(0, |it| measure(unit, it.change));
-        if unit.used(usage::stored(txn, dir)?) + added > i128::from(amount) {
+        if exceeds(txn, dir, unit, added, amount)? {
             return too_small(dir, unit);
         }
     }
@@ -134,13 +135,13 @@ fn shortages(txn: &mut Txn<'_>) -> OpResult<Vec<Demand>> {
     Ok(shortages)
 }
 
-fn pending(txn: &mut Txn<'_>) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
+pub(super) fn pending(txn: &mut Txn<'_>) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
     let level = txn.level();
     txn.usage().pending(level)
 }
 
 /// Sums the pending changes for each directory with a quota above them.
-fn quotas_above(
+pub(super) fn quotas_above(
     txn: &Txn<'_>,
     pending: BTreeMap<InodeId, (UsageChange, UsageChange)>,
 ) -> OpResult<BTreeMap<InodeId, Directory>> {
@@ -161,7 +162,17 @@ fn quotas_above(
     Ok(directories)
 }
 
-fn measure(unit: Unit, change: UsageChange) -> i128 {
+/// Whether `added` takes a directory's usage beyond `allowed`. If it does so with the reservations, the command must
+/// wait for their delegations.
+fn exceeds(txn: &Txn<'_>, dir: InodeId, unit: Unit, added: i128, allowed: u64) -> OpResult<bool> {
+    let needed = unit.used(usage::stored(txn, dir)?).saturating_add(added);
+    if needed.saturating_add(allowance::reserved(txn, dir, unit)) > i128::from(allowed) {
+        txn.handle_shortage(dir);
+    }
+    Ok(needed > i128::from(allowed))
+}
+
+pub(super) fn measure(unit: Unit, change: UsageChange) -> i128 {
     match unit {
         Unit::Bytes => change.bytes,
         Unit::Files => i128::from(change.files) + i128::from(change.directories),
@@ -174,19 +185,19 @@ fn grows(change: UsageChange) -> bool {
 
 /// A directory at or above the changes of a command.
 #[derive(Default)]
-struct Directory {
+pub(super) struct Directory {
     parent: Option<InodeId>,
     quota: Quota,
     /// Whether this shard has only a share of it.
     is_divided: bool,
     /// The sum of the changes below it.
-    change: UsageChange,
+    pub change: UsageChange,
     /// The same without the changes that are never refused.
     charged: UsageChange,
 }
 
 impl Directory {
-    fn load(txn: &Txn<'_>, dir: InodeId) -> OpResult<Directory> {
+    pub fn load(txn: &Txn<'_>, dir: InodeId) -> OpResult<Directory> {
         let record = txn.find_ancestor(dir)?;
         Ok(record.map_or_else(Directory::default, |record| Directory {
             parent: (record.parent != dir).then_some(record.parent),
@@ -196,7 +207,7 @@ impl Directory {
         }))
     }
 
-    fn limits(&self) -> impl Iterator<Item = (Unit, u64)> {
+    pub fn limits(&self) -> impl Iterator<Item = (Unit, u64)> {
         let limit = |unit: Unit| Some((unit, unit.limit(self.quota)?));
         Unit::ALL.map(limit).into_iter().flatten()
     }
@@ -207,11 +218,15 @@ impl Directory {
         if added <= 0 || measure(unit, self.charged) <= 0 {
             return Ok(false);
         }
-        let allowed = match self.is_divided {
-            true => shares::amount(txn, dir, unit)?,
-            false => limit,
-        };
-        Ok(unit.used(usage::stored(txn, dir)?).saturating_add(added) > i128::from(allowed))
+        exceeds(txn, dir, unit, added, self.allowed(txn, dir, unit, limit)?)
+    }
+
+    /// The part of a limit that this shard may use.
+    pub fn allowed(&self, txn: &Txn<'_>, dir: InodeId, unit: Unit, limit: u64) -> OpResult<u64> {
+        if self.is_divided {
+            return shares::amount(txn, dir, unit);
+        }
+        Ok(limit)
     }
 
     fn demand(&self, txn: &Txn<'_>, dir: InodeId, unit: Unit, is_short: bool) -> OpResult<Demand> {

@@ -7,12 +7,14 @@
 //! tree, or the whole limit below feature level 3. A transaction across shards is checked when it is prepared. It locks
 //! the directories whose quota it uses until it commits, so the commit needs no check.
 
+mod allowance;
 mod enforce;
 mod record;
 mod shares;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use allowance::{grant_allowance, growth};
 pub(crate) use enforce::{begin, check, check_link, check_part, check_so_far, deferral, demands};
 pub(crate) use record::{ancestry, any, indexed_after, path_of, store};
 pub use shares::Share;

@@ -35,7 +35,7 @@ pub(crate) fn store(txn: &mut Txn<'_>, dir: InodeId, record: &mut InodeRecord, q
         txn.delete(Family::System, key(dir));
     } else {
         txn.put(Family::System, key(dir), &Present);
-        // The holder of a delegation cannot apply a quota, so those below are recalled as for a move.
+        // The allowances of the delegations below were granted under other limits.
         txn.tracked().handle_moved(dir);
     }
 }

@@ -277,7 +277,7 @@ fn a_transaction_and_its_dry_run_are_aborted() {
 }
 
 #[test]
-fn nothing_below_a_quota_is_delegated() {
+fn a_new_directory_below_a_quota_comes_without_a_delegation() {
     let (mut world, dir) = World::with_quota(100, 100);
     let other = world.subdirectory(ROOT, "other");
     let mut delegate = |parent| {

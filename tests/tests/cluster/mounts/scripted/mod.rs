@@ -9,9 +9,12 @@ use std::process::Command;
 /// `before` is the binary whose mount a scenario takes over.
 fn run(script: &str, scenario: &str, before: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    let is_sharded = matches!(script, "machines.py" | "watching.py" | "department.py");
-    let shards = ["--shards", if is_sharded { "3" } else { "1" }];
-    let mut dev = Dev::start_with(&scratch.path().join("cluster"), 1, &shards)?;
+    let flags: &[&str] = match script {
+        "machines.py" | "watching.py" | "department.py" | "adoption.py" => &["--shards", "3"],
+        "costs.py" => &["--shards", "1", "--metrics-listen", "127.0.0.1:9410"],
+        _ => &["--shards", "1"],
+    };
+    let mut dev = Dev::start_with(&scratch.path().join("cluster"), 1, flags)?;
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/mounts/scripted");
     let mut python = Command::new("python3");
     python.arg("-B").arg(scripts.join(script)).arg(scenario);
@@ -45,6 +48,13 @@ scripted! { "sharing.py":
     only_one_machine_writes_an_lmdb_environment
     a_file_is_created_while_others_remove_it
     an_outage_keeps_no_killed_writer_and_no_old_page
+}
+
+scripted! { "adoption.py":
+    changes_in_old_directories_are_queued_and_visible_at_once
+    a_crash_keeps_a_prefix_of_the_changes
+    the_call_that_exceeds_a_quota_fails
+    a_machines_users_write_back_in_their_homes
 }
 
 scripted! { "contention.py": contending_mounts_stay_coherent }
@@ -83,6 +93,8 @@ scripted! { "department.py":
 mod long {
     use super::*;
     use quarry_tests::releases::Release;
+
+    scripted! { "costs.py": no_everyday_call_costs_more_than_before }
 
     #[test]
     fn a_takeover_from_0_4_keeps_open_files_and_locks() -> Result<()> {
