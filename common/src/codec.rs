@@ -110,9 +110,64 @@ pub fn decode_record_with<T: DeserializeOwned>(
     Ok((value, 1 + len))
 }
 
+/// For `#[serde(with)]`: encodes and decodes a `Vec<u8>` with one copy instead of byte by byte. The encoding is the same.
+#[doc(hidden)]
+pub mod byte_string {
+    use serde::de::{SeqAccess, Visitor};
+    use serde::{Deserializer, Serializer};
+    use std::fmt;
+
+    /// Encodes the bytes.
+    pub fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+
+    /// Decodes the bytes. It allocates only for those that the input contains.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        from.deserialize_bytes(ByteString)
+    }
+
+    struct ByteString;
+
+    impl<'de> Visitor<'de> for ByteString {
+        type Value = Vec<u8>;
+
+        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("bytes")
+        }
+
+        fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+            Ok(bytes.to_vec())
+        }
+
+        // Formats such as JSON have no byte strings.
+        fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<u8>, A::Error> {
+            let mut bytes = Vec::new();
+            while let Some(byte) = list.next_element::<u8>()? {
+                bytes.push(byte);
+            }
+            Ok(bytes)
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_byte_string_is_encoded_like_a_list() {
+        #[derive(Debug, PartialEq, Serialize, serde::Deserialize)]
+        struct Data(#[serde(with = "byte_string")] Vec<u8>);
+
+        for len in [0, 250, 251, 70_000] {
+            let data = Data(vec![255; len]);
+            let encoded = encode(&data.0);
+            assert_eq!(encode(&data), encoded);
+            assert_eq!(decode("it", &encoded), Ok(data));
+            assert!(decode::<Data>("it", &encoded[..encoded.len() - 1]).is_err());
+        }
+    }
 
     #[test]
     fn a_length_beyond_the_limit_is_refused_before_it_is_allocated() {

@@ -26,10 +26,14 @@ pub const FILE_RUNS_MAX: usize = FLUSHES_MAX as usize + 1;
 /// A file up to this long lives inline in the metadata.
 pub const INLINE_LEN_MAX: usize = 256;
 
-/// A write up to this long may be staged: stored inline until the leader moves it to a chunk. It holds two pages of a
-/// typical database log.
+/// An extent up to this long may be staged: stored inline until the leader moves it to a chunk.
 #[doc(hidden)]
 pub const STAGED_LEN_MAX: usize = 16 << 10;
+
+/// The data that a client stages in one commit, in several extents if necessary. It holds four pages of a typical
+/// database log, because PostgreSQL logs whole table pages after each checkpoint.
+#[doc(hidden)]
+pub const STAGED_COMMIT_LEN_MAX: usize = 32 << 10;
 
 /// The length of a file: offsets fit a signed 64-bit integer, as in POSIX.
 pub const FILE_LEN_MAX: u64 = i64::MAX as u64;

@@ -321,7 +321,8 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.deserialize_byte_buf(visitor)
+        // `codec::byte_string` has the same golden bytes as a list.
+        self.deserialize_seq(visitor)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, ShardId};
 use quarry_common::limits::{
-    CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX, STAGED_LEN_MAX,
+    CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX, STAGED_COMMIT_LEN_MAX,
+    STAGED_LEN_MAX,
 };
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
@@ -185,9 +186,15 @@ impl Batch {
     pub fn of(written: &[Written]) -> Batch {
         let mut batch = Batch::default();
         for range in written {
-            let (offset, len, source) = match range {
+            match range {
                 Written::Inline(at, bytes) => {
-                    (*at, bytes.len() as u64, Source::Inline(bytes.clone()))
+                    for (number, piece) in bytes.chunks(STAGED_LEN_MAX).enumerate() {
+                        batch.extents.push(NewExtent {
+                            offset: FileOffset(at + (number * STAGED_LEN_MAX) as u64),
+                            len: piece.len() as u64,
+                            source: Source::Inline(piece.to_vec()),
+                        });
+                    }
                 }
                 Written::Chunk(range, chunk_offset, part) => {
                     if batch.receipts.last() != Some(&part.receipt) {
@@ -197,14 +204,13 @@ impl Batch {
                         receipt: batch.receipts.len() as u32 - 1,
                         chunk_offset: *chunk_offset,
                     };
-                    (range.start, range.end - range.start, source)
+                    batch.extents.push(NewExtent {
+                        offset: FileOffset(range.start),
+                        len: range.end - range.start,
+                        source,
+                    });
                 }
-            };
-            batch.extents.push(NewExtent {
-                offset: FileOffset(offset),
-                len,
-                source,
-            });
+            }
         }
         batch
     }
@@ -227,9 +233,9 @@ impl Assembler {
         }
     }
 
-    /// Makes ranges of up to [`STAGED_LEN_MAX`] inline.
+    /// Makes ranges of up to [`STAGED_COMMIT_LEN_MAX`] inline.
     pub(super) fn stage_writes(&mut self) {
-        self.inline_max = STAGED_LEN_MAX;
+        self.inline_max = STAGED_COMMIT_LEN_MAX;
     }
 
     /// Moves everything that was written to a new assembler, from which a commit takes it.
@@ -543,6 +549,19 @@ impl Current {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_staged_range_becomes_several_extents() {
+        let bytes: Vec<u8> = (0..STAGED_LEN_MAX + 300).map(|at| (at / 7) as u8).collect();
+        let extent = |range: Range<usize>| NewExtent {
+            offset: FileOffset(100 + range.start as u64),
+            len: range.len() as u64,
+            source: Source::Inline(bytes[range].to_vec()),
+        };
+        let expected = [0..STAGED_LEN_MAX, STAGED_LEN_MAX..bytes.len()].map(extent);
+        let batch = Batch::of(&[Written::Inline(100, bytes.clone())]);
+        assert_eq!(batch.extents, expected);
+    }
 
     #[test]
     fn a_pack_is_bounded_and_within_one_window() {

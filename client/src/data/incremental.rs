@@ -8,7 +8,7 @@ use super::staging::RecentCommits;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::ids::ShardId;
-use quarry_common::limits::{INLINE_LEN_MAX, STAGED_LEN_MAX};
+use quarry_common::limits::{INLINE_LEN_MAX, STAGED_COMMIT_LEN_MAX, STAGED_LEN_MAX};
 use quarry_common::wire::Revision;
 use std::sync::Arc;
 use std::time::Instant;
@@ -66,7 +66,7 @@ impl IncrementalWriter {
             bytes,
             is_packed,
         });
-        if self.step_len > STAGED_LEN_MAX as u64 {
+        if self.step_len > STAGED_COMMIT_LEN_MAX as u64 {
             for write in self.held.drain(..) {
                 write.send(&mut self.assembler).await?;
             }
@@ -113,6 +113,7 @@ impl IncrementalWriter {
         // The leader limits its moves by counting files, so a file must not need one for each of many windows.
         if !self.link.staging.is_distant()
             || len <= INLINE_LEN_MAX
+            || len > STAGED_LEN_MAX
             || held.iter().any(|write| window_of(write.offset) > 0)
         {
             return false;

@@ -367,5 +367,5 @@ pub enum ExtentSource {
         capability: Capability,
     },
     /// Inline in the metadata.
-    Inline(Vec<u8>),
+    Inline(#[serde(with = "crate::codec::byte_string")] Vec<u8>),
 }

@@ -57,13 +57,8 @@ pub struct KeptAnswer {
     /// XXH3-64 of the encoded operation: the same number with another body is refused.
     pub body_hash: u64,
     /// The encoded reply.
-    #[serde(serialize_with = "byte_string")]
+    #[serde(with = "quarry_common::codec::byte_string")]
     pub answer: Vec<u8>,
-}
-
-/// Encodes bytes with one copy instead of one by one. The result is the same.
-fn byte_string<S: serde::Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
 }
 
 /// `sessions`: a range of chunk ids that a session may write and commit.

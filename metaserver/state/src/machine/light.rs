@@ -4,14 +4,14 @@
 
 use super::command::{Action, Command};
 use quarry_common::codec;
-use quarry_common::limits::STAGED_LEN_MAX;
+use quarry_common::limits::STAGED_COMMIT_LEN_MAX;
 use quarry_common::wire::meta::direct::Change;
 use quarry_common::wire::meta::{LeaseOp, Op, Removal, Step};
 use quarry_metaserver_store::entry::Entry;
 
 /// The limits on a light entry. A larger one amortizes the change of threads, and is not worth decoding twice.
 const LEN_MAX: usize = 2 << 10;
-const STAGED_ENTRY_LEN_MAX: usize = LEN_MAX + STAGED_LEN_MAX;
+const STAGED_ENTRY_LEN_MAX: usize = LEN_MAX + STAGED_COMMIT_LEN_MAX;
 const DEPTH_MAX: usize = 16;
 const COMMANDS_MAX: usize = 8;
 

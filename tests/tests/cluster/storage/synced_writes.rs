@@ -144,6 +144,20 @@ async fn staged_writes_survive_a_kill_and_move_to_chunks() -> Result<()> {
     cluster.ok(["fsck", "--deep"]).map(drop)
 }
 
+/// After a checkpoint, PostgreSQL writes about three pages of 8 KiB to its log for each sync.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_of_three_database_pages_are_staged() -> Result<()> {
+    const LEN: usize = 3 * 8_192;
+    let scratch = tempfile::tempdir()?;
+    let cluster = start(scratch.path(), "16")?;
+    let mut logs = Logs::create(&cluster).await?;
+    logs.extend_until(30, LEN, |records, inline, chunks| {
+        inline > 0 && 2 * chunks < records
+    })
+    .await?;
+    logs.extend_until(0, LEN, |_, inline, _| inline == 0).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_staged_writes_go_to_chunks_exactly_once() -> Result<()> {
     let scratch = tempfile::tempdir()?;

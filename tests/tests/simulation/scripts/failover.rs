@@ -91,7 +91,7 @@ fn appends_and_renames_apply_once_while_leaders_are_killed_paused_and_cut_off() 
             for (writer, len) in writers
                 .iter()
                 .cloned()
-                .zip([24, 100, 256, 3_000, 20_000, 70_000])
+                .zip([24, 100, 256, 3_000, 40_000, 70_000])
             {
                 appends.spawn(async move {
                     let (mut file, record) = (open(&writer, "/log").await?, random_bytes(len));

@@ -5,12 +5,12 @@ use super::{
 };
 use anyhow::{Result, ensure};
 use quarry_client::{Client, Options};
-use quarry_common::limits::STAGED_LEN_MAX;
+use quarry_common::limits::STAGED_COMMIT_LEN_MAX;
 use quarry_simulator::{Crash, now};
 use tokio::time::sleep;
 
 /// Too long to be staged, so each write makes a chunk.
-const PAGE: usize = STAGED_LEN_MAX + 1;
+const PAGE: usize = STAGED_COMMIT_LEN_MAX + 1;
 
 /// A file with more extents is merged.
 const MANY: usize = 256;

@@ -340,7 +340,7 @@ pub enum Source {
     /// In a chunk that `receipts[receipt]` of the same operation is for.
     Chunk { receipt: u32, chunk_offset: u32 },
     /// Inline in the metadata: at most 256 bytes, or 16 KiB for a staged write to an existing file.
-    Inline(Vec<u8>),
+    Inline(#[serde(with = "crate::codec::byte_string")] Vec<u8>),
     /// Zeros that take no space.
     Hole,
     /// A hole that never extends the file. Any part beyond the current end is ignored.

@@ -410,7 +410,7 @@ pub enum ExtentSource {
         offset: ChunkOffset,
     },
     /// In this record: up to 256 bytes, or 16 KiB for a staged extent.
-    Inline(Vec<u8>),
+    Inline(#[serde(with = "codec::byte_string")] Vec<u8>),
 }
 
 impl Record for ExtentRecord {
