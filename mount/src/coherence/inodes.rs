@@ -65,6 +65,8 @@ struct CachedInode {
     names: Vec<Place>,
     /// The dentry of a directory, even if it has expired.
     place: Option<Box<Place>>,
+    /// The last reply gave the directory another parent. The kernel may have failed to move its dentry.
+    has_moved: bool,
     /// The state of the file's page cache.
     pages: PageState,
     /// The largest size that the kernel was given since the last local truncation.
@@ -226,7 +228,8 @@ impl InodeTable {
             entry.shared_memory = Some(Box::new(memory));
         }
         if attr.kind == FileKind::Directory && !matches!(name, b"." | b"..") {
-            entry.place = Some(Box::new((parent, name.into())));
+            let old = entry.place.replace(Box::new((parent, name.into())));
+            entry.has_moved = old.is_some_and(|old| old.0 != parent);
         }
         is_new
     }
@@ -240,6 +243,14 @@ impl InodeTable {
     /// The kernel's dentry of a directory.
     pub fn place(&self, dir: InodeId) -> Option<Place> {
         self.cached().get(&dir)?.place.as_deref().cloned()
+    }
+
+    /// The last dentry of a directory, if a lookup in `parent` may make the kernel move that.
+    pub fn moved_from(&self, dir: InodeId, parent: InodeId) -> Option<Place> {
+        let cached = self.cached();
+        let entry = cached.get(&dir)?;
+        let place = entry.place.as_deref()?;
+        (entry.has_moved || place.0 != parent).then(|| place.clone())
     }
 
     /// The epoch of the last lookup of an inode.

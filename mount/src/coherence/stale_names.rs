@@ -92,11 +92,12 @@ impl MountState {
         Ok(())
     }
 
-    /// Removes the dentry that a directory had in `parent`, before a lookup reports the directory elsewhere.
+    /// Prepares the kernel for a lookup that moves a directory's dentry from `parent`.
     ///
     /// A directory can have only one dentry. The kernel moves it by itself, but fails with `ESTALE` while any rename
-    /// between directories is in progress, including the one that makes the lookup (`__d_unalias` in fs/dcache.c).
-    pub async fn remove_old_dentry(&self, parent: InodeId, name: Box<[u8]>) {
+    /// between directories is in progress, including the one that makes the lookup (`__d_unalias` in fs/dcache.c). So this
+    /// removes the old dentry. That is impossible while a file below it is open, so it also waits for such a rename.
+    pub async fn prepare_dentry_move(&self, parent: InodeId, name: Box<[u8]>) {
         // Removing the dentry of a new entry with that name would detach the mounts below it.
         let is_unused = match self.client.lookup(parent, &name).await {
             Ok(new) => !self.inodes.contains(new.inode),
@@ -113,5 +114,6 @@ impl MountState {
             // If the caller has locked `parent`, the removal runs before the kernel retries the call.
             briefly(removal).await;
         }
+        self.moving.until((), false).await;
     }
 }

@@ -42,7 +42,7 @@ impl MountState {
         }
         let parent = self.inodes.inode(parent);
         let attr = match self.lookup_delegated(parent, name).await? {
-            Some(attr) if self.is_delegated(attr.inode) => return Ok(attr),
+            Some(file) if file.kind != FileKind::Directory => return Ok(file),
             Some(subdirectory) => subdirectory,
             None => {
                 self.fetch_search_permission(parent).await?;
@@ -52,17 +52,18 @@ impl MountState {
                 }
             }
         };
+        if attr.kind == FileKind::Directory
+            && let Some((old_parent, old_name)) = self.inodes.moved_from(attr.inode, parent)
+        {
+            Box::pin(self.prepare_dentry_move(old_parent, old_name)).await;
+            self.recheck_search_permission(attr.inode).await;
+            // The attributes may have changed during the wait.
+            return Ok(self.current_attr(attr.inode).await?);
+        }
         if self.is_delegated(attr.inode) {
             return Ok(self.current_attr(attr.inode).await?);
         }
         if attr.kind == FileKind::Directory {
-            if let Some((old_parent, old_name)) = self
-                .inodes
-                .place(attr.inode)
-                .filter(|place| place.0 != parent)
-            {
-                Box::pin(self.remove_old_dentry(old_parent, old_name)).await;
-            }
             self.recheck_search_permission(attr.inode).await;
         }
         Ok(self.with_pending_writes(attr).await?)
@@ -317,6 +318,7 @@ impl MountState {
         flags: RenameFlags,
     ) -> FsResult<()> {
         let _busy = [from, to].map(|dir| self.mark_busy(dir));
+        let _moving = (from != to).then(|| self.moving.mark(()));
         let client = self.permissions.client(&self.client, requester);
         let from = self.live_dir(from, from_name)?;
         let to = self.live_dir(to, to_name)?;

@@ -241,6 +241,7 @@ pub async fn new_state(
         lookup_stats: LookupStats::default(),
         busy_dirs: Marks::new(),
         stale_dirs: Marks::new(),
+        moving: Marks::new(),
         open_retries: Default::default(),
         name_leases: Default::default(),
         closes: Default::default(),

@@ -106,6 +106,8 @@ pub struct MountState {
     pub busy_dirs: Arc<Marks>,
     /// Directories with stale dentries whose invalidation was acknowledged but is still pending.
     pub stale_dirs: Arc<Marks>,
+    /// Marked during a rename between directories, for which the kernel holds a lock of the whole mount.
+    pub moving: Arc<Marks<()>>,
     /// The opens that the kernel is about to retry.
     pub open_retries: OpenRetries,
     /// The directories whose dentries the kernel must not cache.
