@@ -121,7 +121,10 @@ pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::writeback::{WritebackCache, WritebackProgress};
 #[doc(hidden)]
-pub use client::{connection::handover::SavedPart, writeback::handover::TreeAtRisk};
+pub use client::{
+    connection::handover::SavedPart,
+    writeback::handover::{Audience, TreeAtRisk},
+};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;

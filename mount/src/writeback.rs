@@ -10,9 +10,9 @@ use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
 use fuser::INodeNo;
-use quarry_client::{Client, SharedFile, WritebackCache};
+use quarry_client::{Client, SharedFile, TreeAtRisk, WritebackCache};
 use quarry_common::error::Result;
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Uid};
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, SetAttr};
 use std::sync::Arc;
 
@@ -131,24 +131,32 @@ impl MountState {
     }
 
     /// Waits for the queue if a file is in a delegated tree, and reports a loss in its tree.
-    pub async fn sync_delegated(&self, inode: InodeId) -> FsResult<()> {
+    pub async fn sync_delegated(&self, user: Uid, inode: InodeId) -> FsResult<()> {
         let Some(cache) = &self.writeback else {
             return Ok(());
         };
         if cache.contains(inode) {
             cache.flush().await?;
         }
-        Ok(cache.check(Some(inode))?)
+        Ok(cache.check_for(Some(user), Some(inode))?)
     }
 
     /// Waits for the queue, and reports a loss in the directory's tree. The mount's root reports
     /// every loss, so that `sync MOUNTPOINT` can stand in for syncfs(2).
-    pub async fn fsyncdir(&self, number: INodeNo) -> FsResult<()> {
+    pub async fn fsyncdir(&self, user: Uid, number: INodeNo) -> FsResult<()> {
         let Some(cache) = &self.writeback else {
             return Ok(());
         };
         cache.flush().await?;
-        Ok(cache.check((number != INodeNo::ROOT).then(|| self.inodes.inode(number)))?)
+        let dir = (number != INodeNo::ROOT).then(|| self.inodes.inode(number));
+        Ok(cache.check_for(Some(user), dir)?)
+    }
+
+    /// Reports a tree of an earlier process as one that has lost changes.
+    pub fn inherit_loss(&self, tree: TreeAtRisk) {
+        if let Some(cache) = &self.writeback {
+            cache.inherit_loss(tree);
+        }
     }
 
     /// The value of [`PROGRESS`].

@@ -16,7 +16,7 @@ use crate::writeback::QueuedFile;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
-use quarry_common::ids::{InodeId, LockOwner, Version};
+use quarry_common::ids::{InodeId, LockOwner, Uid, Version};
 use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode, View};
 use std::collections::BTreeMap;
@@ -366,10 +366,10 @@ impl MountState {
     }
 
     /// Like [`MountState::sync`], but also waits for the changes that `-o writeback` has queued.
-    pub async fn fsync(&self, open: Arc<OpenFile>) -> FsResult<()> {
+    pub async fn fsync(&self, user: Uid, open: Arc<OpenFile>) -> FsResult<()> {
         let queued = match open.in_snapshot {
             true => Ok(()),
-            false => self.sync_delegated(open.file.inode()).await,
+            false => self.sync_delegated(user, open.file.inode()).await,
         };
         let has_lost = !open.in_snapshot && self.take_unreported(open.file.inode());
         self.sync(open).await.and(queued)?;

@@ -23,6 +23,7 @@ use fuser::{
     ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx,
     ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
+use quarry_common::ids::Uid;
 use quarry_common::limits::NAME_LEN_MAX;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -482,7 +483,7 @@ impl Filesystem for FileSystem {
             // (libaio, io_uring) or appends.
             let inode = open.file.inode();
             if is_direct && open_flags & libc::O_DSYNC != 0 {
-                state.fsync(open).await?;
+                state.fsync(Uid(requester.uid), open).await?;
             }
             // Only with `O_DIRECT` can a write run without the file's lock.
             if is_direct && open_flags & libc::O_DIRECT == 0 {
@@ -606,8 +607,9 @@ impl Filesystem for FileSystem {
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
+        let user = Uid(request.uid());
         let work = move |state: Arc<MountState>| async move {
-            let synced = state.fsync(state.files.get(handle)?).await;
+            let synced = state.fsync(user, state.files.get(handle)?).await;
             state
                 .probes
                 .zeroings
@@ -689,7 +691,8 @@ impl Filesystem for FileSystem {
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
-        let work = move |state: Arc<MountState>| async move { state.fsyncdir(number).await };
+        let user = Uid(request.uid());
+        let work = move |state: Arc<MountState>| async move { state.fsyncdir(user, number).await };
         self.answer(request, Operation::uncached("fsync"), reply, work, nothing);
     }
 

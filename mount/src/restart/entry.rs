@@ -3,7 +3,7 @@
 //! A later release reads what an earlier one wrote. So variants are only added, at the end, and never changed.
 
 use crate::coherence::inodes::{HasXattrs, Place};
-use quarry_client::{SavedPart, TreeAtRisk};
+use quarry_client::{Audience, SavedPart, TreeAtRisk};
 use quarry_common::ids::{Gid, InodeId, LockOwner, SessionId, Uid, Version};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, View};
@@ -30,7 +30,7 @@ pub enum Entry {
     Risk(FileKey, Risk),
     /// A file that has lost writes, which no call has reported yet.
     Unreported(InodeId),
-    /// A tree of `-o writeback` with changes that are queued or lost.
+    /// The entry that release 0.4.0 writes in place of [`Entry::TreeWithAudience`].
     Tree(Box<TreeAtRisk>),
     /// An `O_TMPFILE` file.
     Unnamed { parent: InodeId, inode: InodeId },
@@ -44,6 +44,8 @@ pub enum Entry {
     ClientFile(SavedClientFile),
     /// A local UDP address, which the supervisor keeps open after a crash.
     Address(String),
+    /// A tree of `-o writeback` with changes that are queued or lost.
+    TreeWithAudience(Box<(TreeAtRisk, Audience)>),
 }
 
 /// The text of a client file, with its private key.

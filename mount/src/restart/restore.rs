@@ -199,11 +199,8 @@ impl MountState {
             Entry::ClientFile(_) | Entry::Address(_) => {}
             Entry::Session(session) => inherited.sessions.push(session),
             Entry::Unreported(inode) => self.mark_unreported(inode),
-            Entry::Tree(tree) => {
-                if let Some(cache) = &self.writeback {
-                    cache.inherit_loss(*tree);
-                }
-            }
+            Entry::Tree(tree) => self.inherit_loss(*tree),
+            Entry::TreeWithAudience(saved) => self.inherit_loss(saved.0.with_audience(saved.1)),
             Entry::Unnamed { parent, inode } => inherited.unnamed.extend([(inode, parent)]),
             Entry::Paused(saved) => inherited.paused.extend(is_takeover.then_some(*saved)),
         }

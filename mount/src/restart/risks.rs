@@ -113,7 +113,9 @@ impl MountState {
         if let Some(cache) = &self.writeback {
             let (trees, records) = &mut *lock(&self.restart.risks.trees);
             if cache.update_at_risk(trees) {
-                let entries = trees.iter().map(|tree| Entry::Tree(Box::new(tree.clone())));
+                let entries = trees
+                    .iter()
+                    .map(|tree| Entry::TreeWithAudience(Box::new((tree.clone(), tree.audience()))));
                 *records = entries
                     .map(|entry| self.restart.store.add(&entry))
                     .collect();

@@ -1,14 +1,20 @@
 //! Requests the adoption of the directories in which a change is about to be made, and lists them.
 
+use super::candidates::ENTRIES_PER_CHANGE;
 use super::delegation::{Delegation, FIRST_INODES};
+use super::state::State;
 use super::{Requesting, UNSUPPORTED_BACKOFF, WritebackCache};
 use crate::client::Client;
 use crate::meta::unexpected;
+use futures::future::join_all;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::delegation::{ADOPTED_ENTRIES_MAX, DelegationOp, DelegationReply};
-use quarry_common::wire::meta::{Attr, DirEntry, Op};
+use quarry_common::wire::meta::{Attr, DirEntry, FileKind, Op};
 use std::time::Instant;
+
+/// The most directories that are adopted before their first change.
+const AHEAD_MAX: usize = 16;
 
 impl WritebackCache {
     /// Adopts the directories whose names an operation changes, if that pays.
@@ -49,7 +55,7 @@ impl WritebackCache {
         let Some(most) = most else {
             return Ok(());
         };
-        let Err(error) = Box::pin(self.adopt(client, dir, most)).await else {
+        let Err(error) = Box::pin(self.adopt_with_siblings(client, dir, most)).await else {
             return Ok(());
         };
         tracing::debug!(%error, "changes wait for the cluster");
@@ -65,10 +71,58 @@ impl WritebackCache {
         Ok(())
     }
 
-    async fn adopt(&self, client: &Client, dir: InodeId, entries_max: u64) -> Result<()> {
-        if self.shared.client.stat_inode(dir).await?.size > entries_max {
+    /// Adopts a directory of at most `entries_max` entries. During a tree walk, the next siblings share its commit.
+    async fn adopt_with_siblings(
+        &self,
+        client: &Client,
+        dir: InodeId,
+        entries_max: u64,
+    ) -> Result<()> {
+        // A second request for a directory would be declined, and its change would then recall the first.
+        let turn = self.shared.adopting.lock();
+        let _turn = (tokio::time::timeout_at(client.context.meta_deadline().into(), turn).await)
+            .map_err(|_| Error::new(Code::Unreachable, "timed out waiting for the cluster"))?;
+        if self.contains(dir) {
             return Ok(());
         }
+        let attr = self.shared.client.stat_inode(dir).await?;
+        if attr.size > entries_max {
+            return Ok(());
+        }
+        let siblings = self.next_siblings(&attr).await.unwrap_or_default();
+        let ahead = siblings.into_iter().map(|sibling| async move {
+            if self.adopt(client, sibling).await.is_err() {
+                self.shared
+                    .update(|state, now| state.candidates.back_off(sibling, now.instant));
+            }
+        });
+        tokio::join!(self.adopt(client, dir), join_all(ahead)).0
+    }
+
+    /// The small directories that a walk in the order of names reaches after `dir`.
+    async fn next_siblings(&self, dir: &Attr) -> Result<Vec<InodeId>> {
+        let is_walk = |state: &mut State, _| state.candidates.handle_adopting(dir.parent);
+        if !self.shared.update(is_walk) {
+            return Ok(Vec::new());
+        }
+        let parent = self.shared.client.stat_inode(dir.parent).await?;
+        if parent.size > AHEAD_MAX as u64 * ENTRIES_PER_CHANGE {
+            return Ok(Vec::new());
+        }
+        let entries = self.entries_of(&parent).await?.into_iter();
+        let later = entries.skip_while(|entry| entry.inode != dir.inode).skip(1);
+        let small = (later.filter_map(|entry| entry.attr))
+            .filter(|it| it.kind == FileKind::Directory && it.size <= ENTRIES_PER_CHANGE);
+        Ok(self.shared.update(|state, now| {
+            let is_wanted = |dir: &InodeId| {
+                state.find(*dir).is_none() && state.candidates.is_free(*dir, now.instant)
+            };
+            let wanted = small.map(|it| it.inode).filter(is_wanted);
+            wanted.take(AHEAD_MAX).collect()
+        }))
+    }
+
+    async fn adopt(&self, client: &Client, dir: InodeId) -> Result<()> {
         let act_as = &client.context.act_as;
         let join = self.shared.update(|state, now| {
             let may = state.begin_request(dir.shard(), now.instant);

@@ -15,7 +15,10 @@ const STREAK_MIN: u32 = 8;
 const STREAK_GAP: Duration = Duration::from_secs(3);
 
 /// Adopting this many entries takes about as long as one change.
-const ENTRIES_PER_CHANGE: u64 = 64;
+pub const ENTRIES_PER_CHANGE: u64 = 64;
+
+/// From this many adoptions in one streak on, the client is taken to walk a tree.
+const WALK_MIN: u32 = 4;
 
 /// The first and the longest backoff for a directory. It doubles while adoptions keep failing.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
@@ -29,6 +32,8 @@ struct Candidate {
     changes: u64,
     /// The end and the length of the last backoff.
     backoff: Option<(Instant, Duration)>,
+    /// One of its subdirectories has been requested.
+    is_entered: bool,
 }
 
 /// The recent changes of names outside the delegations.
@@ -37,6 +42,8 @@ pub struct Candidates {
     dirs: HashMap<InodeId, Candidate>,
     /// The length of the streak, and the time of its last change.
     streak: Option<(u32, Instant)>,
+    /// The requests for an adoption in the streak.
+    adoptions: u32,
     /// The cluster is not asked before this time, because it lacks the feature.
     pub unsupported_until: Option<Instant>,
     /// For tests: every change tries an adoption.
@@ -62,25 +69,44 @@ impl Candidates {
             return (dir != InodeId::ROOT).then_some(ADOPTED_ENTRIES_MAX);
         }
         let running = self.streak.filter(|(_, at)| now < *at + STREAK_GAP);
+        self.adoptions = running.map_or(0, |_| self.adoptions);
         let streak = running.map_or(1, |(len, _)| len.saturating_add(1));
         self.streak = Some((streak, now));
         let is_supported = self.unsupported_until.is_none_or(|until| until <= now);
+        let is_free = self.is_free(dir, now);
         let candidate = self.entry(dir);
         candidate.changes += 1;
-        let is_free = candidate.backoff.is_none_or(|(until, _)| until <= now);
         let most = (candidate.changes * ENTRIES_PER_CHANGE).min(ADOPTED_ENTRIES_MAX);
         (streak > STREAK_MIN && is_supported && is_free && dir != InodeId::ROOT).then_some(most)
+    }
+
+    /// Whether a directory has no backoff.
+    pub fn is_free(&self, dir: InodeId, now: Instant) -> bool {
+        let backoff = self.dirs.get(&dir).and_then(|candidate| candidate.backoff);
+        backoff.is_none_or(|(until, _)| until <= now)
+    }
+
+    /// Records a request for a subdirectory of `parent`, and returns whether its siblings will probably follow.
+    pub fn handle_adopting(&mut self, parent: InodeId) -> bool {
+        self.adoptions = self.adoptions.saturating_add(1);
+        let is_entered = std::mem::replace(&mut self.entry(parent).is_entered, true);
+        is_entered && self.adoptions >= WALK_MIN && !self.is_eager
     }
 
     /// Records that an adoption was declined, or ended before it had paid.
     pub fn handle_failed(&mut self, dir: InodeId, now: Instant) {
         self.streak = None;
+        self.back_off(dir, now);
+    }
+
+    /// Starts the next backoff for a directory.
+    pub fn back_off(&mut self, dir: InodeId, now: Instant) {
         let candidate = self.entry(dir);
         let recent = candidate.backoff.filter(|(until, len)| now < *until + *len);
         let len = recent.map_or(BACKOFF.0, |(_, len)| (2 * len).min(BACKOFF.1));
         *candidate = Candidate {
-            changes: 0,
             backoff: Some((now + len, len)),
+            ..Candidate::default()
         };
     }
 }
@@ -107,6 +133,18 @@ mod tests {
                 .handle_change(DIR, now + STREAK_GAP * n)
                 .is_none()
         }));
+    }
+
+    #[test]
+    fn siblings_are_adopted_ahead_only_during_a_walk() {
+        let (mut candidates, now) = (Candidates::default(), Instant::now());
+        let mut request = |parent, now| {
+            candidates.handle_change(DIR, now);
+            candidates.handle_adopting(InodeId(parent))
+        };
+        let ahead = [2, 2, 2, 2, 3, 3].map(|parent| request(parent, now));
+        assert_eq!(ahead, [false, false, false, true, false, true]);
+        assert!(!request(3, now + STREAK_GAP));
     }
 
     #[test]

@@ -2,10 +2,11 @@
 //! no IO and reads no clock.
 
 use super::queue::Origin;
+use super::state::Reporter;
 use super::tree::Tree;
 use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, SessionId, Uid};
 use quarry_common::predict::Inode;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::{
@@ -13,7 +14,7 @@ use quarry_common::wire::meta::delegation::{
 };
 use quarry_common::wire::meta::{Attr, Caller, DirEntry};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -55,9 +56,48 @@ pub struct Scope {
     /// The root's name there. Empty if the delegation adopts directories, which are then among the ranges.
     pub name: Vec<u8>,
     ranges: Vec<InodeRange>,
+    /// Who must learn of a loss. It is saved separately, because release 0.4.0 lacks it.
+    #[serde(skip)]
+    pub audience: Audience,
+}
+
+/// The directories and the users that a loss in a tree concerns. Later releases read its encoding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Audience {
+    /// The directories above the adopted ones.
+    parents: BTreeSet<InodeId>,
+    /// The users who changed the tree, with the kinds of calls that have not reported a loss to them.
+    owed: BTreeSet<(Uid, Reporter)>,
+}
+
+impl Audience {
+    /// Records that a user has changed the tree.
+    pub(super) fn add(&mut self, user: Uid) {
+        let calls = [Reporter::Sync, Reporter::SyncAll, Reporter::Rename];
+        self.owed.extend(calls.map(|call| (user, call)));
+    }
+
+    /// Returns whether a call of a user must report the loss, once.
+    pub(super) fn take(&mut self, user: Uid, call: Reporter) -> bool {
+        self.owed.remove(&(user, call))
+    }
 }
 
 impl Scope {
+    /// The new directory, or the adopted ones.
+    pub fn tops(&self) -> Vec<InodeId> {
+        if !self.adopts() {
+            return vec![self.root];
+        }
+        let single = self.ranges.iter().filter(|range| range.count == 1);
+        single.map(|range| range.first).collect()
+    }
+
+    /// Whether a directory is directly above one of the tops.
+    pub fn is_below(&self, dir: InodeId) -> bool {
+        self.parent == dir || self.audience.parents.contains(&dir)
+    }
+
     /// Whether an inode is in the tree, if it exists.
     pub fn contains(&self, inode: InodeId) -> bool {
         inode == self.root || self.ranges.iter().any(|range| range.contains(inode))
@@ -142,6 +182,7 @@ impl Delegation {
                 parent: root,
                 name: Vec::new(),
                 ranges: vec![ids],
+                audience: Audience::default(),
             },
             session,
             tree: Tree::default(),
@@ -162,6 +203,7 @@ impl Delegation {
     pub fn adopt(&mut self, adoption: Adoption, entries: Vec<DirEntry>, now: Instant) {
         let (first, count) = (adoption.attr.inode, 1);
         self.scope.ranges.push(InodeRange { first, count });
+        self.scope.audience.parents.insert(adoption.attr.parent);
         (self.last_adopted, self.changed_at) = (Some(first), now);
         // No change may be dated before the directory's last one.
         self.granted = (self.time(now).max(adoption.time), now);

@@ -1,6 +1,7 @@
 //! The flusher: the task that commits batches, one at a time, and returns delegations.
 
 use super::Shared;
+use super::delegation::Scope;
 use super::jobs::{Commit, Damage, Job};
 use super::queue::Step;
 use crate::client::namespace::escape::escaped;
@@ -304,25 +305,32 @@ impl Shared {
             // The file is unusable at once. Only a commit of its own can make this wait.
             let _elapsed = timeout(REPORT_TIMEOUT, file.give_up(damage.error.clone())).await;
         }
+        let tops = damage.paths.keys().copied().collect();
+        let tops = self.paths_of(&damage.scope, tops).await;
+        tracing::error!("{}", damage.error);
+        for (top, paths) in tops.iter().zip(damage.paths.values()) {
+            for path in paths {
+                tracing::error!("not committed: {top}{}", escaped(path));
+            }
+        }
+    }
+
+    /// The paths of some tops of a tree, for the log.
+    pub(super) async fn paths_of(&self, scope: &Scope, tops: Vec<InodeId>) -> Vec<String> {
         let read = self.client.read(Read::Paths {
             view: View::Live,
             base: InodeId::ROOT,
-            inodes: damage.paths.keys().copied().collect(),
+            inodes: tops.clone(),
         });
         let mut found = match timeout(REPORT_TIMEOUT, read).await {
             Ok(Ok(ReadReply::Paths(paths))) => paths.into_iter(),
             _ => Vec::new().into_iter(),
         };
-        tracing::error!("{}", damage.error);
-        for (top, paths) in &damage.paths {
-            let top = match found.next() {
-                Some(Ok(path)) => format!("/{}", escaped(&path)),
-                _ if damage.scope.adopts() => format!("(directory {top})"),
-                _ => format!(".../{}", escaped(&damage.scope.name)),
-            };
-            for path in paths {
-                tracing::error!("not committed: {top}{}", escaped(path));
-            }
-        }
+        let path_of = |top| match found.next() {
+            Some(Ok(path)) => format!("/{}", escaped(&path)),
+            _ if scope.adopts() => format!("(directory {top})"),
+            _ => format!(".../{}", escaped(&scope.name)),
+        };
+        tops.into_iter().map(path_of).collect()
     }
 }

@@ -1,6 +1,7 @@
 //! Lets a mount's next process report the trees whose changes ended with this one.
 
 use super::WritebackCache;
+pub use super::delegation::Audience;
 use super::delegation::Scope;
 use super::state::{Loss, Reporter, State};
 use quarry_common::error::{Code, Error, Result};
@@ -11,6 +12,20 @@ use serde::{Deserialize, Serialize};
 pub struct TreeAtRisk {
     scope: Scope,
     reported_by: Vec<Reporter>,
+}
+
+impl TreeAtRisk {
+    /// The part that its encoding omits.
+    pub fn audience(&self) -> Audience {
+        self.scope.audience.clone()
+    }
+
+    /// Restores that part.
+    #[must_use]
+    pub fn with_audience(mut self, audience: Audience) -> TreeAtRisk {
+        self.scope.audience = audience;
+        self
+    }
 }
 
 impl State {
@@ -54,11 +69,18 @@ impl WritebackCache {
     /// Reports a tree of an earlier process as one that has lost changes.
     pub fn inherit_loss(&self, TreeAtRisk { scope, reported_by }: TreeAtRisk) {
         let text = format!(
-            "an earlier process of this mount may have lost the latest changes in {} (inode {})",
-            scope.describe(),
-            scope.root
+            "an earlier process of this mount may have lost the latest changes in {}",
+            scope.describe()
         );
-        tracing::error!("{text}");
+        if !reported_by.contains(&Reporter::SyncAll) {
+            tracing::error!("{text}");
+            let (shared, scope) = (self.shared.clone(), scope.clone());
+            quarry_common::task::spawn(async move {
+                for path in shared.paths_of(&scope, scope.tops()).await {
+                    tracing::error!("possibly not committed: the latest changes in {path}");
+                }
+            });
+        }
         self.shared.update(|state, _| {
             state.loss_count += 1;
             state.losses.push_back(Loss {

@@ -31,7 +31,7 @@ use crate::client::Client;
 use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId, ShardId};
+use quarry_common::ids::{InodeId, SessionId, ShardId, Uid};
 use quarry_common::task::{self, BoxFuture};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
@@ -88,6 +88,8 @@ struct Shared {
     polling: Notify,
     /// Wakes the callers that wait.
     changed: Notify,
+    /// Held while directories are being adopted.
+    adopting: tokio::sync::Mutex<()>,
 }
 
 fn now() -> Now {
@@ -230,6 +232,7 @@ impl WritebackCache {
             work: Notify::new(),
             polling: Notify::new(),
             changed: Notify::new(),
+            adopting: tokio::sync::Mutex::new(()),
         });
         let tasks = [
             task::spawn(flush::run(shared.clone())),
@@ -541,10 +544,18 @@ impl WritebackCache {
     /// # Errors
     /// `ClusterFull` if there was no space, and otherwise `Io`. The text names the tree and the cause.
     pub fn check(&self, inode: Option<InodeId>) -> Result<()> {
+        self.check_for(None, inode)
+    }
+
+    /// Like [`WritebackCache::check`], but each user whose changes may be among the lost ones gets the error once.
+    ///
+    /// # Errors
+    /// Same as [`WritebackCache::check`].
+    pub fn check_for(&self, user: Option<Uid>, inode: Option<InodeId>) -> Result<()> {
         let by = inode.map_or(Reporter::SyncAll, |_| Reporter::Sync);
         self.shared.update(|state, _| {
-            state.report_loss(by, |loss| {
-                inode.is_none_or(|inode| loss.scope.contains(inode) || loss.scope.parent == inode)
+            state.report_loss(by, user, |loss| {
+                inode.is_none_or(|inode| loss.scope.contains(inode) || loss.scope.is_below(inode))
             })
         })
     }

@@ -8,7 +8,7 @@ use super::delegation::{Delegation, Scope};
 use super::queue::{Position, Queue, Step};
 use super::tree::{Change, Tree};
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{InodeId, SessionId, ShardId};
+use quarry_common::ids::{InodeId, SessionId, ShardId, Uid};
 use quarry_common::wire::meta::delegation::{Allowance, BatchStep};
 use quarry_common::wire::meta::{Attr, Caller, Op};
 use std::collections::{HashSet, VecDeque};
@@ -129,8 +129,10 @@ pub struct Loss {
     pub reported_by: Vec<Reporter>,
 }
 
-/// The kinds of calls that report a loss. Each reports it once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+/// The kinds of calls that report a loss. Each reports it once, and also once to each user who changed the tree.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub enum Reporter {
     /// fsync(2).
     Sync,
@@ -359,7 +361,8 @@ impl State {
         });
         let ((from, from_name), is_rename) = (places[0], matches!(request.op, Op::Rename { .. }));
         if is_rename {
-            self.report_loss(Reporter::Rename, |loss| {
+            let user = request.act_as.as_ref().map(|caller| caller.uid);
+            self.report_loss(Reporter::Rename, user, |loss| {
                 loss.number > request.loss_count
                     || loss.scope.is_at(from, from_name)
                     || loss.scope.contains(from)
@@ -410,6 +413,9 @@ impl State {
         if creates {
             held.take_id();
             self.has_work |= held.wanted_ids().is_some();
+        }
+        if let Some(caller) = &request.act_as {
+            held.scope.audience.add(caller.uid);
         }
         let origin = held.origin(&request.act_as, creates);
         held.handle_changed(&origin, now);
@@ -515,19 +521,21 @@ impl State {
         }
     }
 
-    /// Reports the losses that satisfy `is_concerned`, once.
+    /// Reports the losses that satisfy `is_concerned` to a call of `user`. See [`Reporter`].
     ///
     /// # Errors
     /// That of the latest one.
     pub fn report_loss(
         &mut self,
         by: Reporter,
+        user: Option<Uid>,
         is_concerned: impl Fn(&Loss) -> bool,
     ) -> Result<()> {
         let mut result = Ok(());
-        for loss in &mut self.losses {
-            if !loss.reported_by.contains(&by) && is_concerned(loss) {
-                loss.reported_by.push(by);
+        for loss in self.losses.iter_mut().filter(|loss| is_concerned(loss)) {
+            let is_first = !loss.reported_by.contains(&by);
+            loss.reported_by.extend(is_first.then_some(by));
+            if user.is_some_and(|user| loss.scope.audience.take(user, by)) || is_first {
                 result = Err(loss.error.clone());
             }
         }

@@ -338,7 +338,7 @@ fn a_refused_batch_discards_the_rest_of_its_tree_and_is_reported() {
     );
     assert_eq!(holder.change(publish()).unwrap(), Answer::Remote);
     let mut sync =
-        |inode| (holder.state).report_loss(Reporter::Sync, |loss| loss.scope.contains(inode));
+        |inode| (holder.state).report_loss(Reporter::Sync, None, |loss| loss.scope.contains(inode));
     assert!(sync(other).is_ok() && sync(refused).is_err() && sync(refused).is_ok());
 }
 

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from rig import crash, gets_eio, mount, mountpoint, quarry, run
+from rig import crash, gets_eio, mount, mountpoint, quarry, run, until
 
 # The mount sends nothing by itself during a scenario.
 SLOW = "writeback=60"
@@ -70,6 +70,22 @@ def changes_in_old_directories_are_queued_and_visible_at_once():
     (there / "d0/renamed").unlink()
     assert not (here / "team/d0/renamed").exists()
     quarry("fsck")
+
+
+def a_tree_walk_adopts_the_next_directories():
+    here, there, model = mount("here", SLOW) / "top", mount("there") / "top", Path("model")
+    for top in (there, model):
+        populate(top, directories=9)
+    for top in (here, model):
+        for directory in range(6):
+            for number in range(12):
+                (top / f"d{directory}/f{number}").unlink()
+        (top / "d0/last").write_text("last")
+    # The holder has not used d8, but a change there recalls its queue.
+    for top in (there, model):
+        (top / "d8/f0").rename(top / "d8/renamed")
+    assert uncommitted(here.parent) == 0
+    assert contents(here) == contents(there) == contents(model)
 
 
 def a_crash_keeps_a_prefix_of_the_changes():
@@ -150,6 +166,23 @@ def a_machines_users_write_back_in_their_homes():
     sync(home)
     owners = json.loads(quarry("stat", "--json", *(f"/home/anna/d/{name}" for name in ("20", "root", "boss"))))
     assert [one["uid"] for one in owners] == [2001, 65534, 65534]
+
+
+def each_user_learns_of_a_loss():
+    for name, uid in [("anna", 2001), ("bert", 2002)]:
+        quarry("user", "add", name, "--uid", str(uid))
+    quarry("machine", "join", quarry("machine", "add", "lab", "/home"), "--out", "lab.toml")
+    home, log = mountpoint("home"), Path("home.log").absolute()
+    quarry("mount", "--source", f"{Path('lab.toml').absolute()}:/home", "-o", f"allow_other,log={log},{SLOW}", home)
+
+    def fails(uid, script):
+        return subprocess.run(["sh", "-ec", script], cwd=home, user=uid, group=uid, extra_groups=[]).returncode != 0
+
+    assert not fails(2001, "cd -P anna; mkdir new; for n in $(seq 20); do echo $n >new/$n; done")
+    crash(home)
+    assert [fails(uid, "sync .") for uid in (2002, 2002, 2001, 2001)] == [True, False, True, False]
+    assert fails(2001, "sync anna")
+    until(lambda: "the latest changes in /home/anna/new" in log.read_text())
 
 
 run(globals())

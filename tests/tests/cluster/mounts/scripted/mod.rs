@@ -52,6 +52,8 @@ scripted! { "sharing.py":
 
 scripted! { "adoption.py":
     changes_in_old_directories_are_queued_and_visible_at_once
+    a_tree_walk_adopts_the_next_directories
+    each_user_learns_of_a_loss
     a_crash_keeps_a_prefix_of_the_changes
     the_call_that_exceeds_a_quota_fails
     a_machines_users_write_back_in_their_homes
