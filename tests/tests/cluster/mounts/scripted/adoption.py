@@ -74,8 +74,8 @@ def changes_in_old_directories_are_queued_and_visible_at_once():
 
 def a_tree_walk_adopts_the_next_directories():
     here, there, model = mount("here", SLOW) / "top", mount("there") / "top", Path("model")
-    for top in (there, model):
-        populate(top, directories=9)
+    populate(model, directories=9)
+    quarry("put", "-r", model, "/top")
     for top in (here, model):
         for directory in range(6):
             for number in range(12):
