@@ -7,8 +7,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
-/// Limit on tracked names, and on tracked directories: 500 KB.
+/// Limit on tracked names, and on tracked directories: 1 MB.
 const TRACKED_MAX: usize = 1 << 14;
 
 /// Listing this many entries takes as long as one lookup.
@@ -17,14 +18,30 @@ const ENTRIES_PER_LOOKUP: u64 = 32;
 /// The misses of a name that a complete listing answers. rsync looks a name up three times before it creates it.
 const MISSES_MAX: u8 = 4;
 
+/// A directory that must be listed again within this time is being changed by other clients.
+const RELISTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// Each such listing doubles the lookups before the next, up to this many times.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// The lookups in one directory.
+#[derive(Debug, Default)]
+struct Lookups {
+    /// Their number since the last listing.
+    count: u64,
+    /// The hash of the latest name.
+    latest: u64,
+    /// The time of the last listing, and the doublings that it left.
+    listed: Option<(Instant, u32)>,
+}
+
 /// Statistics of recent lookups.
 #[derive(Debug, Default)]
 pub struct LookupStats {
     hasher: RandomState,
     /// The misses in complete listings, by the hash of the name.
     missed: Mutex<HashMap<u64, u8>>,
-    /// Lookups per directory since it was last listed, and the hash of the latest name.
-    lookups: Mutex<HashMap<InodeId, (u64, u64)>>,
+    lookups: Mutex<HashMap<InodeId, Lookups>>,
 }
 
 impl LookupStats {
@@ -43,23 +60,27 @@ impl LookupStats {
 
     /// Records a lookup in a directory of `entries` entries. Returns whether lookups have become so
     /// frequent that listing the directory is cheaper.
-    pub fn should_list(&self, dir: InodeId, name: &[u8], entries: u64) -> bool {
+    pub fn should_list(&self, dir: InodeId, name: &[u8], entries: u64, now: Instant) -> bool {
         let mut dirs = lock(&self.lookups);
         if dirs.len() >= TRACKED_MAX {
             dirs.clear();
         }
-        let (lookups, latest) = dirs.entry(dir).or_default();
+        let lookups = dirs.entry(dir).or_default();
         let hash = self.hasher.hash_one(name);
-        if std::mem::replace(latest, hash) == hash {
+        if std::mem::replace(&mut lookups.latest, hash) == hash {
             // Other clients keep changing this entry, so a listing would save nothing.
             return false;
         }
-        *lookups += 1;
-        let should_list = *lookups > 1
-            && *lookups * ENTRIES_PER_LOOKUP > entries
+        lookups.count += 1;
+        let recent = lookups.listed.filter(|(at, _)| now < *at + RELISTED_WITHIN);
+        let doublings = recent.map_or(0, |(_, doublings)| doublings);
+        let count = lookups.count >> doublings;
+        let should_list = count > 1
+            && count * ENTRIES_PER_LOOKUP > entries
             && entries <= u64::from(PAGE_ENTRIES.1);
         if should_list {
-            *lookups = 0;
+            lookups.count = 0;
+            lookups.listed = Some((now, (doublings + 1).min(DOUBLINGS_MAX)));
         }
         should_list
     }
@@ -83,26 +104,22 @@ mod tests {
     }
 
     #[test]
-    fn all_names_are_asked_for_when_as_much_was_spent_on_single_ones() {
-        let lookup_stats = LookupStats::default();
-        let singly = |dir, entries| {
-            (0_u32..)
-                .take_while(|n| !lookup_stats.should_list(dir, &n.to_le_bytes(), entries))
-                .count()
+    fn a_directory_is_listed_once_lookups_have_cost_as_much_and_then_ever_less_often() {
+        let (lookup_stats, now) = (LookupStats::default(), Instant::now());
+        let singly = |dir, entries, now| {
+            let is_single =
+                |n: &u32| !lookup_stats.should_list(InodeId(dir), &n.to_le_bytes(), entries, now);
+            (0..1_000).take_while(is_single).count()
         };
-        assert_eq!([singly(InodeId(1), 3), singly(InodeId(1), 3)], [1, 1]);
-        assert_eq!(singly(InodeId(2), 640), 20);
-        assert!((0_u32..1_000).all(|n| !lookup_stats.should_list(
-            InodeId(3),
-            &n.to_le_bytes(),
-            1 << 20
-        )));
+        assert_eq!([1; 4].map(|dir| singly(dir, 3, now)), [1, 3, 7, 15]);
+        assert_eq!(singly(1, 3, now + RELISTED_WITHIN), 1);
+        assert_eq!([singly(2, 640, now), singly(3, 1 << 20, now)], [20, 1_000]);
     }
 
     #[test]
     fn lookups_of_one_name_never_cause_a_listing() {
-        let lookup_stats = LookupStats::default();
-        assert!((0..10).all(|_| !lookup_stats.should_list(InodeId::ROOT, b"a", 3)));
-        assert!(lookup_stats.should_list(InodeId::ROOT, b"b", 3));
+        let (lookup_stats, now) = (LookupStats::default(), Instant::now());
+        assert!((0..10).all(|_| !lookup_stats.should_list(InodeId::ROOT, b"a", 3, now)));
+        assert!(lookup_stats.should_list(InodeId::ROOT, b"b", 3, now));
     }
 }

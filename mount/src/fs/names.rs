@@ -71,13 +71,14 @@ impl MountState {
 
     /// Asks the metaserver for a name. After many lookups in one directory, lists it instead.
     async fn fetch_attr(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
+        let now = Instant::now();
         let dir = self
             .client
             .metadata_cache_of(parent)
-            .attr(parent, Instant::now())
+            .attr(parent, now)
             .cloned();
         if dir.is_some_and(|dir| {
-            self.caches_dentries() && self.lookup_stats.should_list(parent, name, dir.size)
+            self.caches_dentries() && self.lookup_stats.should_list(parent, name, dir.size, now)
         }) {
             let most = PAGE_ENTRIES.1;
             // A user may have search permission without read permission.

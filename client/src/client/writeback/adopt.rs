@@ -91,9 +91,8 @@ impl WritebackCache {
         }
         let siblings = self.next_siblings(&attr).await.unwrap_or_default();
         let ahead = siblings.into_iter().map(|sibling| async move {
-            if self.adopt(client, sibling).await.is_err() {
-                self.shared
-                    .update(|state, now| state.candidates.back_off(sibling, now.instant));
+            if let Err(error) = self.adopt(client, sibling).await {
+                tracing::debug!(%error, "cannot adopt a directory ahead");
             }
         });
         tokio::join!(self.adopt(client, dir), join_all(ahead)).0

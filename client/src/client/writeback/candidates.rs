@@ -23,13 +23,32 @@ const WALK_MIN: u32 = 4;
 /// The first and the longest backoff for a directory. It doubles while adoptions keep failing.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(64));
 
+/// The first backoff after an early return. It is short, because the call may have concerned another directory.
+const RETURN_BACKOFF: Duration = Duration::from_millis(125);
+
 /// The limit on remembered directories.
 const DIRS_MAX: usize = 1 << 14;
+
+/// The number of changes without a long pause, and the time of the last.
+#[derive(Clone, Copy, Debug, Default)]
+struct Streak(Option<(u32, Instant)>);
+
+impl Streak {
+    /// Adds a change, and returns the new length.
+    fn extend(&mut self, now: Instant) -> u32 {
+        let running = self.0.filter(|(_, at)| now < *at + STREAK_GAP);
+        let len = running.map_or(1, |(len, _)| len.saturating_add(1));
+        self.0 = Some((len, now));
+        len
+    }
+}
 
 #[derive(Debug, Default)]
 struct Candidate {
     /// The changes since the last request.
     changes: u64,
+    /// Its own streak, which a failure in another directory does not end.
+    streak: Streak,
     /// The end and the length of the last backoff.
     backoff: Option<(Instant, Duration)>,
     /// One of its subdirectories has been requested.
@@ -40,8 +59,8 @@ struct Candidate {
 #[derive(Debug, Default)]
 pub struct Candidates {
     dirs: HashMap<InodeId, Candidate>,
-    /// The length of the streak, and the time of its last change.
-    streak: Option<(u32, Instant)>,
+    /// The streak in all directories.
+    streak: Streak,
     /// The requests for an adoption in the streak.
     adoptions: u32,
     /// The cluster is not asked before this time, because it lacks the feature.
@@ -60,7 +79,7 @@ impl Candidates {
 
     /// Records that a directory was created without a delegation. It is probably about to be filled.
     pub fn handle_made(&mut self, now: Instant) {
-        self.streak = Some((STREAK_MIN, now));
+        self.streak = Streak(Some((STREAK_MIN, now)));
     }
 
     /// Records a change in a directory, and returns the most entries with which adopting it pays.
@@ -68,14 +87,15 @@ impl Candidates {
         if self.is_eager {
             return (dir != InodeId::ROOT).then_some(ADOPTED_ENTRIES_MAX);
         }
-        let running = self.streak.filter(|(_, at)| now < *at + STREAK_GAP);
-        self.adoptions = running.map_or(0, |_| self.adoptions);
-        let streak = running.map_or(1, |(len, _)| len.saturating_add(1));
-        self.streak = Some((streak, now));
+        let streak = self.streak.extend(now);
+        if streak == 1 {
+            self.adoptions = 0;
+        }
         let is_supported = self.unsupported_until.is_none_or(|until| until <= now);
         let is_free = self.is_free(dir, now);
         let candidate = self.entry(dir);
         candidate.changes += 1;
+        let streak = streak.max(candidate.streak.extend(now));
         let most = (candidate.changes * ENTRIES_PER_CHANGE).min(ADOPTED_ENTRIES_MAX);
         (streak > STREAK_MIN && is_supported && is_free && dir != InodeId::ROOT).then_some(most)
     }
@@ -93,17 +113,21 @@ impl Candidates {
         is_entered && self.adoptions >= WALK_MIN && !self.is_eager
     }
 
-    /// Records that an adoption was declined, or ended before it had paid.
+    /// Records that an adoption was declined, or recalled.
     pub fn handle_failed(&mut self, dir: InodeId, now: Instant) {
-        self.streak = None;
-        self.back_off(dir, now);
+        self.back_off(dir, BACKOFF.0, now);
     }
 
-    /// Starts the next backoff for a directory.
-    pub fn back_off(&mut self, dir: InodeId, now: Instant) {
+    /// Records that this client's own call has ended an adoption before it had paid.
+    pub fn handle_returned_early(&mut self, dir: InodeId, now: Instant) {
+        self.back_off(dir, RETURN_BACKOFF, now);
+    }
+
+    fn back_off(&mut self, dir: InodeId, first: Duration, now: Instant) {
+        self.streak = Streak::default();
         let candidate = self.entry(dir);
         let recent = candidate.backoff.filter(|(until, len)| now < *until + *len);
-        let len = recent.map_or(BACKOFF.0, |(_, len)| (2 * len).min(BACKOFF.1));
+        let len = recent.map_or(first, |(_, len)| (2 * len).clamp(first, BACKOFF.1));
         *candidate = Candidate {
             backoff: Some((now + len, len)),
             ..Candidate::default()
@@ -145,6 +169,16 @@ mod tests {
         let ahead = [2, 2, 2, 2, 3, 3].map(|parent| request(parent, now));
         assert_eq!(ahead, [false, false, false, true, false, true]);
         assert!(!request(3, now + STREAK_GAP));
+    }
+
+    #[test]
+    fn a_directory_is_adopted_although_its_subdirectories_keep_being_returned() {
+        let (mut candidates, now) = (Candidates::default(), Instant::now());
+        let adopted_at = (100..200).position(|subdirectory| {
+            candidates.handle_failed(InodeId(subdirectory), now);
+            candidates.handle_change(DIR, now).is_some()
+        });
+        assert_eq!(adopted_at, Some(8));
     }
 
     #[test]

@@ -41,6 +41,9 @@ pub async fn run(shared: Arc<Shared>) {
         let shard = shared.client.context.shared.shards.get(session.shard());
         match shard.meta.call(None, body, deadline).await {
             Ok(MetaReply::Recalled(roots)) => {
+                for root in &roots {
+                    tracing::debug!(%root, "a delegation is recalled");
+                }
                 if !shared.update(|state, now| state.handle_recalled(session, &roots, now.instant))
                 {
                     sleep(GRANT_PAUSE).await;

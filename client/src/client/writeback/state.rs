@@ -240,7 +240,7 @@ impl State {
             .last_adopted
             .filter(|_| held.is_active() && held.is_unprofitable())
         {
-            self.candidates.handle_failed(dir, held.changed_at);
+            self.candidates.handle_returned_early(dir, held.changed_at);
         }
         held.begin_return();
         Answer::Wait
