@@ -172,6 +172,7 @@ impl MountState {
     pub async fn refresh_pages(&self, attr: &Attr) -> bool {
         let (inode, pages) = (attr.inode, &self.page_invalidator);
         let (mut size, mut contents) = (attr.size, self.contents(attr));
+        let mut has_shrunk = false;
         loop {
             let growth = self.resizes.growth(inode, size);
             if !pages.invalidate_all(inode).await {
@@ -180,11 +181,19 @@ impl MountState {
             self.inodes.begin_shrink(inode, size);
             let file = self.client.shared_if_open(inode);
             let mut state = PageState::Of(contents);
-            if let Some(file) = file.as_ref().filter(|_| self.size_bound(inode) > size)
-                && !self.shrink_to_current(file).await
+            if !std::mem::take(&mut has_shrunk)
+                && let Some(file) = file.as_ref().filter(|_| self.size_bound(inode) > size)
             {
-                // The next revalidation or short read tries again.
-                state = PageState::Mixed;
+                match self.shrink_to_current(file).await {
+                    // The file has grown again, so the kernel may have kept a size from before the truncation.
+                    Some(current) if current > size => {
+                        (size, has_shrunk) = (current, true);
+                        continue;
+                    }
+                    Some(_) => {}
+                    // The next revalidation or short read tries again.
+                    None => state = PageState::Mixed,
+                }
             }
             if pages.grow(inode, size, growth).await {
                 self.inodes.set_page_state(inode, state);

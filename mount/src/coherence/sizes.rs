@@ -44,8 +44,8 @@ const REFRESH_ATTEMPTS_MAX: u32 = 20;
 
 /// The result of lowering the kernel's size of a file to the current one.
 enum Shrink {
-    /// The size stays low enough while the limit is held.
-    Done(Option<Resize>),
+    /// The kernel's size is at most this current one, while the limit is held.
+    Done(u64, Option<Resize>),
     /// The file is longer than the caller assumed.
     Outdated,
     /// The kernel has kept its size, as it does during a local call that changes it.
@@ -91,7 +91,7 @@ impl MountState {
         }
         self.inodes.raise_size_bound(inode, size.min(bound));
         if size >= bound {
-            return Ok(Shrink::Done(None));
+            return Ok(Shrink::Done(size, None));
         }
         let (limit, begun) = (self.resizes.limit(inode, size), Instant::now());
         while self.resizes.is_growing_past(inode, size) && begun.elapsed() < GROWTH_DELAY {
@@ -100,7 +100,7 @@ impl MountState {
         // The kernel clears the rest of the last page in place, even while a reader or a pipe holds it.
         briefly(self.page_invalidator.invalidate_unless_read(inode, size)).await;
         Ok(match self.probe_size(file.clone(), size).await {
-            Ok(true) => Shrink::Done(Some(limit)),
+            Ok(true) => Shrink::Done(size, Some(limit)),
             Ok(false) => Shrink::Ignored,
             Err(error) => {
                 tracing::debug!("cannot probe the cached size of inode {inode}: {error}");
@@ -109,17 +109,19 @@ impl MountState {
         })
     }
 
-    /// Like [`MountState::shrink`], with several attempts. Returns false if a later one may succeed.
-    pub async fn shrink_to_current(&self, file: &Arc<SharedFile>) -> bool {
+    /// Like [`MountState::shrink`], with several attempts. Returns the current size, which is zero if the mount cannot
+    /// probe, or `None` if a later attempt may succeed.
+    pub async fn shrink_to_current(&self, file: &Arc<SharedFile>) -> Option<u64> {
         for _ in 0..REFRESH_ATTEMPTS_MAX {
             match self.shrink(file, u64::MAX).await {
                 // A local truncation may be waiting for the other client, which waits for this.
                 Ok(Shrink::Ignored) if self.busy_dirs.contains(file.inode()) => break,
                 Ok(Shrink::Ignored) => sleep(RETRY_INTERVAL).await,
-                done => return done.is_ok(),
+                Ok(Shrink::Done(size, _)) => return Some(size),
+                other => return other.ok().map(|_| 0),
             }
         }
-        false
+        None
     }
 
     /// Corrects the kernel's size once appends are committed, if they did not land where it assumed.
@@ -159,7 +161,7 @@ impl MountState {
             }
             let begun = Instant::now();
             match Box::pin(self.shrink(&open.file, end)).await? {
-                Shrink::Done(limit) => break (found, limit),
+                Shrink::Done(_, limit) => break (found, limit),
                 // The short read itself must lower the size, so nothing may be invalidated.
                 Shrink::Unavailable => return Ok((found, None)),
                 Shrink::Outdated => {}

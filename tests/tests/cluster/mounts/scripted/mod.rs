@@ -37,6 +37,7 @@ scripted! { "sizes.py":
     a_remote_truncation_leaves_no_zeros
     a_remote_truncation_zeroes_no_local_write
     a_late_truncation_hides_no_later_growth
+    a_seek_finds_no_size_from_before_a_truncation
 }
 
 scripted! { "sharing.py":

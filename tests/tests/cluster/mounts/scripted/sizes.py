@@ -130,4 +130,18 @@ def a_late_truncation_hides_no_later_growth():
         until(lambda: spliced(file, 30_000, 0) == b"x" * 10 + b"y" * 20_000)
 
 
+def a_seek_finds_no_size_from_before_a_truncation():
+    one, strict = mount("one"), mount("strict", "strict")
+    writer, seeker = opened(one / "file"), opened(strict / "file")
+    for round in range(300):
+        os.ftruncate(writer, 400)
+        assert os.lseek(seeker, 0, os.SEEK_END) == 400
+        os.ftruncate(writer, 1)
+        # The file should grow again while the mount is lowering the kernel's size.
+        growing = background(os.ftruncate, writer, 1000)
+        time.sleep(round % 30 / 10_000)
+        assert os.lseek(seeker, 0, os.SEEK_END) in (1, 1000), round
+        growing.result()
+
+
 run(globals())
