@@ -133,7 +133,7 @@ def a_late_truncation_hides_no_later_growth():
 def a_seek_finds_no_size_from_before_a_truncation():
     one, strict = mount("one"), mount("strict", "strict")
     writer, seeker = opened(one / "file"), opened(strict / "file")
-    for round in range(300):
+    for round in range(60):
         os.ftruncate(writer, 400)
         assert os.lseek(seeker, 0, os.SEEK_END) == 400
         os.ftruncate(writer, 1)
