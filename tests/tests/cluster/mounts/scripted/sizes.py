@@ -133,14 +133,14 @@ def a_late_truncation_hides_no_later_growth():
 def a_seek_finds_no_size_from_before_a_truncation():
     one, strict = mount("one"), mount("strict", "strict")
     writer, seeker = opened(one / "file"), opened(strict / "file")
-    for round in range(60):
+    for turn in range(60):
         os.ftruncate(writer, 400)
         assert os.lseek(seeker, 0, os.SEEK_END) == 400
         os.ftruncate(writer, 1)
         # The file should grow again while the mount is lowering the kernel's size.
         growing = background(os.ftruncate, writer, 1000)
-        time.sleep(round % 30 / 10_000)
-        assert os.lseek(seeker, 0, os.SEEK_END) in (1, 1000), round
+        time.sleep(turn % 30 / 10_000)
+        assert os.lseek(seeker, 0, os.SEEK_END) in (1, 1000), turn
         growing.result()
 
 
