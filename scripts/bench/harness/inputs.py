@@ -1,7 +1,7 @@
 """The amount of work in bench/peers.sh, and its local input files."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from .meter import MIB
@@ -22,15 +22,20 @@ class Size:
     # How often a client without a cache reads a stream.
     passes: int
     osd_mib: int
+    # The file that crosses the narrow links of the section `scale-out`.
+    narrow_mib: int
     # Whether the steps' warm-up runs take place.
     warms_up: bool = True
 
 
 SIZES = {
-    "smoke": Size(0.1, 128, 20, 3, 32, 8, 1, 1024, warms_up=False),
-    "default": Size(1, 5_000, 250, 30, 1_000, 128, 8, 1536),
-    "large": Size(10, 100_000, 5_000, 200, 20_000, 2048, 4, 16384),
+    "smoke": Size(0.1, 128, 20, 3, 32, 8, 1, 1024, 16, warms_up=False),
+    "default": Size(3, 5_000, 250, 30, 3_000, 384, 8, 3072, 256),
+    "large": Size(10, 100_000, 5_000, 200, 20_000, 2048, 4, 16384, 4096),
 }
+
+# A JVM compiles its hot paths after a number of calls, so longer measurements need no longer warm-up.
+WARM_UP = replace(SIZES["default"], seconds=1, objects=1_000, stream_mib=128)
 
 
 @dataclass(frozen=True)

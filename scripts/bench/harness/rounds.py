@@ -4,13 +4,13 @@ import shutil
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 from . import meter
-from .inputs import Inputs, Size
+from .inputs import WARM_UP, Inputs, Size
 from .meter import Sample
 from .results import Results
 from .sandbox import Failed, Network, attempt, log, loopback, run
@@ -99,7 +99,8 @@ class Bench:
         running = self.start(setup)
         if self.size.warms_up and step not in running.warmed:
             for _ in range(step.warmups):
-                rates = [round(sample.amount / sample.seconds) for sample in step.work(running.system, self.inputs())]
+                samples = step.work(running.system, replace(self.inputs(), size=WARM_UP))
+                rates = [round(sample.amount / sample.seconds) for sample in samples]
                 log(f"{setup.column}: warm-up: {dict(zip(rows, rates))}")
             running.warmed.append(step)
 

@@ -34,7 +34,7 @@ def narrow_links(name: str) -> Iterator[Network]:
 
 
 def source_file(inputs: Inputs) -> Path:
-    return inputs.stream(2 * inputs.size.stream_mib)
+    return inputs.stream(inputs.size.narrow_mib)
 
 
 def together(length: int, commands: Sequence[Command]) -> Sample:

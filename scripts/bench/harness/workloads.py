@@ -69,7 +69,7 @@ def create_and_rename(system: System, inputs: Inputs) -> Samples:
 
 
 def untar(writeback: bool, system: System, inputs: Inputs) -> Samples:
-    tree = inputs.tree(inputs.size.archive_files)
+    tree = inputs.tree(3 * inputs.size.archive_files)
     root = system.mount(0, "-o", "writeback") if writeback else system.mount(0)
     sample = on_mount("untar", root / inputs.name, tree.with_suffix(".tar"))
     run(["diff", "-rq", tree, system.mount(1) / inputs.name / tree.name])
@@ -80,7 +80,7 @@ def pgbench(system: System, inputs: Inputs) -> Samples:
     # PostgreSQL does not run as root.
     inputs.scratch.chmod(0o711)
     directory = system.mount(0, "-o", "allow_other") / "postgres"
-    yield on_mount("pgbench", directory, system.home / "postgres", math.ceil(2 * inputs.size.seconds))
+    yield on_mount("pgbench", directory, system.home / "postgres", math.ceil(3 * inputs.size.seconds))
 
 
 def mounted_stream(system: System, inputs: Inputs) -> Samples:
@@ -221,12 +221,12 @@ def java_large_file(system: HadoopService, inputs: Inputs) -> Samples:
 def java_namespace(system: HadoopService, inputs: Inputs) -> Samples:
     """The later calls end with the last created file."""
     for operation in ("create", "stat", "rename", "delete"):
-        yield system.work(operation, f"/{inputs.name}", THREADS, 2 * inputs.size.seconds)
+        yield system.work(operation, f"/{inputs.name}", THREADS, inputs.size.seconds + 1)
 
 
 def java_small_work(system: HadoopService, inputs: Inputs) -> Samples:
     for operation in ("create", "hsync", "hflush"):
-        yield system.work(operation, f"/{inputs.name}-{operation}", 1, inputs.size.seconds / 2)
+        yield system.work(operation, f"/{inputs.name}-{operation}", 1, inputs.size.seconds)
     for operation in ("write-small", "read-small"):
         yield system.work(operation, f"/{inputs.name}", THREADS, inputs.size.seconds)
 
