@@ -27,10 +27,10 @@ const TIMEOUT_SECONDS_MAX: u64 = 3_600;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaserverConfig {
-    /// Where it listens, UDP.
+    /// The UDP address to listen on.
     #[serde(deserialize_with = "values::listen")]
     pub listen: SocketAddr,
-    /// `host:port` at which others reach it; the address it listens on if left out, which must then be one of them.
+    /// The `host:port` at which others reach it. Defaults to `listen`, which must then be a specific address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     /// Its directory: state, log, snapshots.
@@ -48,11 +48,10 @@ pub struct MetaserverConfig {
     /// The threads that flush and compact the state of all shards. The default follows the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compaction_threads: Option<u64>,
-    /// Data that nothing refers to any more is deleted after so many seconds: readers that found it before have
-    /// as long to finish.
+    /// Unreferenced data is deleted after this many seconds, so that readers which have located it can finish.
     #[serde(default = "default_doom_grace_seconds")]
     pub doom_grace_seconds: u64,
-    /// A disk that was down for so many seconds is out: its data is rebuilt on others.
+    /// A disk that has been down for this many seconds is marked out, and its data is rebuilt on others.
     #[serde(default = "default_out_after_seconds")]
     pub out_after_seconds: u64,
     /// A session that is not renewed for this many seconds ends, and its locks are released. A deleted file is also kept
@@ -96,7 +95,7 @@ pub struct MetaserverConfig {
     /// The commit protocol of the transactions that this server coordinates among three or more shards.
     #[serde(default)]
     pub commit_protocol: Protocol,
-    /// The program `quarry`, which makes the backups of schedules; without, there are none.
+    /// The path of the `quarry` program, which runs scheduled backups. Without it, none run.
     #[serde(skip)]
     pub program: Option<PathBuf>,
     /// The settings of the process's other services, such as the dashboard. They are only stored in checkpoints.
@@ -135,10 +134,10 @@ impl MetaserverConfig {
         }
     }
 
-    /// Finds what can not work before anything is touched.
+    /// Validates the settings, without touching any file.
     ///
     /// # Errors
-    /// `Configuration`, with what to change; begins with the key.
+    /// `Configuration`, which begins with the key and names the remedy.
     pub fn check(&self) -> Result<()> {
         match &self.advertise {
             Some(address) => values::check_address("advertise", address)?,
@@ -317,14 +316,14 @@ fn default_out_after_seconds() -> u64 {
 pub struct ClusterSeed {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Whole copies of every chunk.
+    /// The number of replicas of each chunk.
     pub replicas: u8,
-    /// A placement group takes writes with at least so many members.
+    /// The fewest members with which a placement group accepts writes.
     pub min_members: u8,
     /// Placement groups of the first pool, a power of two.
     pub pg_count: u32,
-    /// Chunks are given out only after so many dataservers have registered once, so that the
-    /// first placement is made over all of them.
+    /// Chunk ids are granted only after this many dataservers have registered, so that the first placement covers them
+    /// all.
     pub dataservers: u32,
     /// The metaservers and their addresses.
     pub metaservers: Vec<(ServerId, String)>,
@@ -333,10 +332,10 @@ pub struct ClusterSeed {
 }
 
 impl ClusterSeed {
-    /// Finds what can not work.
+    /// Validates the seed.
     ///
     /// # Errors
-    /// `Configuration`, with what to change.
+    /// `Configuration`, with the remedy.
     pub fn check(&self) -> Result<()> {
         if self.metaservers.is_empty() {
             return refuse(

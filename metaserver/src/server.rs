@@ -44,7 +44,7 @@ use std::time::Duration;
 use supervisor::{Running, Supervisor};
 use tokio::sync::watch;
 
-/// Replaying what a crash left in the log takes seconds; this is for a slow disk.
+/// The timeout for a sole metaserver to lead. Replaying the log after a crash takes seconds, or longer on a slow disk.
 const LEADING_WITHIN: Duration = Duration::from_secs(120);
 
 /// The interval between warnings that space is low, or that this metaserver was removed.
@@ -58,8 +58,8 @@ pub struct Metaserver {
 }
 
 impl Metaserver {
-    /// Starts a metaserver on its state, and returns when it serves: a group of one when it leads, others when they
-    /// take part. A new cluster begins with `seed`.
+    /// Starts a metaserver. Returns when a sole one leads, or any other takes part in its group. A new cluster is
+    /// bootstrapped from `seed`.
     ///
     /// A metaserver whose disk is full waits for space, and one whose files are damaged waits until the others can rebuild
     /// it. This also returns when such a wait begins. A later failure that it cannot recover from ends the process.
@@ -117,12 +117,12 @@ impl Metaserver {
         self.dashboard.get_or_init(|| links);
     }
 
-    /// Where it listens.
+    /// The address that it listens on.
     pub fn local_addr(&self) -> Result<SocketAddr> {
         Ok(self.address)
     }
 
-    /// Stops: no new requests, then those under way, then the log and the state.
+    /// Refuses new requests, finishes those in progress, and closes the log and the state.
     pub async fn stop(self) -> Result<()> {
         self.supervisor.stop().await
     }
@@ -263,8 +263,8 @@ async fn wait_until_leading(led: &mut watch::Receiver<LeaderStatus>) -> Result<(
     }
 }
 
-/// Begins the group of a new cluster, if it is this metaserver that does: the first of the seed. The others wait to
-/// be called.
+/// Bootstraps the Raft group of a new cluster, if this metaserver is the first in the seed. The others wait to be
+/// contacted.
 async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed) -> Result<()> {
     if seed.metaservers.iter().map(|(id, _)| *id).min() != Some(server) {
         tracing::info!("waiting for the first metaserver to connect");
@@ -284,10 +284,10 @@ async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed)
     raft.init(&members.collect::<Vec<_>>()).await
 }
 
-/// Checks that a metaserver's identity, authority and seed belong together; returns which one it is.
+/// Checks that a metaserver's identity, CA and seed belong together, and returns its id.
 ///
 /// # Errors
-/// `Configuration`, with what to change.
+/// `Configuration`, with the remedy.
 pub fn check_identity(
     identity: &Identity,
     authority: &Authority,
@@ -326,7 +326,7 @@ pub fn check_identity(
     Ok(server)
 }
 
-/// Refuses the state of another cluster, before anything of it is changed.
+/// Refuses the state of another cluster before changing anything in it.
 fn check_cluster(map: &ClusterMap, identity: &Identity, dir: &Path) -> Result<()> {
     let (found, own) = (map.topology.cluster, identity.name().cluster);
     if map.epoch == Epoch::ZERO || found == own {
@@ -356,12 +356,12 @@ mod tests {
     use quarry_common::ids::ClusterId;
     use std::time::SystemTime;
 
-    /// Starts metaserver 1 of a cluster of its own on a directory, and stops it.
+    /// Starts and stops the only metaserver of a cluster in a directory.
     async fn start(cluster: u8, dir: &Path) -> Result<()> {
         start_with(cluster, dir, 1).await
     }
 
-    /// With a seed of so many copies.
+    /// The same with this many replicas in the seed.
     async fn start_with(cluster: u8, dir: &Path, replicas: u8) -> Result<()> {
         let cluster = ClusterId([cluster; 16]);
         let authority = Authority::create(cluster, SystemTime::now())?;
@@ -415,7 +415,7 @@ mod tests {
         assert_eq!(refused.code, Code::Configuration, "{refused}");
         assert!(refused.text.contains("'chunks'"), "{refused}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
-        // What is beside a state is nobody's.
+        // Files beside the directory do not matter.
         start(1, &dir.path().join("chunks")).await.unwrap();
         for beside in ["identity.pem", "metaserver.toml", "lost+found"] {
             let dir = tempfile::tempdir().unwrap();

@@ -51,8 +51,8 @@ impl Acknowledged {
         *lock(&self.membership) = Arc::clone(membership);
     }
 
-    /// Whether `leader` and those who have acknowledged `entry` are a majority. This is only a hint for pacing, because
-    /// the membership may be outdated.
+    /// Whether `leader` and the members that have acknowledged `entry` are a majority. This is only a hint for pacing,
+    /// because the membership may be outdated.
     pub(crate) fn has_majority(&self, leader: Vote<NodeId>, entry: LogId) -> bool {
         let (membership, members) = (lock(&self.membership), lock(&self.members));
         let [voters] = &membership.membership().get_joint_config()[..] else {

@@ -39,7 +39,7 @@ const YIELDS_MAX: usize = 4;
 /// The time of the next entry in microseconds since 1970. It may go back: the state machine keeps versions in order.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// The destination of packed entries.
+/// The destination of batched entries.
 pub(crate) trait Propose: Send + Sync + 'static {
     /// Appends an entry after all earlier ones. The inner future yields its reply.
     fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;

@@ -4,7 +4,7 @@
 //!
 //! The rest of the metaserver uses [`Consensus`], the state machine implements
 //! [`Apply`](quarry_metaserver_store::Apply), and [`Raft`] is a running member of a group. A command passes through
-//! `batcher` (packed with others into one [`entry`](quarry_metaserver_store::entry)), openraft, `log` (synced) and
+//! `batcher` (batched with others into one [`entry`](quarry_metaserver_store::entry)), openraft, `log` (synced) and
 //! `machine` (applied in one batch with its index), which returns its reply.
 //!
 //! `transport` sends requests, entries and snapshots to the other members, and `pipeline` overlaps that with the

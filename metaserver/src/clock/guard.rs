@@ -15,7 +15,7 @@ const TOLERANCE: Duration = Duration::from_secs(2);
 /// servers can share a clock or a time source.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 
-/// The same if the servers that respond do not tell their time, as in the first release.
+/// The same if the servers that respond do not report their time, as in the first release.
 const UNCONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
 
 /// At startup, a wall clock that is further than this from the newest version is in doubt.
@@ -55,7 +55,7 @@ pub struct Poll {
     pub asked: usize,
     /// How many of them completed a handshake.
     pub reached: usize,
-    /// The origins of the metaservers that told their time.
+    /// The origins of the metaservers that reported their time.
     pub metaservers: Vec<i64>,
     /// The origins of the dataservers that did.
     pub dataservers: Vec<i64>,

@@ -81,7 +81,7 @@ impl GroupHealth {
                 .any(|at| !rules.spreads(servers[..at].iter().copied(), servers[at])),
             rebuilding: filling && row.chain().any(|disk| may_backfill(map, id, pg, disk)),
             filling,
-            // No client writes to an erasure pool, and conversion chooses groups that are whole.
+            // No client writes to an erasure pool, and conversion chooses groups at full redundancy.
             unwritable: !writable && pool.redundancy.scheme().is_none(),
             copies: copies(pool.redundancy, row, up),
         }
@@ -164,7 +164,7 @@ fn replicas(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
         .filter(|disk| up(*disk))
         .collect();
     let covered: Vec<_> = disks.iter().map(|disk| covers(row, *disk)).collect();
-    // How many cover an epoch changes only where a range begins or has ended.
+    // The number of covering disks changes only at the ends of ranges.
     let ranges = covered.iter().flatten();
     let ends = ranges.flat_map(|range| [range.first, Epoch(range.last.0.saturating_add(1))]);
     let epochs: BTreeSet<Epoch> = ends.chain([Epoch::ZERO, row.epoch]).collect();
@@ -297,7 +297,7 @@ pub(crate) mod tests {
     fn a_group_counts_as_rebuilding_for_a_permanent_member_but_not_a_substitute() {
         let mut map = cluster(4);
         let pool = map.pool(PoolId(1)).unwrap().clone();
-        // Another takes each position of the first disk.
+        // Another disk takes each position of the first.
         for row in map.rows.get_mut(&PoolId(1)).unwrap() {
             let has = |disk| row.chain().any(|member| member == disk);
             let Some(other) = (2..=4).map(DiskId).find(|disk| !has(*disk)) else {

@@ -23,15 +23,15 @@ pub enum DiskLiveness {
 /// An observation of a disk by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A heartbeat that says it is well.
+    /// A heartbeat reports the disk as healthy.
     Well,
-    /// It has been well for as long as it had to wait.
+    /// The disk has stayed healthy for its whole wait.
     Steady,
-    /// A heartbeat that says it has failed, or does not name it.
+    /// A heartbeat reports the disk as failed, or omits it.
     Failed,
     /// Its server was silent for too long, counted from the leader's own start at the earliest.
     Silent,
-    /// Its server said goodbye, or was reported and did not answer the leader either.
+    /// Its server sent a shutdown notice, or was reported as unreachable and then failed a ping.
     Gone,
 }
 

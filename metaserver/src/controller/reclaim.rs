@@ -40,7 +40,7 @@ mod tests {
         reclaim.handle_freed(75, began + Duration::from_secs(2));
         assert_eq!(missing(&mut reclaim, 100, 3), 0);
         assert_eq!(missing(&mut reclaim, 120, 399), 15, "it got worse");
-        // It had gone, and yet the disks are full: snapshots show it, say.
+        // The purge has taken effect, yet the disks are full, for example because snapshots keep the data.
         assert_eq!(missing(&mut reclaim, 100, 400), 25);
         assert_eq!(missing(&mut reclaim, 100, 402), 100);
     }

@@ -45,7 +45,7 @@ impl Group<'_> {
     }
 }
 
-/// The cluster map together with what the leader knows of each disk.
+/// The cluster map together with the leader's status of each disk.
 pub(crate) struct Outlook<'a> {
     map: &'a ClusterMap,
     disks: BTreeMap<DiskId, DiskStatus>,

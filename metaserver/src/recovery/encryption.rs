@@ -63,7 +63,7 @@ fn point_of(secret: &Secret) -> Result<[u8; 32]> {
 pub(super) struct Envelope {
     recipient: PublicKey,
     ephemeral: [u8; 32],
-    /// What a server must know about the file without the password.
+    /// The metadata that a server needs without the password.
     pub label: Vec<u8>,
 }
 

@@ -24,8 +24,8 @@ pub(super) const CHECKPOINT: Kind = Kind {
     remedy: "use another copy of it, or an older checkpoint",
 };
 
-/// The family of a [`Frame::Block`] whose keys are shards and whose values are packed [`Block`]s. Unlike a new kind of
-/// frame, an unknown family makes an older release ask for a newer one.
+/// The family of a [`Frame::Block`] whose keys are shards and whose values are compressed [`Block`]s. Unlike a new kind
+/// of frame, an unknown family makes an older release ask for a newer one.
 pub(super) const COMPRESSED: &str = "compressed";
 
 /// Describes a copy of the state, with the settings and the CA that a restore needs.
@@ -176,7 +176,7 @@ impl Reader {
         })
     }
 
-    /// Unpacks and visits the blocks of one frame, and returns the number of their records.
+    /// Decompresses and visits the blocks of one frame, and returns the number of their records.
     fn visit_compressed(
         &self,
         parts: &[(Bytes, Bytes)],

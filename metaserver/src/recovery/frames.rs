@@ -33,7 +33,7 @@ pub(crate) struct Kind {
     pub magic: [u8; 4],
     /// Its name in messages.
     pub noun: &'static str,
-    /// What to do if such a file is damaged.
+    /// The advice for a damaged file.
     pub remedy: &'static str,
 }
 

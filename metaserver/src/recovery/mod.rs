@@ -1,9 +1,9 @@
 //! Checkpoints of the metadata, and the restore of a metaserver from a checkpoint or from a survivor's directory.
 //!
 //! `format` defines a checkpoint file, `export` and `rounds` turn views of the state into its frames, and `store` keeps it in
-//! a directory. `source` opens what is restored, and `restore` builds the new metaserver's directory from it. `markers`
-//! has the small files that tell incarnations apart. `archive` holds the log between checkpoints. `frames` and
-//! `encryption` serve both kinds of file. See `docs/internals/metadata/restore.md`.
+//! a directory. `source` opens the copy to restore, and `restore` builds the new metaserver's directory from it. `markers`
+//! has the small files that tell incarnations apart. `archive` holds the log between checkpoints. `frames` and `encryption`
+//! serve both kinds of file. See `docs/internals/metadata/restore.md`.
 
 pub(crate) mod archive;
 mod encryption;

@@ -21,7 +21,7 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// Checks that the directory may be written, and returns its mount point if the kernel tells it. Blocks.
+    /// Checks that the directory may be written, and returns its mount point if the kernel reports it. Blocks.
     ///
     /// # Errors
     /// `NotFound` if its file system is not mounted.

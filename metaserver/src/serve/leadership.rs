@@ -42,7 +42,7 @@ pub enum LeaderStatus {
     Yes,
 }
 
-/// What a leader needs to bootstrap a new cluster.
+/// The inputs with which a leader bootstraps a new cluster.
 pub struct BootstrapOptions {
     /// The initial configuration of a new cluster.
     pub seed: Option<ClusterSeed>,

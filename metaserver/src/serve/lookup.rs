@@ -12,9 +12,10 @@ use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-/// The oldest orphans, from the key `from` on, that lost their last name before `until` and are not `held`; and `from`
-/// moved to the first one there is: those before it are gone, and later ones have greater versions. (Whoever begins at
-/// the first key again passes each mark of a deletion: a tenth of all time while files are removed, measured.)
+/// The oldest orphans, from the key `from` on, that lost their last name before `until` and are not `held`.
+///
+/// Advances `from` to the first orphan, since new ones have greater versions. Scanning from the first key would skip
+/// every tombstone again, which took a tenth of all time while files were being removed.
 pub fn orphans(
     state: &dyn KvRead,
     from: &mut Vec<u8>,
@@ -64,13 +65,13 @@ pub fn number(state: &dyn KvRead, key: SystemKey) -> Result<u64> {
     Ok(record.map_or(0, |record| record.0))
 }
 
-/// Whether there is something to purge, or a removed name whose time is over.
+/// Whether there is anything to purge, or an undelete period has ended.
 pub fn leftovers_wait(state: &dyn KvRead, now: Nanos) -> Result<bool> {
     let expires = undelete::first(state)?;
     Ok(expires.is_some_and(|(until, _)| until <= now) || purge::waits(state)?)
 }
 
-/// Files that may have ranges of many small extents, after one: at most so many.
+/// Up to `max` files after the inode `after` that may have many small extents.
 pub fn fragmented(state: &dyn KvRead, after: InodeId, max: usize) -> Result<Vec<InodeId>> {
     let from = keys::system(SystemKey::Fragmented(InodeId(after.0.saturating_add(1))));
     let to = after_prefix(&keys::fragmented());

@@ -38,9 +38,9 @@ use tokio::sync::Notify;
 /// The configured settings of a leader.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The first chunk ids are given out after so many dataservers have registered.
+    /// The first chunk ids are granted after this many dataservers have registered.
     pub dataservers_wanted: usize,
-    /// Disks delete a doomed chunk after this long.
+    /// The grace period of a pending delete.
     pub doom_grace: Duration,
     /// A session that is not renewed for this long ends.
     pub session_lease: Duration,

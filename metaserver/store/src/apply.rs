@@ -5,8 +5,8 @@ use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::version::FeatureLevel;
 
-/// The rules by which entries change the state. Deterministic: the same state and entry give
-/// the same batch and answers on every metaserver, at any time; no clock, no randomness.
+/// The state machine. It is deterministic: the same state and entry give the same batch and replies on every
+/// metaserver, so it uses no clock and no randomness.
 pub trait Apply: Send + Sync + 'static {
     /// Computes the changes that `entry` (an encoded [`crate::entry::Entry`]) makes to `base`, the state after all
     /// earlier entries, and its replies ([`crate::entry::encode_answers`], one per command). The caller writes the batch

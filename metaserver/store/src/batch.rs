@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// One change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Where the key is.
+    /// The key's family.
     pub family: Family,
     /// The key.
     pub key: Bytes,
@@ -17,7 +17,7 @@ pub struct Change {
 /// A list of changes, applied in order and atomically over all families.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The changes; of two of the same key the later one counts.
+    /// The changes. Of two with the same key, the later one wins.
     pub changes: Vec<Change>,
 }
 

@@ -22,7 +22,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// That of the file system of `path`.
+    /// The space of the file system that holds `path`.
     pub fn of(path: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(path)?;
         Ok(DiskSpace {
@@ -54,7 +54,7 @@ pub fn warning(dir: &Path) -> Option<String> {
     ))
 }
 
-/// An error of a file or directory, with what went wrong.
+/// Converts an I/O error on a file or directory.
 pub fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
     let path = path.display();
     match error.kind() {
@@ -68,7 +68,7 @@ pub fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
     }
 }
 
-/// What to do about an error of the system, which RocksDB passes on as text only.
+/// The advice for an OS error, which RocksDB passes on only as text.
 fn remedy(error: &str) -> &'static str {
     let remedies = [
         (
@@ -92,12 +92,12 @@ fn remedy(error: &str) -> &'static str {
     found.map_or("", |(_, remedy)| remedy)
 }
 
-/// An error of RocksDB, with the thing and what was done: damage and a full disk have codes of their own.
+/// Converts a RocksDB error, and names the object and the action. Damage and a full disk have their own codes.
 pub fn rocks_error(name: &str, doing: &str, error: rocksdb::Error) -> Error {
     let text = format!("{name} {doing}: {error}");
     match error.kind() {
         rocksdb::ErrorKind::Corruption => Error::new(Code::ChecksumMismatch, text),
-        // It has no kind for that.
+        // RocksDB has no error kind for this.
         _ if text.contains("No space left on device") || text.contains("Disk quota exceeded") => {
             full(format_args!("{name} {doing}"))
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// 128 to 256 callers.
 pub const ENTRY_COMMANDS_MAX: usize = 512;
 
-/// What an entry may add to the bytes of its commands: the time stamp and the lengths.
+/// The limit on an entry's bytes besides its commands: the timestamp and the lengths.
 pub const ENTRY_OVERHEAD_MAX: usize = 16 + 5 * ENTRY_COMMANDS_MAX;
 
 /// The longest command: one that fills an entry alone.
@@ -18,8 +18,8 @@ pub const COMMAND_LEN_MAX: usize = RAFT_ENTRY_LEN_MAX - ENTRY_OVERHEAD_MAX;
 /// The payload of an entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The cluster time when the leader packed the entry, in microseconds since 1970. It goes back when a wrong clock
-    /// is corrected.
+    /// The cluster time when the leader built the entry, in microseconds since 1970. It goes back when a wrong clock is
+    /// corrected.
     pub time_us: u64,
     /// Encoded commands, applied in this order.
     pub commands: Vec<Bytes>,
@@ -31,18 +31,18 @@ impl Entry {
         codec::encode(self).into()
     }
 
-    /// Reads what [`Entry::encode`] wrote.
+    /// Decodes the result of [`Entry::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
         codec::decode("a Raft log entry", bytes)
     }
 }
 
-/// One answer for each command of an entry, in their order.
+/// Encodes one reply for each command of an entry, in order.
 pub fn encode_answers(answers: &[Bytes]) -> Bytes {
     codec::encode(&answers).into()
 }
 
-/// Reads what [`encode_answers`] wrote.
+/// Decodes the result of [`encode_answers`].
 pub fn decode_answers(bytes: &[u8]) -> Result<Vec<Bytes>> {
     codec::decode("the replies of a log entry", bytes)
 }

@@ -38,17 +38,17 @@ families! {
     Usage = "usage",
     /// Names that were removed, for undelete.
     Removed = "removed",
-    /// Older values of what snapshots see.
+    /// Older values that snapshots still show.
     History = "history",
-    /// Lists of snapshots for which something is kept.
+    /// Covers: the lists of snapshots under which old records are filed.
     Covers = "covers",
-    /// What is kept for each of those lists.
+    /// The index of the old records of each cover.
     Dead = "dead",
     /// Snapshots.
     Snapshots = "snapshots",
     /// Schedules of snapshots.
     Schedules = "schedules",
-    /// Sessions with their ranges, marks, answers and orphans.
+    /// Sessions with their ranges, marks, reply caches and orphans.
     Sessions = "sessions",
     /// Advisory locks.
     Locks = "locks",
@@ -62,14 +62,14 @@ families! {
     Revoked = "revoked",
     /// Topology, disks, pools, placement groups, slots, epoch.
     Map = "map",
-    /// Chunks that wait for their deletion on dataservers.
+    /// Chunks that are pending delete.
     Doomed = "doomed",
-    /// What the state knows of itself: applied index, membership, feature level, last version, counters.
+    /// The applied index, membership, feature level, last version and counters.
     System = "system",
 }
 
 impl Family {
-    /// How many there are.
+    /// The number of families.
     pub const COUNT: usize = Family::ALL.len();
 
     /// Its position in [`Family::ALL`].

@@ -58,13 +58,13 @@ use quarry_common::Result;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 
-/// What a scan calls for each entry, with key and value; [`ControlFlow::Break`] ends the scan.
+/// The callback of a scan, which gets each key and value. [`ControlFlow::Break`] ends the scan.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Reading the state. Keys are ordered as byte strings within a family.
+/// Read access to the state. Keys are ordered as byte strings within a family.
 ///
-/// Every method fails only when the backing does: `Io` when it can not be read,
-/// `ChecksumMismatch` when what it holds is damaged.
+/// A method fails only if the backend does: with `Io` if it cannot be read, and with `ChecksumMismatch` if it is
+/// damaged.
 pub trait KvRead: Send + Sync {
     /// The value at `key`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
@@ -98,16 +98,15 @@ pub trait Kv: KvRead + 'static {
     /// into the new directory `to`, which must not exist. It is durable when this returns.
     fn export(&self, to: &Path) -> Result<()>;
 
-    /// Replaces the whole state by a copy that [`Kv::export`] made; `from` is left as it is.
-    /// Durable and complete when this returns; after a crash before that, the old state
-    /// or the new one is found, never a mixture. A damaged copy is refused.
+    /// Durably replaces the whole state by a copy that [`Kv::export`] made, and leaves `from` unchanged. A crash leaves
+    /// the old state or the new one, never a mixture. A damaged copy is refused.
     fn import(&self, from: &Path) -> Result<()>;
 
-    /// Opens a copy that [`Kv::export`] made, wherever it came from, reads it in full and returns a view of it;
-    /// the copy is left as it is. A damaged one is refused.
+    /// Verifies all of a copy that [`Kv::export`] made on any server, and returns a view of it. The copy is not
+    /// changed.
     fn open_copy(&self, from: &Path) -> Result<Box<dyn KvRead>>;
 
-    /// Bytes on disk, about; 0 when there is no disk.
+    /// The approximate bytes on disk, or 0 for a store in memory.
     fn len_on_disk(&self) -> u64;
 }
 
@@ -138,7 +137,7 @@ pub fn try_scan(
     outcome
 }
 
-/// What `read` makes of each entry whose key begins with `prefix`, in order.
+/// Maps each entry whose key begins with `prefix` through `read`, in order.
 pub fn read_all<T>(
     state: &dyn KvRead,
     family: Family,

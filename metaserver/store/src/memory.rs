@@ -36,7 +36,7 @@ impl Memory {
         Memory::default()
     }
 
-    /// What would be found after a power cut: the state as of the last flush.
+    /// The state after a power cut, which is that of the last flush.
     pub fn after_power_cut(&self) -> Memory {
         let flushed = read_lock(&self.flushed).clone();
         Memory {

@@ -26,7 +26,7 @@ enum Step {
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    // Few and edge-like bytes, so that keys meet each other and the ends of ranges.
+    // A few boundary bytes, so that keys collide and hit the ends of ranges.
     prop::collection::vec(prop_oneof![Just(0u8), Just(1), Just(255)], 0..4)
 }
 

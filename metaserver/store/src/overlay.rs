@@ -13,11 +13,11 @@ type Writes = BTreeMap<Bytes, Option<Bytes>>;
 pub struct Overlay<'a> {
     base: &'a dyn KvRead,
     families: [Writes; Family::COUNT],
-    /// What each write replaced in this layer, oldest first; `None` means it was not in the layer.
+    /// The value that each write replaced in this layer, oldest first. `None` if the layer had none.
     undo: Vec<(Family, Bytes, Option<Option<Bytes>>)>,
 }
 
-/// A point to roll an [`Overlay`] back to; good until the overlay is rolled back beyond it.
+/// A point to roll an [`Overlay`] back to. It is valid until the overlay is rolled back beyond it.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark(usize);
 
@@ -64,7 +64,7 @@ impl<'a> Overlay<'a> {
         self.undo.push((family, key, before));
     }
 
-    /// Remembers the present point, to return to if an operation is refused halfway.
+    /// Marks the current point, for a rollback if an operation is refused halfway.
     pub fn mark(&self) -> Mark {
         Mark(self.undo.len())
     }
@@ -92,7 +92,7 @@ impl<'a> Overlay<'a> {
         all
     }
 
-    /// Takes back every write since `mark`.
+    /// Undoes every write since `mark`.
     pub fn roll_back(&mut self, mark: Mark) {
         while self.undo.len() > mark.0 {
             let Some((family, key, before)) = self.undo.pop() else {
@@ -116,7 +116,7 @@ impl<'a> Overlay<'a> {
         self.families.iter().all(BTreeMap::is_empty)
     }
 
-    /// All writes of this layer as one batch, one change a key.
+    /// All writes of this layer as one batch, with one change per key.
     pub fn into_batch(self) -> Batch {
         let mut changes = Vec::with_capacity(self.families.iter().map(BTreeMap::len).sum());
         for (family, writes) in Family::ALL.iter().zip(self.families) {

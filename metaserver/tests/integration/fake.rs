@@ -57,7 +57,7 @@ pub struct Cluster {
     number: AtomicU64,
 }
 
-/// The way to the metaserver of one who asks.
+/// A peer's connection to the metaserver.
 #[derive(Clone)]
 pub struct Link {
     peers: Peers,
@@ -163,7 +163,7 @@ impl Cluster {
         }
     }
 
-    /// A process with the identity of a dataserver, which has said nothing yet.
+    /// A process with the identity of a dataserver, which has sent no request yet.
     pub fn process_of(&self, server: ServerId) -> (Endpoint, Link) {
         let name = PeerName::dataserver(CLUSTER, server);
         let identity = issue(&self.authority, &name, SERVER_VALID);
@@ -177,7 +177,7 @@ impl Cluster {
         (endpoint, link)
     }
 
-    /// What the leader says of dataservers; it may have to say more of this machine's disk.
+    /// The leader's warnings about dataservers. Others may concern the disk of the test machine.
     pub async fn warnings(&self) -> Vec<String> {
         let warnings = MetaBody::Admin(AdminOp::Warnings);
         let mut warnings = match self.client.ask(warnings).await.unwrap() {
@@ -264,7 +264,7 @@ impl Cluster {
         self.map().await.rows[&POOL][pg.0 as usize].clone()
     }
 
-    /// Waits until the map is as wanted; how long it took.
+    /// Waits until the map meets a condition, and returns how long that took.
     pub async fn until(&self, what: &str, holds: impl Fn(&ClusterMap) -> bool) -> Duration {
         let began = Instant::now();
         loop {
@@ -277,7 +277,7 @@ impl Cluster {
         }
     }
 
-    /// The same metaserver again, at the same address.
+    /// Restarts the metaserver at the same address.
     pub async fn restart(self) -> Cluster {
         self.metaserver.stop().await.unwrap();
         let name = PeerName::metaserver(CLUSTER, ServerId(1));
@@ -312,7 +312,7 @@ pub enum Confirms {
     Signs,
     /// With this error.
     Refuses(Code),
-    /// Not at all.
+    /// It never replies.
     Never,
 }
 
@@ -398,7 +398,7 @@ impl Dataserver {
         }));
     }
 
-    /// Sends none any more; it still answers.
+    /// Stops the heartbeats, but still answers requests.
     pub fn hush(&mut self) {
         if let Some(beating) = self.beating.take() {
             beating.abort();
@@ -414,13 +414,13 @@ impl Dataserver {
         self.endpoint.local_addr().unwrap().to_string()
     }
 
-    /// Is gone without a word.
+    /// Stops without a shutdown notice.
     pub async fn die(&mut self) {
         self.hush();
         self.endpoint.close("killed").await;
     }
 
-    /// So many bytes are free on its disk from now on.
+    /// Sets the free bytes of its disk.
     pub fn has_free(&self, len: u64) {
         self.state.free.store(len, Ordering::SeqCst);
     }
@@ -515,7 +515,7 @@ async fn answer(state: &State, payload: &[u8]) -> Result<DataReply> {
     }
 }
 
-/// The words of these dataservers that a chunk of five bytes is durable.
+/// A receipt in which these dataservers sign that a chunk of five bytes is durable.
 pub fn receipt<'a>(
     chunk: ChunkId,
     epoch: Epoch,

@@ -77,7 +77,7 @@ async fn of_removed_files_so_much_goes_as_full_disks_need_however_many_they_are(
         seconds: Some(3_600),
     };
     cluster.mutate(set).await.unwrap();
-    // Disks are to have a twentieth more free: two thirds of these files with one copy on each.
+    // Each disk must free a twentieth of its size, which is two thirds of these files.
     let size = DISK_LEN / 20 * 3 / 2 / FILES as u64;
     let numbers: Vec<usize> = (0..FILES).collect();
     let is_placed = |map: &ClusterMap| {
@@ -121,7 +121,7 @@ async fn of_removed_files_so_much_goes_as_full_disks_need_however_many_they_are(
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // What went is on the disks for some minutes yet: nothing else goes for it.
+    // Purged data stays on the disks for some minutes, and no more is purged meanwhile.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let left = removed(&cluster).await;
     assert!(left > FILES / 3 - 10, "{left} are left");

@@ -10,7 +10,7 @@ use quarry_common::wire::meta::balance::BalanceOp;
 use quarry_common::wire::meta::{AdminOp, Complete, MetaBody, MetaReply, NewExtent, Op, Source};
 use std::time::{Duration, Instant};
 
-/// So long a disk is down before it is out, where a test is not about that.
+/// The seconds until a down disk is marked out, in tests that do not wait for that.
 const LONG: u64 = 600;
 
 async fn cluster(dataservers: u32, out_after_seconds: u64) -> (Cluster, Vec<Dataserver>) {
@@ -66,7 +66,7 @@ fn commit(inode: InodeId, receipt: Receipt) -> Op {
     }
 }
 
-/// The members of the one group, and the disk that is none.
+/// The members of the only group, and the spare disk.
 fn split(map: &ClusterMap, all: Vec<Dataserver>) -> (Vec<Dataserver>, Vec<Dataserver>) {
     all.into_iter().partition(|one| has(map, one.disk))
 }
@@ -152,7 +152,7 @@ fn members_that_change_while_they_confirm_are_asked_again() {
         let map = cluster.map().await;
         let first = spare.iter().position(|one| has(&map, one.disk)).unwrap();
         let substitute = spare.swap_remove(first);
-        // It never answers, and goes: the next one is asked.
+        // The substitute never answers and is replaced, so the leader asks the next one.
         substitute.confirms(Confirms::Never);
         let mut request = cluster.mutation(commit(file, old.clone()));
         let asking = {
@@ -189,7 +189,7 @@ fn a_dead_dataserver_is_replaced_soon_after_it_was_reported_and_a_live_one_stays
         cluster.chunk().await;
         let map = cluster.map().await;
         let (mut members, _spare) = split(&map, all);
-        // Reported without reason, and silent for a moment: it answers the leader.
+        // A falsely reported dataserver misses a heartbeat, but answers the ping.
         members[1].hush();
         tokio::time::sleep(Duration::from_millis(1_300)).await;
         let suspect = |one: &Dataserver| cluster.client.ask(MetaBody::Suspect(one.server));
@@ -213,7 +213,7 @@ fn a_dead_dataserver_is_replaced_soon_after_it_was_reported_and_a_live_one_stays
     });
 }
 
-/// Each leader counts on from what was noted for it.
+/// Each leader continues from the downtime that its predecessor recorded.
 #[test]
 fn a_disk_that_is_down_goes_out_though_the_leader_is_another_one_by_then() {
     simulate(async || {
@@ -232,7 +232,7 @@ fn a_disk_that_is_down_goes_out_though_the_leader_is_another_one_by_then() {
         let cluster = cluster.restart().await;
         all[1..].iter_mut().for_each(Dataserver::beat);
         let went = cluster.until("out", is_out).await;
-        // It finds out by itself that the disk is down, which takes 5 s, and knows of most of the time before.
+        // The new leader detects the failure in 5 s, and knows most of the earlier downtime.
         assert!(went < Duration::from_secs(5 + OUT_AFTER - 2), "{went:?}");
         cluster.stop().await;
     });
@@ -267,7 +267,7 @@ fn a_disk_goes_out_comes_back_and_its_group_is_clean_after_each_report() {
                 epoch,
             }])
         };
-        // Nobody speaks for another's disk.
+        // A dataserver cannot report on another's disk.
         let other = members[1].link.ask(report(&spare[0], row.epoch)).await;
         assert_eq!(other.unwrap_err().code, Code::WrongRole);
         let noted = spare[0]
@@ -296,7 +296,7 @@ fn a_disk_goes_out_comes_back_and_its_group_is_clean_after_each_report() {
             .find(|m| m.disk == gone)
             .unwrap();
         assert_eq!(back.state, MemberState::Filling);
-        // A client has no business there.
+        // Neither can a client.
         let client = cluster.client.ask(report(&members[0], row.epoch)).await;
         assert_eq!(client.unwrap_err().code, Code::WrongRole);
         members[0]
@@ -325,7 +325,7 @@ fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it() {
             }
             assert_eq!(cluster.warnings().await, [refused.text]);
         }
-        // Nobody answers there, and meanwhile it is not asked for a second time.
+        // While one check waits for a silent address, a second one is refused.
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().map(|at| (at.to_string(), silent));
         let (nowhere, _socket) = silent.unwrap();
@@ -349,7 +349,7 @@ fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it() {
             }
             assert_eq!(cluster.warnings().await, [refused.text]);
         }
-        // It was moved.
+        // The dataserver has moved.
         all[0].die().await;
         let let_in = introduce(&second, &link, &elsewhere).await;
         assert_eq!(let_in, Ok(MetaReply::Noted));

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Notes that it has begun, and ends when it may.
+/// Records its start, and runs until the file `go` exists.
 const PROGRAM: &str = r#"#!/bin/sh
 here=$(dirname "$0")
 echo '{"is_incomplete": false, "warnings": []}'
@@ -35,7 +35,7 @@ async fn until_begun(dir: &Path, count: usize) {
     }
 }
 
-/// Makes a program of a shell script. By another process: this one starts others meanwhile, and what they have open to write can not be
+/// Writes an executable script, in a child process. Concurrent forks of this one would inherit the open file, and it could not be
 /// run.
 fn program(dir: &Path, script: &str) -> PathBuf {
     let program = dir.join("program");
@@ -106,7 +106,7 @@ async fn a_failed_prune_is_reported_and_does_not_repeat_the_backup() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(why, "cannot remove old backups: no way");
-    // The backup is there, and is not made again for this.
+    // The backup exists, so a failed prune does not repeat it.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let told = std::fs::read_to_string(dir.path().join("told")).unwrap();
     let job: Job = serde_json::from_str(&told).expect("exactly one job");
@@ -125,7 +125,7 @@ async fn of_backups_that_are_due_two_are_made_at_a_time_and_in_the_end_all() {
         back_up(&cluster, &format!("d{number}"), None).await;
     }
     until_begun(dir.path(), 2).await;
-    // Schedules are looked at every second.
+    // The leader checks the schedules every second.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(begun(dir.path()), 2);
     std::fs::write(dir.path().join("go"), "").unwrap();

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 const WAITING_MAX: usize = 16_384;
 pub(super) const WAITING_LEN_MAX: usize = 64 << 20;
 
-/// Commands are packed into entries of up to this length, and a longer command gets its own entry. Followers must
+/// Commands are batched into entries of up to this length, and a longer command gets its own entry. Followers must
 /// accept an entry within the timeout of an append.
 pub(super) const PACKED_LEN_MAX: usize = 1 << 20;
 

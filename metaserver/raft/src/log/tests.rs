@@ -165,7 +165,7 @@ async fn a_purge_beyond_the_flushed_state_is_done_when_a_flush_holds_it() {
     let mut log = open(&path).unwrap();
     append(&mut log, 0..10).await;
     log.shared.flushed.advance(Some(id(3)));
-    // A snapshot up to an entry that this log never had is being taken over.
+    // The member is installing a snapshot that ends beyond this log.
     log.purge(id(20)).await.unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!(
@@ -274,7 +274,7 @@ async fn a_record_cut_short_by_a_crash_is_dropped_since_it_was_never_acknowledge
     assert_eq!(open(&cut).unwrap().last(), Some(id(4)));
 }
 
-/// What a power cut takes is what was not synced.
+/// Only synced writes survive a power cut.
 #[tokio::test]
 async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() {
     let dir = tempfile::tempdir().unwrap();
@@ -310,7 +310,7 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
     for (vote, expected) in [
         (Vote::new(3, 1), 1),
         (Vote::new_committed(3, 1), 0),
-        // Another one's, in the same term.
+        // A vote for another member, in the same term.
         (Vote::new(3, 2), 1),
         (Vote::new(4, 2), 1),
         (Vote::new_committed(5, 1), 1),
@@ -323,7 +323,7 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
     syncs();
     append(&mut log, 0..1).await;
     assert_eq!(syncs(), 1);
-    // Those who wait share a sync, whoever comes first.
+    // Concurrent writes share a sync, in either order.
     let job = |durability| {
         let change = put_meta(VOTE, &Vote::new_committed(6, 1));
         log.shared.writer.write(vec![change], durability)

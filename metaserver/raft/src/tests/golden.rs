@@ -13,7 +13,7 @@ use quarry_metaserver_store::{Apply, Batch, Family, KvRead, Memory};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Has no commands.
+/// A state machine without commands.
 struct Nothing;
 
 impl Apply for Nothing {
@@ -66,14 +66,14 @@ async fn what_the_state_and_a_snapshot_keep_for_raft_stays_as_it_was_shipped() {
     let stored = |key: &str| kv.get(Family::System, key.as_bytes()).unwrap().unwrap();
     // Version; term, node, index.
     assert_eq!(stored("raft/applied")[..], [1, 3, 1, 7]);
-    // There is an entry that made them: term, node, index; the members.
+    // `Some` log id of the membership (term, node, index), and the members.
     let members = [&[1, 3, 1, 6][..], &TWO_MEMBERS].concat();
     assert_eq!(stored("raft/membership")[..], [&[1][..], &members].concat());
 
     machine.build_snapshot().await.unwrap();
     let name = "00000000000000000008-1";
     let meta = std::fs::read(dir.path().join(name).join("meta")).unwrap();
-    // There is a last entry: term, node, index; the members; the name.
+    // `Some` last log id (term, node, index), the membership, and the snapshot id.
     let body = [&[1, 3, 1, 7][..], &members, &[22], name.as_bytes()].concat();
     let head = [&[1][..], &Crc::of(&body).0.to_le_bytes()].concat();
     assert_eq!(meta, [head, body].concat());

@@ -27,8 +27,7 @@ use std::time::Duration;
 
 const SERVER: ServerId = ServerId(7);
 
-/// Sets each command as a key, with the number of times it was set as the value, which is the
-/// answer too. `fail` is a command it can not apply.
+/// Counts how often each command was applied, and replies with that count. Applying the command `fail` is an error.
 #[derive(Default)]
 struct Counting {
     resets: AtomicUsize,
@@ -68,7 +67,7 @@ fn count(kv: &dyn KvRead, command: &str) -> u32 {
     value.map_or(0, |count| u32::from_be_bytes(count[..].try_into().unwrap()))
 }
 
-/// Collects what would have ended the process.
+/// Collects the fatal errors instead of ending the process.
 fn observed() -> (Fatal, Arc<Mutex<Vec<Error>>>) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let fatal: Fatal = {
@@ -117,7 +116,7 @@ fn rocks(dir: &Path) -> Arc<dyn Kv> {
     Arc::new(Rocks::open(dir, options).unwrap())
 }
 
-/// Copies a directory while its owner runs: what a kill would leave. If something goes meanwhile, anew: no kill leaves names without it.
+/// Copies a directory in use, as a kill would leave it. Starts over if a file disappears, because other files may name it.
 fn copy_as_killed(from: &Path, to: &Path) {
     while let Err(error) = copy_once(from, to) {
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
@@ -185,7 +184,7 @@ fn log_and_machine_over_rocks_keep_the_promises_of_openraft() {
     Suite::test_all(Stores { on_disk: true }).unwrap();
 }
 
-// --- what was answered survives ---
+// --- acknowledged commands survive ---
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_answered_survives_a_kill_though_the_state_was_never_flushed() {
@@ -248,8 +247,7 @@ async fn a_restarted_leader_serves_nothing_before_it_has_replayed_its_log() {
     raft.stop().await.unwrap();
 }
 
-/// Snapshots and purges go on while it is cut off again and again: the flushed part of the state
-/// and the rest of the log must always be the whole.
+/// Power cuts interrupt snapshots and purges. The flushed state and the rest of the log must always hold every entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_never_purged_beyond_the_flushed_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -280,9 +278,9 @@ async fn the_log_is_never_purged_beyond_the_flushed_state() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         raft.retention.purge().await.unwrap();
-        // Through Raft's own queue: the purge after the snapshot is done as well.
+        // This passes through Raft's queue, so the purge after the snapshot has finished too.
         raft.is_initialised().await.unwrap();
-        // The log is copied first: what is flushed meanwhile only makes the state longer.
+        // The log is copied first, because a concurrent flush only advances the state.
         copy_as_killed(&here, &dir.path().join((round + 1).to_string()));
         let cut = kv.after_power_cut();
         purged = raft.metrics().purged;
@@ -349,7 +347,7 @@ async fn a_log_that_has_grown_asks_for_a_snapshot() {
     raft.stop().await.unwrap();
 }
 
-// --- a group says who it is ---
+// --- the identity of a group ---
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_is_initialised_once_and_leads_again_after_a_restart() {
@@ -435,7 +433,7 @@ async fn a_log_that_ends_before_the_state_is_refused() {
     copy_as_killed(&dir.path().join("a"), &dir.path().join("b"));
     propose(&raft, "x").await;
     raft.stop().await.unwrap();
-    // The state went on, and the log is an older copy of itself.
+    // The state has advanced, and the log is rolled back.
     let older = options(&dir.path().join("b"));
     let error = Raft::start(older, kv, Arc::new(Counting::default()))
         .await
@@ -461,10 +459,10 @@ async fn a_state_that_ends_before_the_log_begins_is_refused() {
         propose(&raft, "x").await;
     }
     raft.snapshot().await.unwrap();
-    // Through Raft's own queue: the purge after the snapshot is done as well.
+    // This passes through Raft's queue, so the purge after the snapshot has finished too.
     raft.is_initialised().await.unwrap();
     raft.stop().await.unwrap();
-    // Without the snapshot, from which it would be completed.
+    // Otherwise the state would be restored from the snapshot.
     std::fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
     let started = Raft::start(
         options(dir.path()),
@@ -533,7 +531,7 @@ async fn a_snapshot_that_was_installed_replaces_the_state_and_its_caches() {
 
     let (kv, apply, mut receiver) = open("receiver");
     receiver.apply([entry(0, "y")]).await.unwrap();
-    // As a network would: files into a directory that it was given.
+    // Copies the files into the receiver's directory, as a transfer would.
     let received = receiver.begin_receiving_snapshot().await.unwrap();
     for file in std::fs::read_dir(snapshot.snapshot.copy_dir()).unwrap() {
         let file = file.unwrap();

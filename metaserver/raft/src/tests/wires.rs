@@ -18,11 +18,11 @@ const DATAGRAM_LEN_MAX: usize = 65_536;
 struct State {
     /// Where each member listens now.
     at: HashMap<ServerId, SocketAddr>,
-    /// Who hears nobody and is heard by nobody.
+    /// The members that can neither send nor receive.
     cut_off: HashSet<ServerId>,
-    /// Who hears nobody and is heard.
+    /// The members that can send but not receive.
     deaf: HashSet<ServerId>,
-    /// Who do not hear each other.
+    /// The pairs of members that cannot reach each other.
     apart: HashSet<(ServerId, ServerId)>,
     /// The one-way delay of every datagram.
     delay: Duration,
@@ -53,7 +53,7 @@ type Line = Box<dyn Fn(&[u8]) + Send + Sync>;
 pub(super) struct Wires(Arc<Mutex<State>>);
 
 impl Wires {
-    /// A relay to a member: the address by which the others know it.
+    /// Starts a relay to a member, and returns the address that the others use.
     pub(super) async fn relay(&self, to: ServerId) -> String {
         let inside = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
         let address = inside.local_addr().unwrap().to_string();
@@ -64,12 +64,12 @@ impl Wires {
         address
     }
 
-    /// Nothing listens at a member's address any more, for good.
+    /// Closes a member's address permanently.
     pub(super) fn close(&self, id: ServerId) {
         self.0.lock().unwrap().relays[&id].cancel();
     }
 
-    /// A member listens there now.
+    /// Sets the address at which a member listens.
     pub(super) fn set(&self, id: ServerId, at: SocketAddr) {
         self.0.lock().unwrap().at.insert(id, at);
     }
@@ -117,7 +117,7 @@ impl Wires {
         state.deaf.remove(&id);
     }
 
-    /// Where a datagram to a member goes.
+    /// The destination of a datagram to a member, unless it is dropped.
     fn passes(&self, from: SocketAddr, to: ServerId) -> Option<SocketAddr> {
         let state = self.0.lock().unwrap();
         let passes = state.passes(state.member_at(from), Some(to));
@@ -130,12 +130,12 @@ impl Wires {
     }
 }
 
-/// Carries what arrives on `inside` to the member, and back.
+/// Forwards the datagrams from `inside` to the member, and its replies back.
 async fn carry(wires: Wires, to: ServerId, inside: Arc<UdpSocket>, open: CancellationToken) {
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     let mut ways: HashMap<(SocketAddr, SocketAddr), Line> = HashMap::new();
     loop {
-        // An error is news of a datagram that nobody took.
+        // An error reports an earlier datagram that reached a closed port.
         let Ok((len, from)) = inside.recv_from(&mut buffer).await else {
             continue;
         };

@@ -20,7 +20,7 @@ impl Health {
         self.planned.maintenance = left;
     }
 
-    /// Records what is left on the draining disks, and returns for how long that has not changed.
+    /// Records the data left on the draining disks, and returns for how long it has not changed.
     pub(crate) fn handle_drains(
         &mut self,
         all: &BTreeMap<DiskId, Remaining>,

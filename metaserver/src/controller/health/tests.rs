@@ -181,12 +181,12 @@ fn a_suspect_is_pinged_after_a_second_and_stays_up_on_a_reply_or_heartbeat() {
     let (map, now) = (leader.map.clone(), leader.now);
     leader.health.handle_ping(&map, ServerId(2), true, now);
     assert_eq!(leader.lives(), [Up; 3]);
-    // Reported again, no answer: down long before 5 s.
+    // A second report and a failed ping mark it down well before 5 s.
     leader.health.handle_suspect(&leader.map, ServerId(2));
     assert_eq!(leader.health.due_pings(leader.now), [ServerId(2)]);
     leader.health.handle_ping(&map, ServerId(2), false, now);
     assert_eq!(leader.lives(), [Up, Down, Up]);
-    // No answer, but a heartbeat meanwhile.
+    // The ping fails, but a heartbeat arrives meanwhile.
     leader.health.handle_suspect(&leader.map, ServerId(3));
     leader.second([1]);
     assert_eq!(leader.health.due_pings(leader.now), [ServerId(3)]);

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 const POOL: PoolId = PoolId(1);
 
-/// A placed pool in use, and the lives of its disks.
+/// A placed pool in use, and the liveness of its disks.
 struct Pooled {
     map: ClusterMap,
     planner: Planner,
@@ -46,7 +46,7 @@ impl Pooled {
         self.planner.plan(&self.map, &liveness)
     }
 
-    /// Plans and carries out until nothing is left; the rows that were named.
+    /// Applies plans until none is left. Returns the changed rows.
     fn settle(&mut self) -> Vec<PgId> {
         let mut named = Vec::new();
         while let Some(placement) = self.plan() {
@@ -70,7 +70,7 @@ impl Pooled {
         named
     }
 
-    /// Every filling member reports.
+    /// Completes every backfill.
     fn fill(&mut self) {
         let epoch = self.map.epoch.next();
         let pool = self.map.topology.pools[&POOL].clone();
@@ -183,7 +183,7 @@ fn a_disk_that_is_out_is_replaced_for_good_and_its_substitutes_keep_their_positi
         rows.iter().all(|row| row.holders.is_empty()),
         "all are clean"
     );
-    // Back again: it gets its share back.
+    // The disk returns, and gets its share back.
     pooled.down.clear();
     pooled.set(2, DiskState::In);
     pooled.settle();
@@ -307,7 +307,7 @@ fn healthy_groups_move_a_few_at_a_time_and_after_those_that_lost_a_disk() {
     pooled.set(7, DiskState::In);
     let first = pooled.plan().unwrap();
     assert_eq!(first.rows.len(), Space::default().moves_max() as usize);
-    // A lost disk does not wait for that.
+    // A rebuild does not wait for those moves.
     pooled.down.insert(1);
     let urgent = pooled.plan().unwrap();
     let lost = pooled

@@ -4,7 +4,7 @@ use super::*;
 use quarry_common::map::backfill::{all_before, covers, merged};
 
 impl Group {
-    /// Since when a disk is a filling member, by its own map.
+    /// The epoch since which a disk is a backfilling member, by its own map.
     fn filling_since(&self, disk: usize) -> Option<Epoch> {
         let found = &self.disks[disk];
         let mut members = found.row.members.iter().flatten();
@@ -57,8 +57,8 @@ impl Group {
         may
     }
 
-    /// How much of a chunk a filling member needs: what was listed; once nobody can give that any more, what the metaserver
-    /// says is committed: more than that is nobody's.
+    /// The length of a chunk that a backfilling member needs: the listed one, or the committed one once no disk has that
+    /// much. Bytes beyond the committed length belong to no file.
     fn need(&self, disk: usize, chunk: usize) -> u32 {
         let listing = &self.disks[disk].listing;
         let listed = listing.as_ref().map_or(0, |listing| listing.need[chunk]);
@@ -69,7 +69,7 @@ impl Group {
         }
     }
 
-    /// Whether a filling member has listed every epoch before it joined and holds all of it.
+    /// Whether a backfilling member has listed every epoch before it joined, and has all those chunks.
     pub(super) fn has_everything(&self, disk: usize) -> bool {
         let found = &self.disks[disk];
         let (Some(since), Some(listing)) = (self.filling_since(disk), &found.listing) else {

@@ -3,7 +3,7 @@
 use super::*;
 
 impl Group {
-    /// What is broken, if anything.
+    /// The violated invariant, if any.
     fn broken(&self) -> Option<String> {
         for (number, chunk) in self.chunks.iter().enumerate() {
             let len = chunk.committed;
@@ -29,7 +29,7 @@ impl Group {
         }
     }
 
-    /// Faults end, clients end, and everything that can happen does.
+    /// Ends all faults and writes, takes every possible step, and checks that the group is clean.
     pub(super) fn settle(&mut self) {
         for disk in 0..self.bounds.disks {
             self.step(Step::Join(disk));

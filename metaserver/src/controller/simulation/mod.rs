@@ -28,17 +28,17 @@ use std::collections::BTreeMap;
 const POOL: PoolId = PoolId(1);
 const PG: PgId = PgId(0);
 
-/// A chunk is 2 long: a flush at 1, a seal at 2.
+/// The length of a sealed chunk. It is flushed at length 1.
 const FULL: u32 = 2;
 
-/// What a run is about.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     disks: usize,
     replicas: u8,
     min_members: u8,
     chunks: usize,
-    /// Chunks that are committed before it begins.
+    /// The chunks that are committed before the run begins.
     prewritten: usize,
     /// Whether dataservers fence by epoch: they compare epochs again before acknowledging, adopt the epoch of a lister
     /// and refuse older ones, and accept no write between a start and a heartbeat. Without fences, only the receipt
@@ -49,20 +49,20 @@ struct Bounds {
     cuts: u32,
 }
 
-/// What may happen.
+/// An event in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// A client takes over the map.
+    /// A client refreshes its map.
     Refresh(usize),
-    /// It begins its chunk, up to the flush.
+    /// The client writes its chunk up to the flush.
     Write(usize),
-    /// It sends the rest.
+    /// The client sends the rest.
     Seal(usize),
-    /// It gives the chunk up at what was acknowledged.
+    /// The client abandons the chunk at its acknowledged length.
     GiveUp(usize),
     /// The hop at that position receives all that the one before it has.
     Receive(usize, usize),
-    /// It is durable and acknowledges what the hop after it has acknowledged.
+    /// The hop syncs, and acknowledges as much as the next hop has.
     Acknowledge(usize, usize),
     /// The client commits its receipt, subject to the receipt check.
     Commit(usize),
@@ -72,11 +72,11 @@ enum Step {
     Cut(usize),
     Join(usize),
     Heartbeat(usize),
-    /// The leader finds a disk down, up again, or down for long.
+    /// The leader marks a disk down, up or out.
     Down(usize),
     Up(usize),
     Out(usize),
-    /// A filling member lists another disk, fetches a chunk, sends a report, and the report arrives.
+    /// A backfilling member lists another disk, fetches a chunk and sends its report, which then arrives.
     List(usize, usize),
     Fetch(usize, usize),
     Report(usize),
@@ -90,7 +90,7 @@ enum Step {
 struct Disk {
     up: bool,
     lost: bool,
-    /// From the metaservers, not from its peers.
+    /// Partitioned from the metaservers, but not from its peers.
     cut: bool,
     /// The newest epoch of the group that it knows, and the row of its map.
     known: Epoch,
@@ -101,9 +101,9 @@ struct Disk {
     /// Whether it is in the chunk's pipeline, and whether that broke.
     joined: Vec<bool>,
     broken: Vec<bool>,
-    /// What it listed, with the row of which epoch.
+    /// The result of its backfill listings.
     listing: Option<Listing>,
-    /// A report on its way.
+    /// The epoch of a completion report in flight.
     report: Option<Epoch>,
     /// It may delete, as long as this is the newest epoch that it knows.
     licence: Option<Epoch>,
@@ -131,7 +131,7 @@ struct Chunk {
     committed: u32,
 }
 
-/// One placement group in a made-up cluster.
+/// One placement group in a simulated cluster.
 struct Group {
     bounds: Bounds,
     world: World,
@@ -142,11 +142,11 @@ struct Group {
     crashes: u32,
     losses: u32,
     cuts: u32,
-    /// What happened, for people.
+    /// The steps so far, for the failure message.
     trace: Vec<String>,
 }
 
-/// The disk of that place in the order of preference.
+/// The disk at this index in the order of preference.
 fn id(disk: usize) -> DiskId {
     DiskId(disk as u32 + 1)
 }
@@ -246,7 +246,7 @@ impl Group {
         self.world.map()
     }
 
-    /// The group's row, as the cluster agreed on it.
+    /// The group's committed row.
     fn row(&self) -> Row {
         let mut map = self.map();
         map.rows
@@ -265,14 +265,14 @@ impl Group {
         members.any(|m| m.disk == id(disk) && m.state == MemberState::Complete)
     }
 
-    /// Members are complete, and nobody beside them is remembered.
+    /// Whether all members are complete, and there are no holders.
     fn is_clean(&self) -> bool {
         let row = self.row();
         let mut members = row.members.iter().flatten();
         row.holders.is_empty() && members.all(|m| m.state == MemberState::Complete)
     }
 
-    /// The leader's controller: what follows from the lives of the disks.
+    /// Runs the leader's planner on the current liveness of the disks.
     fn control(&mut self) {
         loop {
             let map = self.map();
@@ -303,7 +303,7 @@ impl Group {
         }
     }
 
-    /// Does a step if it can be done now; whether it could.
+    /// Takes a step if its preconditions hold, and returns whether they did.
     fn step(&mut self, step: Step) -> bool {
         let done = self.try_step(step);
         if done {

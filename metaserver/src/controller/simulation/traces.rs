@@ -33,7 +33,7 @@ const OLD: Bounds = Bounds {
 };
 
 impl Group {
-    /// Does these steps, each of which can be done.
+    /// Takes these steps, each of which must be possible.
     fn all(&mut self, steps: &[Step]) {
         for step in steps {
             assert!(
@@ -55,8 +55,8 @@ impl Group {
     }
 }
 
-/// A late report of completeness is not believed: the member has joined anew since, and what was sealed while it was away
-/// is not in what it listed. (Here without the fences, which refuse its listing already.)
+/// A completion report from before the member rejoined is ignored, because its listing lacks the chunks that were sealed
+/// meanwhile. This runs without fences, which would already refuse the listing.
 #[test]
 fn trace_r_late() {
     let mut group = Group::new(Bounds {
@@ -75,7 +75,7 @@ fn trace_r_late() {
     group.all(&[Refresh(0), Write(0), Seal(0), Receive(0, 0), Receive(0, 1)]);
     group.all(&[Acknowledge(0, 1), Crash(1), Down(1)]);
     assert_eq!(group.present(), [0, 2]);
-    // It lists with the map of its first time as a member.
+    // d2 lists with the map of its first membership.
     group.all(&[List(2, 0), Acknowledge(0, 0)]);
     group.all(&[Report(2)]);
     let before = group.disks[2].durable[0];
@@ -83,13 +83,13 @@ fn trace_r_late() {
         before, 0,
         "the list was made before the chunk was durable there"
     );
-    // The receipt is of the epoch before: the law makes d2 fetch it.
+    // The receipt is from the previous epoch, so the receipt check makes d2 fetch the chunk.
     group.all(&[Commit(0), TakeReport(2)]);
     assert!(!group.is_complete(2), "a report from before it joined anew");
     group.settle();
 }
 
-/// The same when the listing itself was in time: the report still is not.
+/// The same if only the report is late, and the listing was not.
 #[test]
 fn trace_two_late() {
     let mut group = Group::new(TWO);
@@ -156,8 +156,7 @@ fn trace_r_keep() {
     group.settle();
 }
 
-/// Not only complete members are sources: after two losses the disk that was away is the only one that has what was there before,
-/// and it is a holder of those epochs.
+/// Holders are sources too: after two losses, only the disk that was away has the older chunks.
 #[test]
 fn trace_r_strict() {
     let mut group = Group::new(OLD);
@@ -165,7 +164,7 @@ fn trace_r_strict() {
     group.settle();
 }
 
-/// Nor is it enough that the last complete ones are: d0 covers the epochs until it left, whoever was complete later.
+/// The last complete members do not suffice as sources: d0 covers the epochs until it left, whichever were complete later.
 #[test]
 fn trace_r_lastsrv() {
     let mut group = Group::new(OLD);
@@ -176,7 +175,7 @@ fn trace_r_lastsrv() {
     group.settle();
 }
 
-/// Members that have nothing do not agree among themselves that there is nothing: together they cover no epoch before they joined.
+/// Empty members cannot complete from each other, because they cover no epoch before they joined.
 #[test]
 fn trace_r_vacuous() {
     let mut group = Group::new(OLD);
@@ -184,7 +183,7 @@ fn trace_r_vacuous() {
     assert_eq!(group.present(), [2, 3, 4]);
     group.all(&[Heartbeat(3), Heartbeat(4), List(3, 4)]);
     group.refused(Report(3));
-    // And the last complete member is gone for good: d0 alone can tell.
+    // The last complete member is lost, so only d0 has the listing.
     group.refused(List(3, 0));
     group.all(&[Restart(0), Heartbeat(0), List(3, 0)]);
     group.refused(Report(3));
@@ -193,8 +192,8 @@ fn trace_r_vacuous() {
     group.settle();
 }
 
-/// A leaver's licence ends with the epoch for which it was given, and there is none while the disks that should be members are
-/// only down: the group is not clean.
+/// A former member may delete only within the epoch in which the group was clean. It is not clean while its target disks are
+/// merely down.
 #[test]
 fn trace_r_leaver() {
     let mut group = Group::new(Bounds {
@@ -237,11 +236,11 @@ fn trace_confirm() {
     ]);
     assert_eq!(group.present(), [1, 2, 3]);
     group.all(&[List(3, 1), Fetch(3, 0), List(3, 2)]);
-    // What it fetched from d1 and d2 is there; take the list of one that had nothing yet instead.
+    // Undoes the fetch, as if d3 had listed a member that had nothing yet.
     group.disks[3].durable[0] = 0;
     group.disks[3].listing.as_mut().unwrap().need[0] = 0;
     group.all(&[Acknowledge(0, 0), Report(3)]);
-    // d1, d2 and d0 do not answer: nobody can confirm, nothing is committed.
+    // d0, d1 and d2 do not answer, so the chunk can be neither confirmed nor committed.
     group.all(&[Crash(1), Crash(2)]);
     group.refused(Commit(0));
     assert_eq!(group.chunks[0].committed, 0);
@@ -252,7 +251,7 @@ fn trace_confirm() {
     group.settle();
 }
 
-/// The same with two replicas, where the old member is the newcomer's only source of what it lacks.
+/// The same with two replicas, where the old member is the new one's only source.
 #[test]
 fn trace_two_confirm() {
     let mut group = Group::new(Bounds {
@@ -269,7 +268,7 @@ fn trace_two_confirm() {
     ]);
     assert_eq!(group.present(), [1, 2]);
     group.all(&[List(2, 1), Report(2)]);
-    // d1 has a map from before and takes the write all the same.
+    // d1 has an old map, and accepts the write.
     group.all(&[Receive(0, 1), Acknowledge(0, 1), Acknowledge(0, 0)]);
     group.all(&[Commit(0)]);
     assert_eq!(

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A small generator (xorshift), so that a seed is the whole of a run.
+/// A xorshift generator, so that the seed determines the whole run.
 struct Random(u64);
 
 impl Random {
@@ -14,7 +14,7 @@ impl Random {
     }
 }
 
-/// A step that goes on by itself or that the leader takes.
+/// A random step that is not a fault.
 fn progress(random: &mut Random, bounds: &Bounds) -> Step {
     let (disk, other) = (random.below(bounds.disks), random.below(bounds.disks));
     let (chunk, hop) = (
@@ -52,7 +52,7 @@ fn fault(random: &mut Random, bounds: &Bounds) -> Step {
     }
 }
 
-/// Does one step that can be done, in one of twelve cases a fault; `None` if none was found.
+/// Takes one possible step, which is a fault in one of twelve cases. `None` if none was found.
 fn any(random: &mut Random, group: &mut Group) -> Option<Step> {
     let bounds = group.bounds;
     if random.below(12) == 0 {
@@ -67,12 +67,12 @@ fn any(random: &mut Random, group: &mut Group) -> Option<Step> {
     })
 }
 
-/// What many walks did, so that one that tests nothing is found out.
+/// Coverage counters, which reveal walks that test nothing.
 #[derive(Debug, Default)]
 struct Did {
     steps: u32,
     committed: u32,
-    /// Those with a receipt of former members.
+    /// The commits with a receipt of former members.
     confirmed: u32,
     completed: u32,
     deleted: u32,

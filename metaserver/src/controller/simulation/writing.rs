@@ -78,7 +78,7 @@ impl Group {
         true
     }
 
-    /// Words of these disks that a chunk is durable.
+    /// A receipt in which these disks sign that a chunk is durable.
     fn words(&self, chunk: usize, epoch: Epoch, len: u32, disks: &[DiskId]) -> Receipt {
         let id = self.chunks[chunk].id;
         let durable = Durable {
@@ -97,7 +97,7 @@ impl Group {
         durable.receipt(disks.iter().map(word).collect())
     }
 
-    /// The leader's part of the law is here as it is in `serve/publishing`; what is decided is the state machine's.
+    /// Models the leader's part of the receipt check in `serve/requests/publishing.rs`. The real state machine decides.
     pub(super) fn commit(&mut self, chunk: usize) -> bool {
         let found = self.chunks[chunk].clone();
         let len = found.receipt;
@@ -153,7 +153,7 @@ impl Group {
         self.world.act(action).map(|_| ())
     }
 
-    /// Every present member confirms, fetching what it lacks; `None` if one can not.
+    /// Every current member confirms the chunk, and fetches it if necessary. `None` if one cannot.
     fn confirm(&mut self, chunk: usize, len: u32, row: &Row) -> Option<Receipt> {
         let has = |disk: &Disk| disk.up && disk.durable[chunk] >= len;
         for disk in row.chain().map(at) {

@@ -18,7 +18,7 @@ use std::time::Duration;
 /// A gap does not matter if the last cut before it is this close to the requested time.
 const CLOSE_ENOUGH: Duration = Duration::from_secs(1);
 
-/// What a restore has taken from the archive.
+/// The result of replaying the archive in a restore.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ArchiveReport {
@@ -26,7 +26,7 @@ pub struct ArchiveReport {
     pub checkpoint_at: Nanos,
     /// The log entries that were applied to it.
     pub entries: u64,
-    /// What the operator should know about the end of the archive.
+    /// Notes for the operator about the end of the archive.
     pub notes: Vec<String>,
 }
 

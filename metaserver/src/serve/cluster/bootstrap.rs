@@ -22,7 +22,7 @@ impl ClusterService {
         self.load_map()?;
         let members = self.voters();
         match (self.map().topology.pools.len(), &bootstrap_options.seed) {
-            // Nobody has led before.
+            // A new cluster has had no leader, so no cache leases can exist.
             (0, Some(seed)) => {
                 let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
                 self.change_map(begin).await?;

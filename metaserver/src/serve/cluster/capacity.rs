@@ -20,7 +20,7 @@ impl ClusterService {
         Ok(usage)
     }
 
-    /// Writes the metrics of used space, pools and device classes. It leaves out what is not known yet.
+    /// Writes the metrics of used space, pools and device classes. Unknown values are omitted.
     pub(super) fn collect_capacity(
         &self,
         status: &Status,

@@ -81,8 +81,8 @@ impl Drop for Introducing<'_> {
 }
 
 impl ClusterService {
-    /// A dataserver starts. It is let in if it is the one that answers where it says, and no other process with its identity
-    /// does where it was before. Why it is not is told to people as well.
+    /// Admits a starting dataserver if it answers at its advertised address, and no other process with its identity answers
+    /// at its former one. The status shows the reason for a rejection.
     pub(in crate::serve) async fn introduce(
         &self,
         peer: &Peer,
@@ -99,7 +99,7 @@ impl ClusterService {
         let_in.map(|()| MetaReply::Noted)
     }
 
-    /// Who answers where it says, and where it was before.
+    /// Connects back to the advertised and the former address, and checks which process answers at each.
     async fn find_out(
         &self,
         peer: &Peer,
@@ -141,7 +141,7 @@ impl ClusterService {
         }
     }
 
-    /// Which process with the peer's certificate answers there now.
+    /// The process with the peer's certificate that answers at `address`.
     async fn who_is_at(&self, peer: &Peer, address: &str) -> Result<Option<ProcessNumber>> {
         let dialling = tokio::time::timeout(DIAL_BACK_WITHIN, self.dial.anew(&peer.name, address));
         let late = |_| {
@@ -261,7 +261,7 @@ impl ClusterService {
         Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
     }
 
-    /// A dataserver stops: what it was a member of gets substitutes at once.
+    /// Handles a shutdown notice: the dataserver's disks get substitutes at once.
     pub(in crate::serve) fn goodbye(&self, peer: &Peer) -> Result<MetaReply> {
         let server = peer.dataserver()?;
         tracing::info!(%server, "a dataserver is shutting down");

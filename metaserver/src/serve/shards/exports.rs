@@ -69,7 +69,7 @@ pub(super) struct Exports {
 struct View {
     state: Arc<dyn KvRead>,
     used_at: Instant,
-    /// In shard 0: when the other shards were last told to keep theirs.
+    /// In shard 0: when the other shards were last asked to keep their views.
     kept_at: Instant,
 }
 

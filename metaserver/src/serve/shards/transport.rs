@@ -45,7 +45,7 @@ struct Route {
     obstacle: Mutex<Option<String>>,
 }
 
-/// Whether an error says that the call did not reach a leader, or that the leader lost its office meanwhile.
+/// Whether an error says that the call did not reach a leader, or that the leader was deposed meanwhile.
 fn is_about_the_leader(error: &Error) -> bool {
     matches!(
         error.code,

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// The timeout of a claim, which a dataserver holds for up to three seconds.
 const CLAIM_WITHIN: Duration = Duration::from_secs(15);
 
-/// A source that supplies fewer bytes is not asked. A pack can have thousands.
+/// A source that supplies fewer bytes is not asked. A combined chunk can have thousands.
 const SOURCE_LEN_MIN: u32 = 1 << 20;
 
 /// The assumed duration of a job on a dataserver of release 0.3.0 or older, which has no budgets.

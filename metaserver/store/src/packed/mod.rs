@@ -116,7 +116,7 @@ impl Block {
 }
 
 impl Packed {
-    /// `None` for any damage, whose details would help nobody.
+    /// `None` for any damage, because its details have no use.
     fn expand(&self) -> Option<Block> {
         let mut columns = Columns::new(self.family);
         columns.bits = Bits::of(&self.bits);

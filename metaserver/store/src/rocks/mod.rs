@@ -76,8 +76,8 @@ impl Drop for GenerationDir {
 impl Rocks {
     /// Opens the state in `dir`, or makes an empty one.
     ///
-    /// Fails, rather than start with less than was flushed, when a file is missing or damaged
-    /// (`ChecksumMismatch`), and when another process has it open (`Io`).
+    /// Fails with `ChecksumMismatch` if a file is missing or damaged, rather than lose flushed data, and with `Io` if
+    /// another process has the state open.
     pub fn open(dir: &Path, options: RocksOptions) -> Result<Rocks> {
         Rocks::open_with(dir, &options.into())
     }
@@ -98,14 +98,14 @@ impl Rocks {
         generations.sort();
         let newest = match generations.pop() {
             Some((Some(number), _)) => number,
-            // Only leftovers, or nothing: without a generation nothing was ever agreed here.
+            // Without a generation, no state was ever stored here.
             Some(leftover) => {
                 generations.push(leftover);
                 1
             }
             None => 1,
         };
-        // The lock of RocksDB shows that nobody else is using what is removed next.
+        // RocksDB's lock proves that no other process uses the files that are removed next.
         let current = Generation::open(dir, newest, resources)?;
         for (number, path) in generations {
             if number.is_some() || path.file_name().is_some_and(|name| name == IMPORTING) {
@@ -146,7 +146,7 @@ impl Generation {
         })
     }
 
-    /// A database that is no generation of a state.
+    /// Wraps a database that is not a generation of a state.
     fn elsewhere(db: DB, path: &Path) -> Generation {
         Generation {
             db,
@@ -173,7 +173,7 @@ impl Generation {
     }
 }
 
-/// Where reads come from: the present state or a snapshot of it.
+/// The source of reads: the current state or a snapshot of it.
 trait Source {
     fn value(&self, family: &ColumnFamily, key: &[u8]) -> Result<Option<Bytes>, rocksdb::Error>;
     fn iterator(&self, family: &ColumnFamily, options: ReadOptions) -> DBRawIterator<'_>;
@@ -233,7 +233,7 @@ impl Generation {
             }
             iterator.next();
         }
-        // An iterator that met damage looks like one that met the end.
+        // An iterator ends the same way at damage as at the last key.
         iterator
             .status()
             .map_err(|error| self.error("cannot be scanned", error))

@@ -128,7 +128,7 @@ pub(super) fn open_db(path: &Path, resources: &Resources, purpose: Use) -> Resul
     db.set_atomic_flush(true);
     db.set_db_write_buffer_size(resources.sizes.write_buffer_len);
     db.set_paranoid_checks(true);
-    // There is no log of RocksDB to recover; should one be found damaged, do not start.
+    // RocksDB has no write-ahead log to recover here. A damaged one fails the start.
     db.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
     db.set_max_background_jobs(jobs as i32);
     db.set_max_subcompactions(jobs.div_ceil(4) as u32);
@@ -148,8 +148,8 @@ pub(super) fn open_db(path: &Path, resources: &Resources, purpose: Use) -> Resul
                 options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, half, 0.5);
             }
             if matches!(name, Family::Dentries | Family::Chunks) {
-                // Most lookups of new names and chunks find nothing: they need not search what is in memory. A filter is
-                // made with every memtable, 1.3 MiB of it, so not for all families.
+                // Most lookups of new names and chunks find nothing, and a filter saves searching the memtable. It costs
+                // 1.3 MiB per memtable, so not all families have one.
                 options.set_memtable_prefix_bloom_ratio(0.02);
                 options.set_memtable_whole_key_filtering(true);
             }

@@ -74,7 +74,7 @@ fn what_came_and_went_in_a_queue_is_not_passed_for_ever() {
         first
     };
     let count = 3 * DELETED_MAX;
-    // So that what is deleted is not only in memory.
+    // The deleted records must be on disk too.
     write(&|batch| (0..count).for_each(|number| batch.put(Family::System, key(number), "x")));
     rocks.flush().unwrap();
     write(&|batch| (0..count).for_each(|number| batch.delete(Family::System, key(number))));
@@ -85,7 +85,7 @@ fn what_came_and_went_in_a_queue_is_not_passed_for_ever() {
         found.unwrap().unwrap()
     };
     let begun = Instant::now();
-    // What is in memory is written out once it was passed, and what is on disk goes.
+    // A scan over the tombstones triggers a flush, and compaction then drops them.
     while of("rocksdb.num-deletes-active-mem-table") > u64::from(DELETED_MAX)
         || of("rocksdb.total-sst-files-size") > 10_000
     {

@@ -44,7 +44,7 @@ fn a_founder_asks_again_until_the_others_come() {
     });
 }
 
-/// It was restarted when it led and had not agreed with others on anything.
+/// The founder restarts as the leader, before it has committed anything with the others.
 #[test]
 fn a_founder_that_is_restarted_while_its_log_is_new_leads_and_succeeds_others_later() {
     simulate(async || {

@@ -9,7 +9,7 @@ use openraft::{CommittedLeaderId, Vote};
 use quarry_common::codec;
 use quarry_common::net::{BulkReader, BulkWriter, Peers};
 
-/// Somebody with a certificate of this cluster.
+/// A peer with a certificate of this cluster.
 pub(super) struct Forger {
     peers: Peers,
 }
@@ -95,7 +95,7 @@ fn strangers_the_removed_and_forgeries_are_refused_and_change_nothing() {
         let term = group.raft(target).metrics().term;
 
         let cluster = group.authority.cluster();
-        // Dataservers and users have no business here; their stream is closed.
+        // Dataservers and users may not send Raft requests, so their stream is closed.
         for name in [
             PeerName::dataserver(cluster, ServerId(1)),
             PeerName::user(cluster, "eve").unwrap(),
@@ -104,7 +104,7 @@ fn strangers_the_removed_and_forgeries_are_refused_and_change_nothing() {
             let refused = forger.call(&group, target, RaftCall::Members).await;
             assert_eq!(refused.unwrap_err().code, Code::Disconnected, "{name}");
         }
-        // The removed one, and one that never was a member.
+        // A removed member, and a metaserver that never was one.
         for outsider in [ServerId(4), ServerId(9)] {
             let forger = Forger::new(&group, &group.name(outsider));
             for call in [
@@ -121,7 +121,7 @@ fn strangers_the_removed_and_forgeries_are_refused_and_change_nothing() {
                 assert_eq!(error.code, Code::WrongRole, "{error}");
             }
         }
-        // A member that breaks the rules.
+        // A member that violates the protocol.
         let other = *rest
             .iter()
             .find(|id| **id != leader && **id != target)
@@ -183,7 +183,7 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
             meta: ahead(&good.meta),
             snapshot: good.snapshot.clone(),
         };
-        // Files that are no state, whose checksums are right.
+        // Files with correct checksums that do not form a state.
         let spoilt = group.raft(other).machine().unwrap().receive().unwrap();
         for file in std::fs::read_dir(good.snapshot.copy_dir()).unwrap() {
             let file = file.unwrap();
@@ -230,7 +230,7 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
     });
 }
 
-/// Its sender may have been cut off in the middle of it, and nobody else could send one until that is noticed.
+/// The sender of a stalled snapshot may be partitioned, and would block other senders until its timeout.
 #[test]
 fn a_snapshot_that_stands_still_gives_way_to_the_next_one() {
     simulate(async || {

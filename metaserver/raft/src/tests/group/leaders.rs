@@ -8,7 +8,7 @@ use crate::types::node_id;
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 
-/// A failover takes less.
+/// An upper bound on the failover time.
 const FAILOVER: Duration = Duration::from_secs(3);
 
 #[test]
@@ -23,7 +23,7 @@ fn a_leaders_death_is_overcome_within_three_seconds_and_loses_nothing_that_was_a
             let applied = || group.raft(leader).metrics().applied;
             let enough = applied().map(|index| index + 20);
             group.until(|| applied() >= enough).await;
-            // It dies while it writes.
+            // The leader dies during writes.
             group.wires.cut_off(leader);
             let died = Instant::now();
             let rest = group.followers(leader);
@@ -39,19 +39,19 @@ fn a_leaders_death_is_overcome_within_three_seconds_and_loses_nothing_that_was_a
             all_applied_once(group.kv(next).as_ref(), &answered);
             group.kill(leader).await;
             group.restart(leader).await;
-            // The one that came back has everything too.
+            // The restarted member has caught up too.
             group.wait_for(leader, &format!("after-{round}"), 1).await;
             all_applied_once(group.kv(leader).as_ref(), &answered);
         }
         assert!(answered.len() > 40, "only {} were answered", answered.len());
-        // One may meet a machine that does something else.
+        // One failover may be slow on a busy machine.
         failovers.sort();
         assert!(failovers[2] < FAILOVER, "failovers took {failovers:?}");
         group.stop().await;
     });
 }
 
-/// By its silence alone nobody asks for votes within 700 ms of the leader's last word, which came up to 100 ms before.
+/// Silence alone starts no election within 700 ms of the leader's last message, which came up to 100 ms before.
 #[test]
 fn a_leader_whose_machine_says_that_it_does_not_run_is_followed_sooner() {
     simulate(async || {
@@ -73,7 +73,7 @@ fn a_leader_whose_machine_says_that_it_does_not_run_is_followed_sooner() {
             group.kill(leader).await;
             group.stop().await;
         }
-        // The others may meet a machine that does something else.
+        // Only the fastest counts, because the machine may be busy.
         let least = failovers.into_iter().min().unwrap();
         assert!(least < Duration::from_millis(600), "{least:?}");
     });
@@ -148,7 +148,7 @@ fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() {
         assert!(would_vote(asked, end, None).await);
         assert!(!would_vote(asked, None, None).await, "its log is shorter");
         assert!(!would_vote(leader, end, None).await);
-        // A leader of the past is not heard.
+        // A leader of an earlier term is ignored.
         let term = group.raft(asked).metrics().term;
         let past = AppendEntriesRequest {
             vote: Vote::new_committed(term - 1, node_id(asks)),
@@ -231,7 +231,7 @@ fn a_leader_that_is_cut_off_answers_no_read_and_confirms_no_command() {
     });
 }
 
-/// What it says arrives, and keeps the others from standing: they must not hear it for as long as its connections live.
+/// Its heartbeats still arrive and suppress elections, so it must close its connections before they time out.
 #[test]
 fn a_leader_that_hears_nobody_is_replaced_soon() {
     simulate(async || {

@@ -20,7 +20,7 @@ fn a_damaged_log_does_not_vote_and_its_member_is_replaced() {
             .unwrap_err();
         assert_eq!(error.code, Code::ChecksumMismatch, "{error}");
         assert!(error.text.contains("must not vote"), "{error}");
-        // The others go on, and it is replaced.
+        // The others continue, and the member is replaced.
         let leader = group.raft(group.leader().await);
         leader.remove_member(damaged).await.unwrap();
         add(&mut group, ServerId(4)).await;
@@ -44,11 +44,11 @@ fn flip(dir: &Path, text: &[u8]) {
     panic!("nothing to damage");
 }
 
-/// What a member that lost its directory has of it.
+/// The log that a member has after losing its directory.
 #[derive(PartialEq)]
 enum Left {
     Nothing,
-    /// What somebody sent it again before it was restarted.
+    /// The entries that a leader sent again before the member restarted.
     Part,
 }
 
@@ -70,7 +70,7 @@ async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
         group.restart(witness).await;
     }
     group.wires.cut_off(lagging);
-    // Agreed on by the leader and the witness, once they have found each other again.
+    // Committed by the leader and the witness, once they have reconnected.
     let begun = Instant::now();
     let mut names = (0..).map(|number| format!("x{number}"));
     let agreed = loop {
@@ -91,7 +91,7 @@ async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
     let term = group.raft(lagging).metrics().term;
     group.wires.mend(lagging);
     group.restart(witness).await;
-    // The two are a majority; together they would forget it.
+    // The two are a majority, but would lose the entry if they elected a leader.
     group.nobody_leads().await;
     let after = group.raft(lagging).metrics().term;
     assert_eq!(after, term, "it asked for votes though it was to get none");
@@ -99,14 +99,14 @@ async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
     let leader = group.leader().await;
     assert_eq!(propose(&group.raft(leader), &agreed).await, 2);
     group.wait_for(witness, &agreed, 2).await;
-    // It has caught up and counts again.
+    // The member has caught up and votes again.
     let gone = if leader == lagging { witness } else { lagging };
     group.kill(gone).await;
     assert_eq!(propose(&group.raft(group.leader().await), &agreed).await, 3);
     group.stop().await;
 }
 
-/// Copies a directory with all that is in it.
+/// Copies a directory recursively.
 pub(super) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
@@ -133,7 +133,7 @@ fn a_member_that_has_caught_up_in_part_does_not_stand_without_what_was_agreed_wi
     });
 }
 
-/// How a leader sends what it has.
+/// How a leader brings a member up to date.
 #[derive(PartialEq)]
 enum Sends {
     Entries,
@@ -174,12 +174,12 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
     let [third] = group.followers(second)[..] else {
         panic!("two members");
     };
-    // Agreed on by the second and the third.
+    // Committed by the second and the third member.
     assert_eq!(propose(&group.raft(second), "x").await, 1);
     group.kill(second).await;
     group.kill(third).await;
     std::fs::remove_dir_all(group.dir(third)).unwrap();
-    // It leads at once, in a term that the third has forgotten is over.
+    // The first member resumes its term, and the third has forgotten that it is over.
     group.restart(first).await;
     group.restart(third).await;
     group.nobody_leads().await;
@@ -192,7 +192,7 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
             assert_eq!(count(group.kv(id).as_ref(), before), 1, "{id} {before}");
         }
     }
-    // It has caught up and counts again.
+    // The member has caught up and votes again.
     group.kill(first).await;
     assert_eq!(propose(&group.raft(group.leader().await), "z").await, 1);
     group.stop().await;
@@ -212,8 +212,8 @@ fn a_member_that_lost_its_directory_takes_no_snapshot_of_a_leader_of_the_past() 
     });
 }
 
-/// The first leads in the first term; the second led in the next one, which the third knows; all is killed, and the second
-/// loses its directory.
+/// The first member leads in one term, and the second in the next, which the third knows. Then all are killed, and the
+/// second loses its directory.
 async fn second_leader_lost() -> (Group, [ServerId; 3]) {
     let mut group = Group::of_three(|options| options).await;
     let first = group.leader().await;
@@ -250,7 +250,7 @@ fn what_those_say_who_lost_their_directories_too_does_not_count() {
 fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
     simulate(async || {
         let (mut group, [first, second, third]) = second_leader_lost().await;
-        // Else the first would know it too.
+        // Otherwise the first member would learn the later term too.
         group.wires.part(first, third);
         for id in [first, second, third] {
             group.restart(id).await;
@@ -292,7 +292,7 @@ fn a_member_that_lost_its_directory_while_somebody_leads_catches_up() {
         assert_eq!(propose(&next, "x").await, 1);
         group.wait_for(lost, "x", 1).await;
         drop(next);
-        // It may succeed from now on.
+        // The rebuilt member can now become the leader.
         group.settle().await;
         let next = group.leader().await;
         for id in group.followers(lost) {

@@ -32,7 +32,7 @@ fn a_new_member_gets_a_snapshot_where_the_log_is_purged_and_then_votes_while_oth
             group.raft(ServerId(4)).metrics().snapshot > Some(100),
             "it came by a snapshot"
         );
-        // It counts: with it two of the others are enough to lose.
+        // The new member counts towards the quorum.
         for id in ids(1..=3) {
             group
                 .raft(group.leader().await)
@@ -46,7 +46,7 @@ fn a_new_member_gets_a_snapshot_where_the_log_is_purged_and_then_votes_while_oth
         }
         let leader = group.raft(group.leader().await);
         assert_eq!(propose(&leader, "f7").await, 5);
-        // And it starts again on what it was given.
+        // It also restarts from the snapshot that it received.
         group.kill(ServerId(4)).await;
         group.restart(ServerId(4)).await;
         group.wait_for(ServerId(4), "f7", 5).await;
@@ -79,7 +79,7 @@ fn members_are_replaced_one_after_the_other_under_load_the_leader_included() {
             let rest = group.followers(gone);
             group.leader_of(&rest).await;
             all.extend(writer.stop().await);
-            // Whether it led or not: it does not now, and the others do not hear it.
+            // The removed member does not lead, and the others no longer list it.
             assert!(!group.raft(gone).is_leader());
             let members = group.raft(group.leader_of(&rest).await).members();
             assert!(
@@ -96,7 +96,7 @@ fn members_are_replaced_one_after_the_other_under_load_the_leader_included() {
     });
 }
 
-/// Those who are in the newest snapshot are all gone: nobody of them can say who leads, nor which terms there were.
+/// All members in the newest snapshot have been removed, so none of them can report the leader or the term.
 #[test]
 fn a_new_member_joins_after_all_those_of_the_snapshot_were_replaced() {
     simulate(async || {
@@ -122,7 +122,7 @@ fn a_new_member_joins_after_all_those_of_the_snapshot_were_replaced() {
         add(&mut group, ServerId(6)).await;
         remove(&mut group, ServerId(4)).await;
         remove(&mut group, ServerId(5)).await;
-        // Another snapshot would name those who are there.
+        // A newer snapshot would name the current members.
         add(&mut group, ServerId(7)).await;
         let raft = group.raft(group.leader().await);
         propose(&raft, "x").await;
@@ -151,7 +151,7 @@ fn one_that_was_removed_knows_it_and_names_another_one() {
             assert!(begun.elapsed() < LONG, "{}", group.report());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // The others may not have heard yet that it is agreed on.
+        // The others may not know yet that the removal is committed.
         let error = loop {
             match group.raft(removed).announce("there:1").await {
                 Err(error) if error.code == Code::WrongRole => break error,
@@ -160,7 +160,7 @@ fn one_that_was_removed_knows_it_and_names_another_one() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         };
         assert!(error.text.contains("was removed"), "{error}");
-        // Also when it comes back.
+        // The same holds after a restart.
         group.kill(removed).await;
         group.restart(removed).await;
         assert!(knows(&group), "{}", group.report());
@@ -168,7 +168,7 @@ fn one_that_was_removed_knows_it_and_names_another_one() {
     });
 }
 
-/// Between the two steps of its own removal a leader is no member of what comes: it leads all the same, and finishes that.
+/// Between the two steps of its own removal, a leader is not in the new membership. It still leads, and completes the change.
 #[test]
 fn a_leader_whose_removal_was_interrupted_leads_and_finishes_it() {
     simulate(async || {
@@ -188,7 +188,7 @@ fn a_leader_whose_removal_was_interrupted_leads_and_finishes_it() {
             assert!(begun.elapsed() < LONG, "{}", group.report());
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // The second step is not made by this one.
+        // Interrupts the removal before its second step.
         step.abort();
         rest.iter().for_each(|id| group.wires.mend(*id));
         while group.leader().await == leaving {
@@ -199,7 +199,7 @@ fn a_leader_whose_removal_was_interrupted_leads_and_finishes_it() {
                     .as_ref()
                     .is_err_and(|error| error.code == Code::WrongRole);
                 assert!(!is_told, "a leader is told to go: {said:?}");
-                // It may cease to lead meanwhile, as it is to.
+                // It may step down meanwhile, as intended.
                 let _ended = raft.settle().await;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -221,7 +221,7 @@ fn a_member_whose_absence_would_stop_the_group_is_not_removed() {
         let error = raft.remove_member(rest[1]).await.unwrap_err();
         assert_eq!(error.code, Code::Busy, "{error}");
         assert!(error.text.contains("not a majority"), "{error}");
-        // The dead one can go.
+        // The dead member can be removed.
         raft.remove_member(rest[0]).await.unwrap();
         let error = raft.remove_member(ServerId(99)).await.unwrap_err();
         assert_eq!(error.code, Code::NotFound, "{error}");
@@ -244,7 +244,7 @@ fn one_that_was_away_hears_a_leader_that_became_a_member_meanwhile() {
         for id in ids(4..=5) {
             add(&mut group, id).await;
         }
-        // One of the new ones leads.
+        // One of the new members leads.
         for id in &earlier {
             group.raft(*id).timer.allow(false);
         }

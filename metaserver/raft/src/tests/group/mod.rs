@@ -50,7 +50,7 @@ struct Group {
     wires: Wires,
     addresses: BTreeMap<ServerId, String>,
     nodes: BTreeMap<ServerId, Node>,
-    /// What differs from the usual options.
+    /// Adjusts the default options.
     with: fn(RaftOptions) -> RaftOptions,
     /// Whether members are opened with [`Raft::rejoin`], as in a metaserver.
     rejoins: bool,
@@ -134,7 +134,7 @@ impl Group {
         PeerName::metaserver(self.authority.cluster(), id)
     }
 
-    /// Starts a member on what its directory holds.
+    /// Starts a member from its directory.
     async fn start(&mut self, id: ServerId, told_of: BTreeMap<ServerId, String>) -> Result<()> {
         let endpoint = self.endpoint(&self.name(id));
         self.wires.set(id, endpoint.local_addr().unwrap());
@@ -170,7 +170,7 @@ impl Group {
         self.start(id, self.addresses.clone()).await.unwrap();
     }
 
-    /// Ends a member. What it says on its way out is not heard: as after a kill.
+    /// Stops a member as a kill would: its last messages are dropped.
     async fn kill(&mut self, id: ServerId) {
         self.wires.cut_off(id);
         let node = self.nodes.remove(&id).unwrap();
@@ -188,13 +188,13 @@ impl Group {
         Arc::clone(&self.nodes[&id].kv)
     }
 
-    /// Who leads of those that run, once somebody does.
+    /// Waits until a running member leads, and returns it.
     async fn leader(&self) -> ServerId {
         self.leader_of(&self.nodes.keys().copied().collect::<Vec<_>>())
             .await
     }
 
-    /// Who of these leads, as a barrier shows.
+    /// The leader among these members, confirmed by a read barrier.
     async fn leader_of(&self, ids: &[ServerId]) -> ServerId {
         let begun = Instant::now();
         loop {
@@ -230,7 +230,7 @@ impl Group {
         }
     }
 
-    /// Waits until a member's state has a command so often.
+    /// Waits until a member has applied a command this many times.
     async fn wait_for(&self, id: ServerId, command: &str, times: u32) {
         let begun = Instant::now();
         let kv = self.kv(id);
@@ -240,7 +240,7 @@ impl Group {
         }
     }
 
-    /// Waits until nobody's log is new any more: then all vote, and are heard to have forgotten what they forget.
+    /// Waits until no log is new. All members then vote, and a later loss of entries is detectable.
     async fn settle(&self) {
         let begun = Instant::now();
         while self
@@ -253,7 +253,7 @@ impl Group {
         }
     }
 
-    /// Fails if one of those that run comes to lead within some seconds.
+    /// Fails if a running member becomes the leader within a few seconds.
     async fn nobody_leads(&self) {
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(4) {
@@ -289,7 +289,7 @@ async fn accept(raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
     }
 }
 
-/// Commands that are proposed one after the other, to whoever leads, until it is stopped; each goes in only once.
+/// Proposes commands in series to the current leader until it is stopped. Each is proposed only once.
 struct Writer {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<Vec<String>>,
@@ -323,7 +323,7 @@ impl Writer {
         Writer { stop, task }
     }
 
-    /// What was answered.
+    /// Returns the acknowledged commands.
     async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Release);
         self.task.await.unwrap()
@@ -336,7 +336,7 @@ fn all_applied_once(kv: &dyn KvRead, commands: &[String]) {
     }
 }
 
-/// Removes a member, and ends it. Those who come later do not hear of it.
+/// Removes and stops a member. Members that join later do not get its address.
 async fn remove(group: &mut Group, id: ServerId) {
     let begun = Instant::now();
     loop {
@@ -368,7 +368,7 @@ async fn add(group: &mut Group, id: ServerId) {
         {
             return;
         }
-        // A change may be under way, or its leader be gone.
+        // A change may be in progress, or its leader may have failed.
         let _later = leader.settle_members().await;
         assert!(
             begun.elapsed() < LONG,

@@ -1,4 +1,4 @@
-//! What the balancer promises, one scenario each.
+//! One scenario for each guarantee of the balancer.
 
 use super::*;
 use quarry_common::wire::meta::balance::{BalanceLimit, Delay};

@@ -1,7 +1,7 @@
 //! What the leader keeps in memory for gateways: which of them run, and when each lease holder was last heard of.
 //!
-//! A new leader knows neither. Gateways announce themselves again within seconds, and holders count as heard of at the
-//! start of the term.
+//! A new leader knows neither. Gateways announce themselves again within seconds, and holders count as heard from at
+//! the start of the term.
 
 use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;

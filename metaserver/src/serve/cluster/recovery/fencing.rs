@@ -70,7 +70,7 @@ async fn round(service: &ClusterService, dial: &Dial) -> Result<Incarnation> {
     Ok(restore.incarnation)
 }
 
-/// The former metaserver exits without a reply, and usually nobody is there.
+/// The former metaserver exits without a reply, and usually none is running.
 async fn tell(dial: Dial, (id, name): (ServerId, PeerName), address: String, call: MetaCall) {
     if let Ok(peer) = dial.get(&name, &address).await {
         tracing::warn!("telling the former metaserver {id} at {address} to stop");

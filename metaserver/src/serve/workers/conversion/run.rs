@@ -1,7 +1,7 @@
 //! Runs the jobs of a pass continuously: the scan fills the queue, and a job starts whenever another has ended.
 //!
 //! The cursor stays at the first job that has not ended, so a new leader skips nothing. A job that fails is left to the
-//! next pass. After a pack its window is scanned again, so that the same pass converts the result.
+//! next pass. A window is scanned again after its chunks were combined, so that the same pass converts the result.
 
 use super::chunk::{Job, Outcome, Work};
 use super::claims::Orders;
@@ -28,7 +28,7 @@ use tokio::task::{JoinError, JoinSet};
 /// A page of the scan ends with this many jobs.
 const PAGE_JOBS: usize = 512;
 
-/// This many parts of a pack take about the memory of a plain job.
+/// This many parts of a combined chunk take about the memory of a plain job.
 const PARTS_PER_SIZE: usize = 16;
 
 /// How many ids are tried to find a healthy placement group.
@@ -65,7 +65,7 @@ struct SharedSession {
     running: usize,
     /// The new chunks of the jobs that failed.
     garbage: Vec<Chunk>,
-    /// The packs that have ended, and the chunks that they have replaced.
+    /// The jobs that have finished combining, and the chunks that they have replaced.
     packs: Vec<(Ticket, Overwritten)>,
 }
 
@@ -76,7 +76,7 @@ struct Started {
     /// The key of its session.
     session: Instant,
     new: Chunk,
-    /// Set for a pack.
+    /// Set for a job that combines chunks.
     replaced: Option<Overwritten>,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Run {
     /// Where and when the scan continues.
     scan_from: Option<Position>,
     scan_at: Instant,
-    /// The latest pack. Each window gets one attempt, so that neither failures nor writers stall the cursor.
+    /// The latest combined window. Each window gets one attempt, so that neither failures nor writers stall the cursor.
     packed_until: Option<Position>,
     queue: Queue<(Ticket, Work)>,
     tickets: u64,
@@ -183,7 +183,7 @@ impl Run {
                 return Ok(self.failure.take());
             }
             if has_closed && self.running.is_empty() {
-                // The results of packs may be waiting.
+                // Combined chunks may be waiting.
                 continue;
             }
             let wake_at = if self.wants_scan() {
@@ -239,7 +239,7 @@ impl Run {
         Ok(())
     }
 
-    /// Queues the chunks of a window that has been packed.
+    /// Queues the chunks of a window that has been combined.
     fn scan_packed(&mut self, from: Position) -> Result<()> {
         let window_of = |at: Position| (at.inode, window_start(at.offset));
         let is_inside = |at: Position| window_of(at) == window_of(from);

@@ -37,7 +37,7 @@ pub(super) fn split(job: Job) -> Vec<Job> {
         {
             (end, len, left) = (end + part.len(), len + part.len(), left - part.len());
             current.parts.push(part);
-            // A shorter rest would have to be packed before it could be erasure-coded.
+            // A shorter rest would have to be combined with others before it could be erasure-coded.
             let is_full = len >= JOB_LEN && left >= u64::from(ERASURE_CHUNK_LEN_MIN);
             if is_full || end == run.end {
                 current.runs.push(Span { start, end });
