@@ -333,7 +333,7 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
         }
         notes.extend(one.plan.backup_target().map(|target| {
             let target = escaped(target.as_bytes());
-            let kept = one.plan.keep_backups.as_deref().unwrap_or("all");
+            let kept = with_months_as_mo(one.plan.keep_backups.as_deref().unwrap_or("all"));
             format!("with backups in {target}, kept: {kept}")
         }));
         let patterns = one.plan.backup_patterns();
@@ -348,7 +348,7 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
             escaped(path),
             one.number.to_string(),
             when(&one.plan.when),
-            without_zone(&one.plan.keep),
+            with_months_as_mo(&without_zone(&one.plan.keep)),
             one.plan.timezone(),
             ran_for(one).map_or("never".into(), local),
             notes.join("; "),
@@ -363,6 +363,15 @@ fn without_zone(rule: &str) -> String {
         Ok(rule) => rule.in_zone(&TimeZone::UTC).to_string(),
         Err(_) => rule.to_owned(),
     }
+}
+
+/// Spells months as the help does. A stored rule has `12m`, which release 0.1.0 needs but people read as minutes.
+fn with_months_as_mo(rule: &str) -> String {
+    let terms = rule.split(',').map(|term| match term.strip_suffix('m') {
+        Some(count) if count.parse::<usize>().is_ok() => format!("{count}mo"),
+        _ => term.to_owned(),
+    });
+    Vec::from_iter(terms).join(",")
 }
 
 /// The scheduled time of the last run.
@@ -412,5 +421,16 @@ mod tests {
         assert_eq!(every("every 1h"), Ok(3_600));
         assert!(every("10s").is_err() && every("soon").is_err() && every("2y").is_err());
         assert_eq!(when(&When::Cron("0 1 * * *".into())), "0 1 * * *");
+    }
+
+    #[test]
+    fn months_are_listed_as_mo() {
+        for (stored, listed) in [
+            ("24h,7d,4w,12m,3y", "24h,7d,4w,12mo,3y"),
+            ("6m,tz=Europe/Amsterdam", "6mo,tz=Europe/Amsterdam"),
+            ("all", "all"),
+        ] {
+            assert_eq!(with_months_as_mo(stored), listed);
+        }
     }
 }
