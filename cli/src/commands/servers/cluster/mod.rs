@@ -374,23 +374,34 @@ impl Init {
 
     fn next_steps(&self, metaservers: usize, count: u32) -> String {
         let dir = self.dir.display();
-        let servers = |role: &str, count: u32| match count {
-            1 => format!(
-                "{dir}/{role}-1    copy it to the {role}, then run: quarry {role} run --config {role}-1/{role}.toml"
-            ),
-            more => format!(
-                "{dir}/{role}-1 to {more}  copy each to its machine, then run: quarry {role} run \
-                 --config {role}-N/{role}.toml"
-            ),
+        let servers = |role: &str, count: u32| {
+            let run = format!("then run: quarry {role} run --config {role}");
+            match count {
+                1 => (
+                    format!("{dir}/{role}-1"),
+                    format!("copy it to the {role}, {run}-1/{role}.toml"),
+                ),
+                more => (
+                    format!("{dir}/{role}-1 to {more}"),
+                    format!("copy each to its machine, {run}-N/{role}.toml"),
+                ),
+            }
         };
-        format!(
-            "created the files for a new cluster in {dir}:\n  \
-             {}\n  \
-             {}\n  \
-             {dir}/client.toml     the admin's client file: quarry --cluster {dir}/client.toml status\n\
-             To start all servers as services over SSH instead, run: quarry cluster deploy {dir}\n",
+        let rows = [
             servers("metaserver", metaservers as u32),
-            servers("dataserver", count)
+            servers("dataserver", count),
+            (
+                format!("{dir}/client.toml"),
+                format!("the admin's client file: quarry --cluster {dir}/client.toml status"),
+            ),
+        ];
+        let widths = rows.iter().map(|(files, _)| files.chars().count());
+        let width = widths.max().unwrap_or(0);
+        let lines = rows.map(|(files, step)| format!("  {files:<width$}  {step}\n"));
+        format!(
+            "created the files for a new cluster in {dir}:\n{}\
+             To start all servers as services over SSH instead, run: quarry cluster deploy {dir}\n",
+            lines.concat()
         )
     }
 }
@@ -433,11 +444,21 @@ mod tests {
     fn next_steps_distinguish_one_server_from_several() {
         let one = init(Path::new("/new"), &[], Some(1)).next_steps(1, 1);
         assert!(
-            one.contains("/dataserver-1    copy it to the dataserver"),
+            one.contains("/dataserver-1  copy it to the dataserver"),
             "{one}"
         );
         let three = init(Path::new("/new"), &[], Some(3)).next_steps(3, 3);
         assert!(three.contains("/dataserver-1 to 3  copy each"), "{three}");
+    }
+
+    #[test]
+    fn next_steps_are_aligned() {
+        for (metaservers, count) in [(1, 1), (1, 3), (3, 12)] {
+            let text = init(Path::new("/new"), &[], Some(count)).next_steps(metaservers, count);
+            let column = |line: &str| line.find("copy ").or_else(|| line.find("the admin's"));
+            let columns: Vec<usize> = text.lines().filter_map(column).collect();
+            assert_eq!(columns, [columns[0]; 3], "{text}");
+        }
     }
 
     fn context() -> Context {
