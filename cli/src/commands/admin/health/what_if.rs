@@ -62,13 +62,33 @@ impl WhatIf {
                 false => Some(print_files(context, client, &impact).await?),
             };
             if !context.json {
-                return context.print(&summary(&impact, counts.as_ref(), quorum));
+                let heading = self.heading(&impact.disks);
+                let text = summary(&impact, counts.as_ref(), quorum);
+                return context.print(&format!("{heading}:\n{text}"));
             }
             let rest =
                 serde_json::to_string_pretty(&summary_json(&impact, counts.as_ref(), quorum))?;
             context.print(&format!("\n  ],{}\n", rest.trim_start_matches('{')))
         };
         context.with_client(work).await
+    }
+
+    /// Names the devices and racks of the command line, and the `lost` disks that they stand for.
+    fn heading(&self, lost: &[DiskId]) -> String {
+        let ids: Vec<String> = lost.iter().map(DiskId::to_string).collect();
+        let lost = match ids.len() {
+            0 => return "no disk would be lost".to_owned(),
+            1 => format!("disk {}", ids[0]),
+            _ => format!("disks {}", ids.join(", ")),
+        };
+        if self.server.is_empty() && self.rack.is_empty() {
+            return format!("without {lost}");
+        }
+        let disks = self.disk.iter().map(|id| format!("disk {id}"));
+        let servers = self.server.iter().map(|id| format!("dataserver {id}"));
+        let racks = self.rack.iter().map(|rack| format!("rack {}", clean(rack)));
+        let named: Vec<String> = disks.chain(servers).chain(racks).collect();
+        format!("without {} ({lost})", named.join(", "))
     }
 }
 
@@ -114,12 +134,7 @@ fn print_file(context: &Context, file: &FileUse, state: &str, is_first: bool) ->
 }
 
 fn summary(impact: &Impact, counts: Option<&Counts>, quorum_loss: Option<String>) -> String {
-    let ids: Vec<String> = impact.disks.iter().map(DiskId::to_string).collect();
-    let mut text = match ids.len() {
-        0 => "no disk would be lost:\n".to_owned(),
-        1 => format!("without disk {}:\n", ids[0]),
-        _ => format!("without disks {}:\n", ids.join(", ")),
-    };
+    let mut text = String::new();
     for (label, rank, files) in [
         (
             "unavailable",
@@ -178,4 +193,29 @@ fn summary_json(impact: &Impact, counts: Option<&Counts>, quorum_loss: Option<St
             "obstacle": impact.obstacle,
         },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_heading_names_the_lost_devices() {
+        let mut command = WhatIf {
+            disk: vec![DiskId(5)],
+            server: Vec::new(),
+            rack: Vec::new(),
+            no_files: false,
+        };
+        assert_eq!(command.heading(&[DiskId(5)]), "without disk 5");
+        command.disk.clear();
+        command.server.push(ServerId(2));
+        let lost = [DiskId(3), DiskId(4)];
+        assert_eq!(command.heading(&lost), "without dataserver 2 (disks 3, 4)");
+        command.rack.push("a".into());
+        assert_eq!(
+            command.heading(&lost),
+            "without dataserver 2, rack a (disks 3, 4)"
+        );
+    }
 }
