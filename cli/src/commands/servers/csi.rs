@@ -118,7 +118,7 @@ async fn wait_for_store(context: &Context, root: &[u8]) -> Result<Store> {
     loop {
         let found = ClientFile::find(context.cluster.as_deref())?;
         let reason = match connect(found, Options::default()).await {
-            Err(error) => format!("{error:#}"),
+            Err(error) => crate::error::text(&error),
             Ok(client) => match Store::open(client.clone(), root).await {
                 Ok(store) => return Ok(store),
                 Err(error) if client.user().await.is_ok_and(|user| user.admin) => {

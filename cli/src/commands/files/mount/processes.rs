@@ -150,7 +150,7 @@ impl Mount {
                     let code = error.downcast_ref::<Error>().map(|error| error.code);
                     match (code, self.settings()?.options.timeout) {
                         (Some(Code::Unreachable), None) => worker.report_outage(error.to_string()),
-                        _ => worker.report_failure(format!("{error:#}")),
+                        _ => worker.report_failure(crate::error::text(&error)),
                     }
                     Err(Reported.into())
                 }
