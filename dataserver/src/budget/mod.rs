@@ -1,4 +1,4 @@
-//! Each disk's budget for background work that can wait: moves, merging, and conversion with its packing.
+//! Each disk's budget for background work that can wait: moves, merging and conversion.
 //!
 //! A job asks every disk that it will read or write for admission, and then runs at full speed. The disks measure the
 //! time of its transfers themselves, so a job that dies holds nothing.

@@ -112,7 +112,7 @@ pub struct Node {
     pub turns: DiskIoLimiter,
     /// Admits the requests of clients.
     pub queues: overload::ClientQueues,
-    /// Paces backfill that restores no redundancy.
+    /// Classifies backfill as moves or repair.
     pub moves: crate::repair::moves::MoveThrottle,
     /// Each disk's time for moves, merging and conversion.
     pub(crate) budgets: Budgets,

@@ -26,7 +26,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 /// How long the leader's view of the other servers is trusted. Without one, all backfill counts as repair.
 const ACTIVITY_VALID_FOR: Duration = Duration::from_secs(15);
 
-/// Tells moves from repairs, and knows their pace.
+/// Classifies backfill as moves or repair, and holds the pace of moves. The disks' budgets enforce that pace.
 #[derive(Debug, Default)]
 pub struct MoveThrottle(Mutex<State>);
 

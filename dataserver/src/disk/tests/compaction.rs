@@ -74,8 +74,8 @@ async fn a_mostly_dead_segment_is_emptied_and_goes_to_the_trash() {
     assert_eq!(trashed(&dir).len(), 1);
     check_all(&disk);
     assert_eq!(compact(&disk).await.unwrap(), None, "there is no other");
-    let room = fs::metadata(segment_path(&dir, 1)).unwrap().len();
-    assert!(room < 8 << 20, "{room} bytes for what is left");
+    let len = fs::metadata(segment_path(&dir, 1)).unwrap().len();
+    assert!(len < 8 << 20, "{len} bytes for the remaining chunks");
     disk.stop().unwrap();
     drop(disk);
     let disk = open(&dir);

@@ -21,7 +21,7 @@ async fn a_writer_that_has_acknowledged_its_seal_no_longer_locks_the_disk() {
     let pause = Arc::new(Pause(Barrier::new(2)));
     let waker = Waker::from(Arc::clone(&pause));
     let data = bytes(1, 100_000);
-    // A seal that finishes before its first poll returns wakes nobody, so it takes another chunk.
+    // A seal that finishes before its first poll returns wakes no task, so it takes another chunk.
     for chunk in 1.. {
         let writer = disk.create_chunk(POOL, ChunkId(chunk), 100_000).unwrap();
         append(&writer, 0, data.clone()).await.unwrap();
