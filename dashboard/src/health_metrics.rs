@@ -21,7 +21,7 @@ const AGE_MAX: Duration = Duration::from_secs(300);
 /// Adds the cluster's health to the metrics of this process, until it is dropped.
 ///
 /// Each scrape starts the poll that serves the next one. A scrape thus never waits for a server that is down, and a
-/// process that nobody scrapes sends no requests.
+/// process that is not scraped sends no requests.
 pub struct HealthMetrics {
     _stop: DropGuard,
 }

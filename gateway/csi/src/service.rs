@@ -39,7 +39,7 @@ impl Drop for Reservation<'_> {
 }
 
 impl Service {
-    /// Creates the plugin of `node`, or without one the controller. The kubelet is told to connect to `endpoint`.
+    /// Creates the plugin of `node`, or without one the controller. It registers `endpoint` with the kubelet.
     pub fn new(name: String, endpoint: PathBuf, store: Store, node: Option<Node>) -> Service {
         Service::starting(name, endpoint, Arc::new(store.into()), node)
     }

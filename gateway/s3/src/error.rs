@@ -12,7 +12,7 @@ pub(crate) fn custom(code: &'static str, status: StatusCode, text: impl Into<Str
     error
 }
 
-/// Translates an error. Whatever is missing is taken to be the key.
+/// Translates an error. `NotFound` is taken to refer to the key.
 pub(crate) fn from_cluster(error: Error) -> S3Error {
     let code = match (error.code, error.kind()) {
         (Code::NotFound | Code::Stale, _) => S3ErrorCode::NoSuchKey,

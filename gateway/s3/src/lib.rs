@@ -1,9 +1,8 @@
 //! The S3 gateway. A bucket is a directory and a key is a path.
 //!
 //! A [`Server`] serves S3 over HTTP or HTTPS through a [`Client`](quarry_client::Client). A request that is signed with a
-//! user's access key has that user's permissions. Others can use only what an owner has made public. A
-//! gateway holds only caches, so a cluster can have any number
-//! of them, all active.
+//! user's access key has that user's permissions. Other requests reach only public buckets and objects. A gateway
+//! holds only caches, so a cluster can have any number of them, all active.
 //!
 //! A request passes through these modules:
 //!

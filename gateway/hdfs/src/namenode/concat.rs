@@ -130,15 +130,15 @@ async fn replace_target(call: &Call, parts: &[Part]) -> Result<(), Error> {
                     yours and have no hard links: use fewer or smaller sources";
         return Err(Error::new(Code::NotPermitted, text));
     }
-    let staged = client.create_unnamed(target.parent, 0o600).await?;
-    let name = format!(".quarry-concat-{}", staged.inode).into_bytes();
+    let temporary = client.create_unnamed(target.parent, 0o600).await?;
+    let name = format!(".quarry-concat-{}", temporary.inode).into_bytes();
     let named = async {
-        assemble(call, parts, &staged).await?;
-        client.link_in(staged.inode, target.parent, &name).await
+        assemble(call, parts, &temporary).await?;
+        client.link_in(temporary.inode, target.parent, &name).await
     };
     if let Err(error) = named.await {
         // Otherwise it ends with the session.
-        let _ = client.release_unnamed(target.parent, staged.inode).await;
+        let _ = client.release_unnamed(target.parent, temporary.inode).await;
         return Err(error);
     }
     // A command that only moves and removes names may have ten times as many operations.
@@ -161,26 +161,29 @@ async fn replace_target(call: &Call, parts: &[Part]) -> Result<(), Error> {
     swapped
 }
 
-/// Gives `staged` the contents of all parts and the attributes of the target.
-async fn assemble(call: &Call, parts: &[Part], staged: &Attr) -> Result<(), Error> {
+/// Gives `temporary` the contents of all parts and the attributes of the target.
+async fn assemble(call: &Call, parts: &[Part], temporary: &Attr) -> Result<(), Error> {
     let (client, target) = (&call.client, &parts[0].attr);
     for part in parts {
         let mut done = 0;
         while done < part.attr.size {
-            let (from, to) = ((part.attr.inode, done), (staged.inode, part.offset + done));
+            let (from, to) = (
+                (part.attr.inode, done),
+                (temporary.inode, part.offset + done),
+            );
             match client.copy_range(from, to, part.attr.size - done).await? {
                 0 => return Err(Error::new(Code::Changed, "a source was truncated")),
                 len => done += len,
             }
         }
     }
-    client.remove_inherited_acls(staged).await?;
+    client.remove_inherited_acls(temporary).await?;
     let mut xattrs = client.xattrs_inode(target, |_| true).await?;
     // An ACL sets the mode, which may take away the permission to set the others.
     xattrs.sort_by_key(|(name, _)| name.starts_with(b"system."));
     for (name, value) in xattrs {
         client
-            .set_xattr_inode(staged.inode, &name, &value, XattrMode::Set)
+            .set_xattr_inode(temporary.inode, &name, &value, XattrMode::Set)
             .await?;
     }
     let set = SetAttr {
@@ -189,5 +192,5 @@ async fn assemble(call: &Call, parts: &[Part], staged: &Attr) -> Result<(), Erro
         gid: Some(target.gid),
         ..SetAttr::default()
     };
-    client.set_attr_inode(staged.inode, set).await.map(drop)
+    client.set_attr_inode(temporary.inode, set).await.map(drop)
 }

@@ -17,7 +17,7 @@ const LIST_LEN_MAX: usize = 4_096;
     deprecated,
     reason = "prost has no other constructor, and its version is pinned"
 )]
-pub(super) fn check_room<T>(list: &[T]) -> Result<(), prost::DecodeError> {
+pub(super) fn check_list_len<T>(list: &[T]) -> Result<(), prost::DecodeError> {
     match list.len() < LIST_LEN_MAX {
         true => Ok(()),
         false => Err(prost::DecodeError::new(format!(
@@ -44,7 +44,7 @@ macro_rules! field {
         prost::encoding::$kind::merge($wire, $value.get_or_insert_default(), $($rest),*)
     };
     (merge repeated message $wire:expr, $value:expr, $($rest:expr),*) => {
-        $crate::proto::schema::check_room(($value).as_slice())
+        $crate::proto::schema::check_list_len(($value).as_slice())
             .and_then(|()| prost::encoding::message::merge_repeated($wire, $value, $($rest),*))
     };
     (merge $repeated:tt $kind:ident $($all:expr),*) => { prost::encoding::$kind::merge_repeated($($all),*) };

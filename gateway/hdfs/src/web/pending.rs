@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 /// A client need not follow its redirect, so requests wait only this long after it.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// The table is emptied at this size. It fills up with redirects that nobody has followed.
+/// The table is emptied at this size. It fills up with redirects that no client has followed.
 const PATHS_MAX: usize = 256;
 
 /// The paths whose creation was redirected.

@@ -163,7 +163,7 @@ async fn lease(request: &Request, is_new: bool, client_name: String) -> Result<O
     Ok(created?.fs)
 }
 
-/// Succeeds when the whole body is durable. As in HDFS, a failure leaves what was written until then.
+/// Succeeds when the whole body is durable. As in HDFS, a failure leaves the data written so far.
 pub(super) async fn upload(request: Request, is_new: bool, body: Body) -> Result<Response> {
     let (client, holder) = (
         &request.call.client,

@@ -76,7 +76,7 @@ impl Admission {
         if is_guest {
             return self.guest(own.scope, true, asked).await;
         }
-        // A write cannot be repeated after a refusal, so it is decided here. Uploads are listed by whoever writes them.
+        // A write cannot be repeated after a refusal, so it is decided here. Listing uploads needs the right to write.
         if (asked.action == Action::ListParts
             || (asked.action.is_on_object() && !asked.action.is_read()))
             && let Ok(guest) = self.guest(own.scope.clone(), true, asked).await

@@ -1,7 +1,7 @@
-//! Keeps a move or a link from lending out the rights of a bucket's owner.
+//! Prevents a user from gaining the rights of a bucket's owner by moving or linking a file.
 //!
-//! Guests and lifecycle rules act as the owner on whatever has certain keys, and other users can give a key to a file
-//! that they may not read. So they reach a file only as far as the users can who have moved or linked it there.
+//! Guests and lifecycle rules act as the owner on files with certain keys, and other users can give a key to a file
+//! that they may not read. So their access is limited to that of the *movers*, who moved or linked the file there.
 
 use super::not_public;
 use crate::context::Context;
@@ -19,7 +19,7 @@ const READ: u16 = 4;
 const WRITE: u16 = 2;
 const SEARCH: u16 = 1;
 
-/// Stands for a mover who could be anybody. It is no valid user id, so it has the permissions of others.
+/// Stands for an unknown mover. It is not a valid user id, so it has the permissions of others.
 const ANYBODY: Uid = Uid(u32::MAX);
 
 /// The directory entries from a bucket's own to a key's, as far as they exist.
@@ -55,15 +55,15 @@ impl KeyPath {
         self.is_complete && self.entries.last().is_some_and(|last| last.inode == inode)
     }
 
-    /// Since when the key has led to its file.
+    /// The time since which the key has referred to its file.
     pub fn since(&self) -> Nanos {
         // Versions stay ahead after a clock was wrong, and change times do not.
         let time = |entry: &PathEntry| entry.named_at.time().min(entry.dir.ctime);
         self.entries.iter().map(time).max().unwrap_or_default()
     }
 
-    /// The entries in the bucket that have brought the last one along, each with its position. A directory that was
-    /// moved earlier than something below it has not brought that.
+    /// The entries whose moves put the last one at its key, each with its position. A directory does not count if an
+    /// entry below it was moved later.
     fn arrivals(&self) -> Vec<(usize, &PathEntry)> {
         let mut newest = Version(0);
         let upwards = self.entries.iter().enumerate().skip(1).rev();
@@ -118,7 +118,7 @@ impl KeyPath {
     }
 }
 
-/// Who may have moved an entry that is older than feature level 4.
+/// The users who may have moved an entry that is older than feature level 4.
 fn possible_mover(entry: &PathEntry, file: &Attr) -> Option<Uid> {
     let is_created_there = [file.btime, file.mtime].contains(&entry.named_at.time());
     match entry.dir.mode & 0o022 {
@@ -150,7 +150,7 @@ fn require(is_allowed: Result<bool>) -> S3Result<()> {
     }
 }
 
-/// Refuses a guest the object that was just found in `dir`, if a mover may not read it. Returns `false` if the key has
+/// Denies a guest the object that was just found in `dir`, if a mover may not read it. Returns `false` if the key has
 /// changed since then, so that the lookup must be repeated.
 pub(crate) async fn check_read(
     context: &Context,

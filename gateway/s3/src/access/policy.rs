@@ -1,4 +1,4 @@
-//! Parses and evaluates bucket policies. Only statements that allow actions to everybody are accepted.
+//! Parses and evaluates bucket policies. Only statements that grant public access are accepted.
 
 use super::Action;
 use s3s::{S3Error, S3Result, s3_error};
@@ -219,7 +219,7 @@ impl Policy {
         }
     }
 
-    /// Whether everybody may take an action on a key, or on the prefix of a listing.
+    /// Whether the policy allows an action on a key, or on the prefix of a listing.
     pub fn allows(&self, action: Action, key: &str) -> bool {
         let mut grants = self
             .0

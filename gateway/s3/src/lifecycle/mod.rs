@@ -138,8 +138,8 @@ impl Tally {
     }
 }
 
-/// Since when a file has had its contents. Setting its time to the present also renews it, and setting it back does not
-/// age it.
+/// The time from which a file's age counts. Setting its mtime to the present also resets the age, and setting it back
+/// does not increase it.
 fn written_at(attr: &Attr) -> Nanos {
     let latest = attr.data_version.time().max(attr.mtime);
     latest.min(attr.ctime).max(attr.btime)

@@ -91,7 +91,7 @@ fn filter(rule: &LifecycleRule) -> S3Result<LifecycleRuleAndOperator> {
     })
 }
 
-/// Why a rule cannot do what its author meant, if so.
+/// The reason why a rule cannot work as intended, if any.
 fn contradiction(rule: &LifecycleRule, filter: &LifecycleRuleAndOperator) -> Option<&'static str> {
     let (least, most) = (
         filter.object_size_greater_than,
@@ -232,7 +232,7 @@ impl Rule {
         self.filter.prefix.as_deref().unwrap_or_default()
     }
 
-    /// Which objects expire and when, in words.
+    /// Describes which objects expire and when.
     pub fn describe(&self) -> String {
         let filter = &self.filter;
         let mut words = vec![match self.prefix() {

@@ -89,8 +89,8 @@ async fn list_canonical(
     Ok(collector.finish())
 }
 
-/// Refuses a guest the names in a private directory that somebody has moved here who may not list it. The first key of
-/// the page, and that of each such directory, stand for the others.
+/// Denies a guest the listing of a private directory whose mover may not list it. Only the first key of the page and
+/// of each private directory is checked.
 async fn check_movers(
     context: &Context,
     bucket: &str,

@@ -3,8 +3,8 @@
 use super::checksums::Scheme;
 use super::manifest::{self, Manifest};
 use super::names::{PARTS_MAX, UploadId, part_name};
-use super::staging;
 use super::upload::{self, Part, Upload};
+use super::upload_dir;
 use crate::context::Context;
 use crate::object::{self, Checksum, Digest, set_checksum, take_checksum};
 use crate::{error, host, key};
@@ -101,7 +101,7 @@ async fn complete(
             &upload.record.metadata,
         );
         let mut ops = vec![upload.dir.end(), put.into_op(access)];
-        let mut applied = staging::apply(client, ops.clone()).await;
+        let mut applied = upload_dir::apply(client, ops.clone()).await;
         // The parts count against a quota too. If they go in the same step, it need not hold the object twice.
         let is_over_quota = applied.as_ref().is_err_and(|error| error.code.is_quota());
         if is_over_quota && ops.len() + parts.len() <= LIST_OPS_MAX {
@@ -109,12 +109,12 @@ async fn complete(
                 parent: upload.dir.inode,
                 name: part_name(part.number).into_bytes(),
             }));
-            applied = staging::apply(client, ops).await;
+            applied = upload_dir::apply(client, ops).await;
         }
         applied.map_err(|error| target.error(error))
     };
     if let Err(error) = Box::pin(published).await {
-        staging::discard(client, upload.dir.inode, file).await;
+        upload_dir::discard(client, upload.dir.inode, file).await;
         return Err(error);
     }
     upload.dir.clean_up(client).await;

@@ -1,9 +1,9 @@
-//! Removes abandoned uploads, and what a gateway left behind when it died while it ended one.
+//! Removes abandoned uploads, and the files of those that a gateway was ending when it crashed.
 //!
 //! Every gateway does this. They need no coordination, because only one of them can end an upload.
 
 use super::names::{self, UploadId};
-use super::staging::{self, UploadDir};
+use super::upload_dir::{self, UploadDir};
 use crate::gateway::Gateway;
 use quarry_client::Client;
 use quarry_common::ids::InodeId;
@@ -17,7 +17,7 @@ use std::time::Duration;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Sweeps the staging directories until the future is dropped. An expiry of zero keeps uploads for ever.
+/// Sweeps the uploads directories until the future is dropped. An expiry of zero keeps uploads for ever.
 pub(crate) async fn expire_uploads(gateway: Arc<Gateway>) {
     let expiry = match gateway.config.upload_expiry.is_zero() {
         true => Duration::MAX,
@@ -31,7 +31,7 @@ pub(crate) async fn expire_uploads(gateway: Arc<Gateway>) {
     }
 }
 
-/// Staging directories have an undelete period of their own. The metaserver has an index of such directories, so they
+/// Uploads directories have an undelete period of their own. The metaserver has an index of such directories, so they
 /// are found without a walk, and without permission to read the buckets.
 async fn sweep_all(gateway: &Gateway, expiry: Duration) -> Result<()> {
     let root = [gateway.root(), b"/".as_slice()].concat();
@@ -54,7 +54,7 @@ async fn sweep_all(gateway: &Gateway, expiry: Duration) -> Result<()> {
                 .unwrap_or_else(|| gateway.client.clone());
             match sweep(&client, &attr, expiry).await {
                 Ok(()) => {}
-                Err(error) if staging::is_gone(&error) => {}
+                Err(error) if upload_dir::is_gone(&error) => {}
                 // This gateway may not act as the owner, who is root or an admin.
                 Err(error) if matches!(error.code, Code::AccessDenied | Code::NotPermitted) => {}
                 Err(error) => {
@@ -66,9 +66,9 @@ async fn sweep_all(gateway: &Gateway, expiry: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Sweeps a directory if it is its owner's staging directory.
+/// Sweeps a directory if it is its owner's uploads directory.
 async fn sweep(client: &Client, dir: &Attr, expiry: Duration) -> Result<()> {
-    let name = names::staging_name(dir.uid);
+    let name = names::uploads_name(dir.uid);
     if client.lookup(dir.parent, name.as_bytes()).await?.inode != dir.inode {
         return Ok(());
     }
@@ -76,7 +76,7 @@ async fn sweep(client: &Client, dir: &Attr, expiry: Duration) -> Result<()> {
     while let Some(entry) = entries.next().await? {
         let attr = entry
             .attr
-            .filter(|attr| staging::is_own_directory(attr, dir.uid));
+            .filter(|attr| upload_dir::is_own_directory(attr, dir.uid));
         let (Some((id, has_ended)), Some(attr)) = (UploadId::of_directory(&entry.name), attr)
         else {
             continue;
@@ -84,13 +84,13 @@ async fn sweep(client: &Client, dir: &Attr, expiry: Duration) -> Result<()> {
         let upload = UploadDir {
             id,
             inode: attr.inode,
-            staging: dir.inode,
+            uploads: dir.inode,
         };
         if has_ended || end_if_abandoned(client, &upload, &attr, expiry).await? {
             upload.clean_up(client).await;
         }
     }
-    staging::remove_if_empty(client, dir.inode).await
+    upload_dir::remove_if_empty(client, dir.inode).await
 }
 
 /// Reads the cluster's clock, by setting the access time of a directory that the user owns.
@@ -113,7 +113,7 @@ async fn end_if_abandoned(
     if !is_expired_at(Nanos::now()) {
         return Ok(false);
     }
-    if !is_expired_at(cluster_time(client, upload.staging).await?) {
+    if !is_expired_at(cluster_time(client, upload.uploads).await?) {
         return Ok(false);
     }
     let unchanged = Expectation::Inode {
@@ -129,7 +129,7 @@ async fn end_if_abandoned(
             tracing::info!(upload = %upload.id, uid = attr.uid.0, parts = attr.size, "an abandoned upload has expired");
             Ok(true)
         }
-        Err(error) if error.code == Code::Changed || staging::is_gone(&error) => Ok(false),
+        Err(error) if error.code == Code::Changed || upload_dir::is_gone(&error) => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -3,7 +3,7 @@
 use super::checksums::Scheme;
 use super::names::{self, UploadId};
 use super::upload::{Record, UPLOAD_XATTR};
-use super::{sharing, staging};
+use super::{sharing, upload_dir};
 use crate::context::Context;
 use crate::listing::{Encoding, Selection, owner, page_size};
 use crate::{buckets, error};
@@ -18,7 +18,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
-/// Who created an upload and when, and its checksum scheme.
+/// The creator, creation time and checksum scheme of an upload.
 type Details = (Uid, Nanos, Option<Scheme>);
 
 /// The first uploads and common prefixes of a selection, and one more if there is one.
@@ -81,7 +81,7 @@ impl FirstUploads<'_> {
         Ok(())
     }
 
-    /// Offers the uploads that a user has staged in one directory of a bucket.
+    /// Offers the uploads that a user has started in one directory of a bucket.
     async fn scan(
         &mut self,
         context: &Context,
@@ -89,7 +89,7 @@ impl FirstUploads<'_> {
         above: &str,
         uid: Uid,
     ) -> S3Result<()> {
-        let dir = format!("{above}{}", names::staging_name(uid));
+        let dir = format!("{above}{}", names::uploads_name(uid));
         let mut next = Some(Vec::new());
         while let Some(from) = next {
             let query = KeyQuery {
@@ -106,7 +106,7 @@ impl FirstUploads<'_> {
             for entry in &page.entries {
                 let name = entry.key.strip_suffix(b"/").unwrap_or_default();
                 if let Some((id, false)) = UploadId::of_directory(name)
-                    && staging::is_own_directory(&entry.attr, uid)
+                    && upload_dir::is_own_directory(&entry.attr, uid)
                     && let Some(record) = Record::of(entry)
                     && id.above(&record.key) == Some(above)
                 {

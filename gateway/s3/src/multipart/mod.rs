@@ -8,8 +8,8 @@ mod manifest;
 mod names;
 mod parts;
 mod sharing;
-mod staging;
 mod upload;
+mod upload_dir;
 
 pub(crate) use complete::complete_multipart_upload;
 pub(crate) use expiry::{cluster_time, expire_uploads};

@@ -17,7 +17,7 @@ const ENDED_SUFFIX: &str = ".ended";
 pub(super) struct UploadId {
     micros: u64,
     random: u64,
-    /// How many of the key's directories lie between the bucket and the staging directory.
+    /// How many of the key's directories lie between the bucket and the uploads directory.
     depth: usize,
 }
 
@@ -51,7 +51,7 @@ impl UploadId {
         format!("{self}{ENDED_SUFFIX}")
     }
 
-    /// The directory that holds the staging directory, if an upload to `key` can have this id.
+    /// The directory that holds the uploads directory, if an upload to `key` can have this id.
     pub(super) fn above(self, key: &str) -> Option<&str> {
         directories(key).nth(self.depth)
     }
@@ -59,7 +59,7 @@ impl UploadId {
     /// The path of the upload's directory in its bucket, if an upload to `key` can have this id.
     pub(super) fn directory(self, key: &str, uid: Uid) -> Option<String> {
         let above = self.above(key)?;
-        Some(format!("{above}{}/{self}", staging_name(uid)))
+        Some(format!("{above}{}/{self}", uploads_name(uid)))
     }
 }
 
@@ -79,8 +79,8 @@ pub(super) fn directories(key: &str) -> impl Iterator<Item = &str> {
     std::iter::once(0).chain(ends).map(move |end| &key[..end])
 }
 
-/// The name of the directory that holds a user's uploads.
-pub(super) fn staging_name(uid: Uid) -> String {
+/// The name of a user's *uploads directory*, which has one subdirectory for each upload.
+pub(super) fn uploads_name(uid: Uid) -> String {
     format!("{UPLOADS_PREFIX}-{}", uid.0)
 }
 

@@ -2,8 +2,8 @@
 
 use super::checksums::Scheme;
 use super::names::part_number;
-use super::staging;
 use super::upload::{self, Upload};
+use super::upload_dir;
 use crate::context::Context;
 use crate::listing::{owner, page_size};
 use crate::object::{self, Conditions, Digest, Metadata, Target, set_checksum, take_upload};
@@ -41,9 +41,9 @@ pub(crate) async fn upload_part(
         }
     }
     let path = upload.part_path(number);
-    let (staged, digest) = Box::pin(object::receive(context, &path, body)).await?;
-    let contents = staged.contents();
-    store(context, &upload, number, contents, &digest, Some(staged)).await?;
+    let (pending, digest) = Box::pin(object::receive(context, &path, body)).await?;
+    let contents = pending.contents();
+    store(context, &upload, number, contents, &digest, Some(pending)).await?;
     let mut output = UploadPartOutput {
         e_tag: Some(ETag::Strong(digest.etag)),
         ..UploadPartOutput::default()
@@ -90,7 +90,7 @@ pub(crate) async fn upload_part_copy(
     };
     let stored = Box::pin(stored).await;
     if stored.is_err() {
-        staging::discard(client, upload.dir.inode, file).await;
+        upload_dir::discard(client, upload.dir.inode, file).await;
     }
     let mut result = CopyPartResult {
         e_tag: Some(ETag::Strong(digest.etag)),
@@ -111,14 +111,14 @@ async fn store(
     number: u16,
     contents: Contents,
     digest: &Digest,
-    staged: Option<StagedObject>,
+    pending: Option<StagedObject>,
 ) -> S3Result<Attr> {
     let target = Target {
         path: upload.part_path(number),
         expected: None,
     };
     let (put, access) = target.put(context, contents, Some(digest), &Metadata::default());
-    let stored = Box::pin(context.client.put_object_with(put, access, staged)).await;
+    let stored = Box::pin(context.client.put_object_with(put, access, pending)).await;
     stored.map_err(|error| match error.code {
         Code::NotFound => upload::no_such_upload(),
         _ => target.error(error),

@@ -2,7 +2,7 @@
 //!
 //! Access control lists do the sharing, so those owners can list, back up and remove their trees through any interface.
 
-use super::staging::is_gone;
+use super::upload_dir::is_gone;
 use crate::context::Context;
 use crate::{buckets, error};
 use quarry_client::Client;
@@ -23,7 +23,7 @@ const PATHS_AT_ONCE: usize = 256;
 pub(super) struct Sharing {
     /// They may list and remove the upload.
     owners: BTreeSet<Uid>,
-    /// Those among them who may also read its parts.
+    /// The owners who may also read its parts.
     readers: BTreeSet<Uid>,
 }
 
@@ -50,9 +50,9 @@ impl Sharing {
         Ok(())
     }
 
-    /// The operations that open a staging directory to the owners, and the upload that is created in it next.
-    pub(super) fn open_staging(&self, staging: InodeId) -> Result<Vec<Op>> {
-        let set = |name| set_acl(staging, name, &self.owners, 0o7);
+    /// The operations that open an uploads directory to the owners, and the upload that is created in it next.
+    pub(super) fn open_uploads(&self, uploads: InodeId) -> Result<Vec<Op>> {
+        let set = |name| set_acl(uploads, name, &self.owners, 0o7);
         Ok(vec![set(ACCESS)?, set(DEFAULT)?])
     }
 
@@ -108,7 +108,7 @@ pub(super) async fn uploaders(
     Ok(found)
 }
 
-/// The keys of the subdirectories of a bucket that hold a staging directory. They come from the same index as for the
+/// The keys of the subdirectories of a bucket that hold an uploads directory. They come from the same index as for the
 /// expiry, so this needs no walk.
 pub(super) async fn directories_with_uploads(
     client: &Client,

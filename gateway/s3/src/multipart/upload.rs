@@ -3,7 +3,7 @@
 use super::checksums::Scheme;
 use super::names::{self, UploadId};
 use super::sharing;
-use super::staging::{self, UploadDir};
+use super::upload_dir::{self, UploadDir};
 use crate::context::Context;
 use crate::object::{Digest, Metadata};
 use crate::{buckets, error, key};
@@ -73,7 +73,7 @@ impl Upload {
                 mode: XattrMode::Set,
             },
         ];
-        staging::apply(client, ops).await.map_err(failed)?;
+        upload_dir::apply(client, ops).await.map_err(failed)?;
         Ok(dir.id)
     }
 
@@ -103,10 +103,10 @@ impl Upload {
             };
             let top = match context.client.list_keys(query).await {
                 Ok(page) => Some(page.top),
-                Err(error) if staging::is_gone(&error) => None,
+                Err(error) if upload_dir::is_gone(&error) => None,
                 Err(error) => return Err(error::from_cluster(error)),
             };
-            if let Some(top) = top.filter(|top| staging::is_own_directory(&top.attr, uid))
+            if let Some(top) = top.filter(|top| upload_dir::is_own_directory(&top.attr, uid))
                 && let Some(record) = Record::of(&top).filter(|record| record.key == key)
             {
                 let mut path = key::bucket_path(context.root(), bucket)?;
@@ -115,7 +115,7 @@ impl Upload {
                 let dir = UploadDir {
                     id,
                     inode: top.attr.inode,
-                    staging: top.attr.parent,
+                    uploads: top.attr.parent,
                 };
                 return Ok(Some(Upload {
                     dir,
@@ -161,7 +161,7 @@ impl Upload {
         Err(no_such_upload())
     }
 
-    /// Where a part is stored. The path stops leading anywhere when the upload ends.
+    /// Where a part is stored. The path no longer resolves once the upload has ended.
     pub(super) fn part_path(&self, number: u16) -> ObjectPath {
         ObjectPath {
             base: InodeId::ROOT,
@@ -192,7 +192,7 @@ impl Upload {
             };
             let page = client.list_keys(query).await.map_err(in_upload)?;
             parts.extend(page.entries.into_iter().filter_map(|entry| {
-                // Those who may remove the upload must not supply its parts.
+                // Other users who may remove the upload must not supply its parts.
                 let is_part = entry.attr.kind == FileKind::File && entry.attr.uid == self.uploader;
                 Some(Part {
                     number: names::parse_part_name(&entry.key).filter(|_| is_part)?,
@@ -215,7 +215,7 @@ pub(super) fn no_such_upload() -> S3Error {
 
 /// Converts the error of an operation on an upload's directory.
 pub(super) fn in_upload(error: Error) -> S3Error {
-    match staging::is_gone(&error) {
+    match upload_dir::is_gone(&error) {
         true => no_such_upload(),
         false => error::from_cluster(error),
     }

@@ -19,7 +19,7 @@ const LEN_MAX: u64 = 5 << 30;
 /// The start of the names of headers and trailers that hold a checksum.
 const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 
-/// A request body, and what its headers declare about it.
+/// A request body, with the length and checksums that its headers declare.
 pub(crate) struct Upload {
     /// The length in bytes, or the greatest allowed one for the file of a form.
     pub len: u64,
@@ -229,7 +229,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Compares what was computed from the whole body with what the client sent.
+    /// Compares the digest of the whole body with the MD5 and checksum that the client sent.
     pub(super) fn verify(&self, digest: &Digest) -> S3Result<()> {
         let mismatch = |what: &str| {
             s3_error!(

@@ -24,7 +24,7 @@ const KEYS_MAX: usize = 1_000;
 /// How many keys of a request are deleted concurrently. They share a few commands.
 const CONCURRENT_MAX: usize = 256;
 
-/// What an object must have to be deleted.
+/// The preconditions of a delete.
 struct Required {
     etag: Option<ETagCondition>,
     size: Option<i64>,

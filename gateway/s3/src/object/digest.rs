@@ -1,7 +1,7 @@
 //! The ETag, the checksum and the part sizes of an object, and their stored form.
 //!
 //! The stored form is `ETAG[ ALGORITHM=VALUE][ parts=SIZExCOUNT,...]`. The metaserver binds it to one version of the
-//! file's contents. Anybody who may write the file can also write the attribute, so it is parsed as untrusted input.
+//! file's contents. Any user who may write the file can also write the attribute, so it is parsed as untrusted input.
 
 use super::checksum::{Algorithm, Checksum};
 use quarry_common::time::Nanos;
@@ -23,7 +23,7 @@ const RUNS_MAX: usize = 32;
 /// The longest ETag or checksum.
 const VALUE_LEN_MAX: usize = 64;
 
-/// What was computed from an object's contents when it was stored.
+/// The ETag, checksum and part sizes that were computed when an object was stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Digest {
     /// Without quotes.

@@ -18,7 +18,7 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::ops::Range;
 
-/// What a get or a head asks of an object.
+/// The parameters that a get and a head share.
 #[derive(Default)]
 struct Selection {
     conditions: Conditions,

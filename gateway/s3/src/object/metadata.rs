@@ -1,7 +1,7 @@
 //! The headers, user metadata and tags of an object, their limits, and their stored form.
 //!
-//! Headers and tags are each stored as a JSON object of strings. Anybody who may write the file can also write these
-//! attributes, so whatever cannot be sent is left out when they are read.
+//! Headers and tags are each stored as a JSON object of strings. Any user who may write the file can also write these
+//! attributes, so values that cannot be sent are left out when they are read.
 
 use crate::access::CannedAcl;
 use crate::error::not_implemented;
@@ -43,7 +43,7 @@ const TAG_VALUE_LEN_MAX: usize = 256;
 /// Names and values.
 pub(super) type Pairs = BTreeMap<String, String>;
 
-/// What a client stores with an object.
+/// The headers, tags and ACL that a client stores with an object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     /// By lower-case header name, including user metadata.

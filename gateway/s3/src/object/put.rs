@@ -34,9 +34,9 @@ pub(crate) async fn put_object(
         },
         _ => prepare(client, path, if_match, if_none_match).await?.0,
     };
-    let (staged, digest) = Box::pin(receive(context, &target.path, upload)).await?;
-    let (put, access) = target.put(context, staged.contents(), Some(&digest), &metadata);
-    let stored = Box::pin(client.put_object_with(put, access, Some(staged))).await;
+    let (pending, digest) = Box::pin(receive(context, &target.path, upload)).await?;
+    let (put, access) = target.put(context, pending.contents(), Some(&digest), &metadata);
+    let stored = Box::pin(client.put_object_with(put, access, Some(pending))).await;
     stored.map_err(|error| target.error(error))?;
 
     let mut output = PutObjectOutput {

@@ -93,8 +93,8 @@ pub(crate) async fn receive(
     if let Some(exchange) = &context.exchange {
         exchange.take_turn(&context.gateway).await?;
     }
-    let staged = receiver.writer.finish().await.map_err(from_cluster)?;
+    let pending = receiver.writer.finish().await.map_err(from_cluster)?;
     let digest = hashing.finish().await?;
     receiver.upload.verify(&digest)?;
-    Ok((staged, digest))
+    Ok((pending, digest))
 }

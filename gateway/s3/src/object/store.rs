@@ -1,4 +1,4 @@
-//! Where a new object goes, and under which condition.
+//! The destination and the precondition of a write.
 
 use super::conditions::{expectation, precondition_failed};
 use super::digest::{Digest, etag, stored_digest};
@@ -18,7 +18,7 @@ use s3s::{S3Error, S3Result, s3_error};
 /// The destination of a write.
 pub(crate) struct Target {
     pub path: ObjectPath,
-    /// What the metaserver checks in the same step as the write.
+    /// The precondition that the metaserver checks atomically with the write.
     pub expected: Option<Expected>,
 }
 

@@ -96,7 +96,7 @@ pub(super) fn overrides(head: &Parts, query: &Query) -> S3Result<HeaderMap> {
     if !head.method.is_safe() || query.0.is_empty() {
         return Ok(overrides);
     }
-    // Otherwise anybody could make a link that shows a public file as a web page.
+    // Otherwise an attacker could make a link that shows a public file as a web page.
     let is_signed = head.extensions.get::<Signer>().is_some();
     for name in ContentHeaders::NAMES {
         let text = query.get(&format!("response-{name}"));

@@ -1,4 +1,4 @@
-//! The three stages of a write, which run concurrently: receiving packets, committing them, and acknowledging them.
+//! The three parts of a write, which run concurrently: receiving packets, committing them, and acknowledging them.
 
 use crate::datanode::batch::{BATCH_LEN, Batch};
 use crate::datanode::budget::{Budget, FREE_LEN, Permit};

@@ -117,7 +117,7 @@ fn no_handover() -> Handover<'static> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_idle_writer_is_told_of_a_restart_and_any_of_a_lost_standby() {
+async fn only_an_idle_writer_is_notified_of_a_restart_and_any_of_a_lost_standby() {
     let after = |seconds| Box::pin(tokio::time::sleep(Duration::from_secs(seconds)));
     let (restart, error) = (
         TransferStatus::OobRestart as i32,

@@ -62,7 +62,7 @@ fn change(tree: &mut Tree, random: &mut StdRng, number: u64) {
     }
 }
 
-/// What `Client::diff_by_inode` returns.
+/// The result of `Client::diff_by_inode`.
 fn differences(old: &Tree, new: &Tree) -> Vec<Difference> {
     let attr = |node: &Node| Attr {
         inode: InodeId(node.0),

@@ -14,7 +14,7 @@ use quarry_common::wire::meta::object::ObjectPath;
 use quarry_common::wire::meta::{Attr, Expectation, FileKind, Op, OpReply, RenameMode};
 use quarry_common::{Code, Error, Result};
 
-/// Attempts to create an upload. The end of the user's last other upload removes the staging directory, and may do so
+/// Attempts to create an upload. The end of the user's last other upload removes the uploads directory, and may do so
 /// between the steps of an attempt.
 const ATTEMPTS_MAX: usize = 16;
 
@@ -23,13 +23,13 @@ const ATTEMPTS_MAX: usize = 16;
 pub(super) struct UploadDir {
     pub id: UploadId,
     pub inode: InodeId,
-    /// The staging directory that it is in.
-    pub staging: InodeId,
+    /// Its parent, the user's uploads directory.
+    pub uploads: InodeId,
 }
 
 impl UploadDir {
     /// Creates the directory for an upload to `path`. It lies in the first directory on the way to the key in which the
-    /// user may write, normally the bucket. Also returns who else has access to it.
+    /// user may write, normally the bucket. Also returns the other users with access to it.
     pub(super) async fn create(
         context: &Context,
         bucket: Attr,
@@ -83,54 +83,54 @@ impl UploadDir {
         id: UploadId,
         sharing: &Sharing,
     ) -> Result<UploadDir> {
-        let name = names::staging_name(uid);
-        let staging = match client.lookup(dir, name.as_bytes()).await {
+        let name = names::uploads_name(uid);
+        let uploads = match client.lookup(dir, name.as_bytes()).await {
             Err(error) if error.code == Code::NotFound => {
                 client.mkdir_in(dir, name.as_bytes(), 0o700).await?
             }
             found => found?,
         };
-        if !is_own_directory(&staging, uid) {
+        if !is_own_directory(&uploads, uid) {
             let text = format!(
                 "'{name}' is needed for your uploads, but is not your directory: remove it"
             );
             return Err(Error::new(Code::AccessDenied, text));
         }
-        let staging = staging.inode;
-        let mut ops = sharing.open_staging(staging)?;
+        let uploads = uploads.inode;
+        let mut ops = sharing.open_uploads(uploads)?;
         ops.extend([
             // Removed parts free their space at once. The setting is also how the expiry finds the directory.
             Op::SetUndelete {
-                dir: staging,
+                dir: uploads,
                 seconds: Some(0),
             },
             Op::Mkdir {
-                parent: staging,
+                parent: uploads,
                 name: id.to_string().into_bytes(),
                 // The inherited list limits this mode.
                 mode: 0o770.into(),
             },
         ]);
         let inode = last_attr(apply(client, ops).await?)?.inode;
-        Ok(UploadDir { id, inode, staging })
+        Ok(UploadDir { id, inode, uploads })
     }
 
     /// The operation that ends the upload. It fails with `NotFound` or `Stale` if that has already happened.
     pub(super) fn end(&self) -> Op {
         Op::Rename {
-            from: self.staging,
+            from: self.uploads,
             from_name: self.id.to_string().into_bytes(),
-            to: self.staging,
+            to: self.uploads,
             to_name: self.id.ended_name().into_bytes(),
             mode: RenameMode::NoReplace,
         }
     }
 
-    /// Removes what is left of an upload that has ended. A failure is only logged, since the expiry tries again.
+    /// Removes the files of an upload that has ended. A failure is only logged, since the expiry tries again.
     pub(super) async fn clean_up(&self, client: &Client) {
         let removed = async {
             self.remove_parts(client).await?;
-            remove_if_empty(client, self.staging).await
+            remove_if_empty(client, self.uploads).await
         };
         match removed.await {
             // Another gateway was faster.
@@ -158,27 +158,27 @@ impl UploadDir {
             }
             if !page.more {
                 let name = self.id.ended_name();
-                return client.rmdir_in(self.staging, name.as_bytes()).await;
+                return client.rmdir_in(self.uploads, name.as_bytes()).await;
             }
         }
     }
 }
 
-/// Removes a staging directory that holds no upload.
-pub(super) async fn remove_if_empty(client: &Client, staging: InodeId) -> Result<()> {
-    let attr = client.stat_inode(staging).await?;
+/// Removes an uploads directory that holds no upload.
+pub(super) async fn remove_if_empty(client: &Client, uploads: InodeId) -> Result<()> {
+    let attr = client.stat_inode(uploads).await?;
     if attr.size > 0 {
         return Ok(());
     }
-    let (parent, name) = (attr.parent, names::staging_name(attr.uid).into_bytes());
+    let (parent, name) = (attr.parent, names::uploads_name(attr.uid).into_bytes());
     let expectations = vec![Expectation::Dentry {
         parent,
         name: name.clone(),
-        inode: Some(staging),
+        inode: Some(uploads),
     }];
     let ops = vec![
         Op::SetUndelete {
-            dir: staging,
+            dir: uploads,
             seconds: None,
         },
         Op::Rmdir {
