@@ -4,23 +4,23 @@ use quarry_common::wire::meta::Status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 
-/// Ticks a second in /proc/PID/stat: Linux tells programs 100 on every architecture (proc(5), USER_HZ).
+/// Ticks per second in /proc/PID/stat. Linux reports 100 on every architecture (proc(5), USER_HZ).
 const TICKS: f64 = 100.0;
 
 /// The processes whose CPU time counts.
 pub struct Processes {
     pids: BTreeSet<u32>,
     /// Whether every server of the cluster is among them.
-    whole: bool,
+    has_all_servers: bool,
 }
 
-/// CPU time that was used.
+/// An amount of CPU time.
 #[derive(Clone, Copy, Debug)]
-pub struct Spent {
-    /// Seconds, of all processors together.
+pub struct CpuTime {
+    /// Seconds, summed over all cores.
     pub seconds: f64,
-    /// Whether it is that of the client and all servers.
-    pub whole: bool,
+    /// Whether it covers the client and all servers.
+    pub has_all_servers: bool,
 }
 
 impl Processes {
@@ -30,24 +30,27 @@ impl Processes {
         let dataservers = status.servers.iter().map(|server| &server.address);
         let owners = owners();
         let mut pids = BTreeSet::from([std::process::id()]);
-        let mut whole = true;
+        let mut has_all_servers = true;
         for address in metaservers.chain(dataservers) {
             let port = local_port(address);
             match port.and_then(|port| owners.get(&port)) {
                 Some(pid) => {
                     pids.insert(*pid);
                 }
-                None => whole = false,
+                None => has_all_servers = false,
             }
         }
-        Processes { pids, whole }
+        Processes {
+            pids,
+            has_all_servers,
+        }
     }
 
     /// This process alone.
     pub fn client_only() -> Processes {
         Processes {
             pids: BTreeSet::from([std::process::id()]),
-            whole: false,
+            has_all_servers: false,
         }
     }
 
@@ -56,9 +59,9 @@ impl Processes {
         self.pids.clone()
     }
 
-    /// What the CPU time covers, in words.
+    /// Describes which processes the CPU time covers.
     pub fn note(&self) -> String {
-        match self.whole {
+        match self.has_all_servers {
             true => format!(
                 "CPU: the client and all servers, {} processes on this machine",
                 self.pids.len()
@@ -71,27 +74,27 @@ impl Processes {
     }
 
     /// CPU time used so far.
-    pub fn so_far(&self) -> Spent {
-        Spent {
+    pub fn so_far(&self) -> CpuTime {
+        CpuTime {
             seconds: self.pids.iter().map(|pid| seconds_of(*pid)).sum(),
-            whole: self.whole,
+            has_all_servers: self.has_all_servers,
         }
     }
 
-    /// CPU time used since then.
-    pub fn since(&self, then: Spent) -> Spent {
+    /// CPU time used since `then`.
+    pub fn since(&self, then: CpuTime) -> CpuTime {
         let now = self.so_far();
-        Spent {
+        CpuTime {
             seconds: (now.seconds - then.seconds).max(0.0),
-            whole: self.whole,
+            has_all_servers: self.has_all_servers,
         }
     }
 }
 
-/// User and system time of a process; 0 for one that is gone.
+/// The user and system time of a process, or 0 if it has exited.
 fn seconds_of(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The command's name, in parentheses, may hold anything.
+    // The command's name, in parentheses, can contain any character.
     let fields = stat
         .rsplit_once(')')
         .map_or("", |(_, rest)| rest)
@@ -112,7 +115,7 @@ pub fn local_port(address: &str) -> Option<u16> {
         .map(|address| address.port())
 }
 
-/// Who owns each UDP port, as far as this user may see it.
+/// The process that owns each UDP port, among those that this user may inspect.
 fn owners() -> BTreeMap<u16, u32> {
     let mut ports = BTreeMap::new();
     for table in ["/proc/net/udp", "/proc/net/udp6"] {
@@ -167,12 +170,12 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         assert_eq!(owners().get(&port), Some(&std::process::id()));
         assert_eq!(local_port(&format!("127.0.0.1:{port}")), Some(port));
-        // RFC 5737: documentation, nobody's.
+        // RFC 5737 reserves this address for documentation.
         assert_eq!(local_port("192.0.2.1:1"), None);
     }
 
     #[test]
-    fn time_that_was_used_is_counted() {
+    fn cpu_time_is_counted() {
         let used = || {
             let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
             time.tv_sec as f64 + time.tv_nsec as f64 / 1e9

@@ -14,18 +14,18 @@ use tokio::task::JoinSet;
 
 const HOUR_MICROS: u64 = 3_600_000_000;
 
-/// How long operations took, in microseconds, with three digits.
+/// A histogram of latencies in microseconds, with three significant digits.
 pub struct Latencies(Histogram<u64>);
 
 impl Latencies {
-    /// None yet.
+    /// Creates an empty histogram.
     pub fn new() -> Latencies {
-        // Fixed bounds, about 200 KiB: what takes longer than an hour is shown as an hour.
+        // Fixed bounds keep it at about 200 KiB. Longer latencies are recorded as an hour.
         let bounds = Histogram::new_with_bounds(1, HOUR_MICROS, 3);
         Latencies(bounds.expect("the histogram bounds are valid"))
     }
 
-    /// Adds one.
+    /// Records the latency of one operation.
     pub fn record(&mut self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.0.saturating_record(micros);
@@ -45,7 +45,7 @@ impl Latencies {
         self.0.value_at_quantile(0.99)
     }
 
-    /// The slowest, in microseconds.
+    /// Maximum latency in microseconds.
     pub fn max(&self) -> u64 {
         self.0.max()
     }
@@ -67,7 +67,7 @@ impl Meter {
         }
     }
 
-    /// Says which processes are measured.
+    /// Describes which processes are measured.
     pub fn note(&self) -> String {
         self.processes.note()
     }

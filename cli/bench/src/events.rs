@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_ended_takes_nothing_from_the_others() {
+    fn an_exited_thread_does_not_reduce_the_count() {
         let reading = |threads: &[(&str, u64)]| Reading {
             datagrams: None,
             switches: threads

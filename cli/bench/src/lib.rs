@@ -40,14 +40,14 @@ use tokio::task::JoinSet;
 #[derive(Debug, clap::Args)]
 pub struct Bench {
     #[command(subcommand)]
-    what: What,
+    action: Action,
     /// Directory for measuring the local disk [default: next to one of the cluster's disks on this machine]
     #[arg(long, global = true, value_name = "DIR", value_parser = quarry_command::parse::local::parser())]
     scratch: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     #[command(flatten)]
     Cluster(Workload),
     /// Measure a bare TLS stream between two machines, the limit of an encrypted read
@@ -89,9 +89,9 @@ struct Bed<'a> {
     pub dir: Vec<u8>,
     /// Runs and measures the operations.
     pub meter: Meter,
-    /// Where the local disk is measured.
+    /// The directory in which the local disk is measured.
     pub scratch: PathBuf,
-    /// Copies of every chunk.
+    /// The number of replicas of each chunk.
     pub replicas: usize,
 }
 
@@ -105,14 +105,14 @@ impl Bench {
     }
 
     async fn run_and_print(self, context: &Context) -> Result<()> {
-        let workload = match &self.what {
-            What::Cluster(workload) => workload,
-            What::Link(link) => return link.run(context).await,
+        let workload = match &self.action {
+            Action::Cluster(workload) => workload,
+            Action::Link(link) => return link.run(context).await,
         };
         let client = context.connect().await?;
         let dir = format!("/bench-{:08x}", rand::random::<u32>()).into_bytes();
         let measured = interruptible(Box::pin(self.measure(workload, &client, dir.clone()))).await;
-        // Also after Ctrl-C and errors: nothing of a benchmark stays, unless Ctrl-C comes once more.
+        // The directory is also removed after an error or Ctrl-C. A second Ctrl-C interrupts the removal.
         let removed = interruptible(async {
             match client.lstat(&dir).await {
                 Ok(_) => Ok(client.remove_tree(&dir).await.map(drop)?),
@@ -165,14 +165,14 @@ impl Bench {
 /// The concurrency of a benchmark of many small operations.
 #[derive(Clone, Copy, Debug)]
 struct Callers {
-    /// Clients, each with connections and a session of its own.
+    /// The number of clients, each with its own connections and session.
     pub clients: u32,
-    /// Operations that each has under way at a time.
+    /// Concurrent operations per client.
     pub each: u32,
 }
 
 impl Callers {
-    /// Operations under way at a time.
+    /// The total number of concurrent operations.
     pub fn count(self) -> u32 {
         self.clients * self.each
     }
@@ -187,7 +187,7 @@ impl Callers {
     }
 }
 
-/// Clients of a benchmark, in this process; each has its own socket, connections and session.
+/// The clients of a benchmark. Each has its own socket, connections and session.
 #[derive(Clone)]
 struct Clients(Arc<Vec<Client>>);
 
@@ -210,12 +210,12 @@ impl Clients {
 }
 
 impl Bed<'_> {
-    /// Connects so many clients.
+    /// Connects `count` clients.
     ///
     /// # Errors
     /// A client cannot connect.
     pub async fn clients(&self, count: u32) -> Result<Clients> {
-        /// Handshakes at a time: a server lets no more wait than a few dozen.
+        /// The limit on concurrent handshakes, since a server queues only a limited number.
         const CONNECTING_MAX: usize = 16;
         let mut clients = Vec::new();
         let mut connecting = JoinSet::new();
@@ -233,7 +233,7 @@ impl Bed<'_> {
         Ok(Clients(Arc::new(clients)))
     }
 
-    /// What this machine could do at best, with a file of so many bytes.
+    /// Measures this machine's hardware limits, with a file of `len` bytes.
     ///
     /// # Errors
     /// The local disk cannot be written.
@@ -254,7 +254,7 @@ fn disks_here(status: &Status) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The parent of a disk of the cluster that is on this machine, else the usual place for temporary files.
+/// The writable parent of one of the cluster's disks on this machine, or else the temporary directory.
 fn local_disk(status: &Status) -> PathBuf {
     let disks = status.servers.iter().flat_map(|server| &server.disks);
     let parents =
@@ -272,7 +272,7 @@ fn local_disk(status: &Status) -> PathBuf {
         .unwrap_or_else(std::env::temp_dir)
 }
 
-/// A number of bytes, at least one.
+/// Parses a size of at least one byte.
 fn parse_positive(text: &str) -> Result<u64, String> {
     match quarry_command::parse::value::size(text)? {
         0 => Err("the size must be at least 1 byte".into()),

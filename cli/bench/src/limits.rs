@@ -14,45 +14,45 @@ use std::time::{Duration, Instant};
 /// The size of one write, in bytes.
 const WRITE_LEN: usize = 1 << 20;
 
-/// Direct IO needs memory at such addresses.
+/// The alignment of buffers for direct IO, in bytes.
 const ALIGNMENT: usize = 4096;
 
-/// What is copied in memory at a time, in bytes: much more than caches hold.
+/// The size of one memory copy, in bytes. It far exceeds the CPU caches.
 const COPY_LEN: usize = 256 << 20;
 
-/// What is encrypted at a time, in bytes: a datagram over loopback.
+/// The size of one encrypted message, in bytes. It equals a datagram over loopback.
 const ENCRYPT_LEN: usize = 64 << 10;
 
 /// How long single syncs are counted.
 const SYNCS_FOR: Duration = Duration::from_secs(1);
 
-/// How long encryption, and round trips, are measured.
-const SHORT: Duration = Duration::from_millis(300);
+/// How long encryption and round trips are each measured.
+const MEASURE_FOR: Duration = Duration::from_millis(300);
 
 /// The measured hardware limits of this machine.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Sequential write with fdatasync at the end, bytes a second.
+    /// Sequential write with fdatasync at the end, in bytes per second.
     pub write: f64,
-    /// Whether that went past the page cache.
+    /// Whether that write bypassed the page cache.
     pub direct: bool,
-    /// Read from the page cache, bytes a second.
+    /// Read from the page cache, in bytes per second.
     pub cached_read: f64,
-    /// Copy in memory by one thread, bytes a second.
+    /// Copy in memory by one thread, in bytes per second.
     pub copy: f64,
-    /// Appends of 4 KiB, each synced before the next, a second.
+    /// Appends of 4 KiB per second, each synced before the next.
     pub syncs: f64,
-    /// AES-128-GCM by one thread, bytes a second: what is sent is encrypted once and decrypted once.
+    /// AES-128-GCM by one thread, in bytes per second. A transfer encrypts and decrypts each byte once.
     pub encryption: f64,
-    /// Datagrams to another thread over loopback and back, one after the other, a second.
+    /// Sequential UDP round trips per second to another thread over loopback.
     pub round_trips: f64,
 }
 
-/// A file without a name: it goes with the process, however that ends.
+/// An unlinked file, which is freed even if the process is killed.
 struct Scratch {
-    /// Past the page cache if the file system can do that.
+    /// Opened for direct IO if the file system supports it.
     file: File,
-    /// Through the page cache.
+    /// Opened for buffered IO.
     cached: File,
     direct: bool,
 }
@@ -121,7 +121,7 @@ impl Limits {
         })
     }
 
-    /// For a report; `replicas` copies share the disk.
+    /// The rows of a report, for a disk that stores `replicas` copies.
     pub fn list(&self, replicas: usize) -> Vec<Limit> {
         let how = if self.direct {
             "O_DIRECT 1 MiB"
@@ -163,7 +163,7 @@ fn rate(amount: u64, started: Instant) -> f64 {
     amount as f64 / started.elapsed().as_secs_f64().max(1e-9)
 }
 
-/// A buffer at an address that direct IO takes, full of bytes that no disk can compress.
+/// An aligned buffer for direct IO, filled with incompressible bytes.
 struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -184,7 +184,7 @@ impl Aligned {
 
 fn write(file: &mut File, len: u64) -> Result<f64> {
     let buffer = Aligned::new();
-    // Whole writes only: direct IO takes nothing else.
+    // Direct IO needs aligned lengths, so the size is rounded up.
     let writes = len.div_ceil(WRITE_LEN as u64);
     let started = Instant::now();
     for _ in 0..writes {
@@ -194,7 +194,7 @@ fn write(file: &mut File, len: u64) -> Result<f64> {
     Ok(rate(writes * WRITE_LEN as u64, started))
 }
 
-/// The second of two reads: the first brings the file into memory.
+/// The faster of two reads. The first fills the page cache.
 fn cached_read(file: &mut File) -> Result<f64> {
     let mut buffer = vec![0; WRITE_LEN];
     let mut best = 0.0;
@@ -244,7 +244,7 @@ fn encryption() -> Result<f64> {
     let mut block = vec![1; ENCRYPT_LEN];
     let started = Instant::now();
     let mut count = 0_u64;
-    while started.elapsed() < SHORT {
+    while started.elapsed() < MEASURE_FOR {
         let nonce = Nonce::from(&[0, count as u32, 0]);
         let tag = key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut block);
         let tag = tag.context("AES-128-GCM")?;
@@ -254,7 +254,7 @@ fn encryption() -> Result<f64> {
     Ok(rate(count * ENCRYPT_LEN as u64, started))
 }
 
-/// Nothing is lost on loopback as long as one datagram is on its way; a second without one is an error.
+/// Loopback drops nothing with a single datagram in flight, so a timeout is an error.
 fn round_trips() -> Result<f64> {
     let socket = || -> Result<UdpSocket> {
         let socket =
@@ -265,7 +265,7 @@ fn round_trips() -> Result<f64> {
     let (here, there) = (socket()?, socket()?);
     here.connect(there.local_addr()?)?;
     there.connect(here.local_addr()?)?;
-    // An empty datagram ends it.
+    // An empty datagram stops the thread.
     let echo = std::thread::spawn(move || -> Result<()> {
         let mut datagram = [0; 64];
         loop {
@@ -279,7 +279,7 @@ fn round_trips() -> Result<f64> {
     let mut datagram = [1; 64];
     let started = Instant::now();
     let mut count = 0;
-    while started.elapsed() < SHORT {
+    while started.elapsed() < MEASURE_FOR {
         here.send(&datagram)?;
         here.recv(&mut datagram)
             .context("cannot receive a datagram over loopback")?;

@@ -1,6 +1,6 @@
 //! Benchmark results, formatted as text or JSON.
 
-use super::cpu::Spent;
+use super::cpu::CpuTime;
 use super::drive::Latencies;
 use super::events::Events;
 use anyhow::Result;
@@ -10,42 +10,42 @@ use quarry_command::context::Context;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// A gigabyte, as in all figures here.
+/// Reports use decimal units.
 const GB: f64 = 1e9;
 
 const MB: f64 = 1e6;
 
-/// Everything that a benchmark found.
+/// The results of a benchmark.
 pub struct Report {
-    /// What was done, in a few words.
+    /// A short description of the workload.
     pub what: String,
-    /// What the cluster did.
+    /// The measurements of the cluster.
     pub figures: Vec<Figure>,
-    /// What this machine could do at best.
+    /// This machine's hardware limits.
     pub limits: Vec<Limit>,
-    /// What a reader of the figures should know.
+    /// Notes that explain the figures.
     pub notes: Vec<String>,
 }
 
-/// What the cluster did.
+/// One measurement of the cluster.
 pub struct Figure {
-    /// In a few words.
+    /// The label of its row.
     pub name: String,
-    /// What was counted.
+    /// The bytes or operations completed.
     pub work: Work,
-    /// How long it took.
+    /// The wall-clock time.
     pub elapsed: Duration,
-    /// What was used for it.
-    pub spent: Spent,
+    /// The CPU time.
+    pub spent: CpuTime,
     /// The datagrams, context switches and syncs that it took.
     pub events: Events,
-    /// How long each operation took.
+    /// The latencies of the operations.
     pub latencies: Latencies,
-    /// What this machine could do at best, in the same unit a second.
+    /// The hardware limit, in the unit of `work` per second.
     pub best: Option<f64>,
 }
 
-/// What was counted.
+/// An amount of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Bytes.
@@ -54,13 +54,13 @@ pub enum Work {
     Operations(u64),
 }
 
-/// What this machine could do at best.
+/// One hardware limit of this machine.
 pub struct Limit {
-    /// What was done.
+    /// The operation that was measured.
     pub name: String,
-    /// How much of it a second: bytes, or operations.
+    /// Bytes or operations per second.
     pub rate: f64,
-    /// Whether `rate` is of bytes.
+    /// Whether `rate` counts bytes.
     pub is_bytes: bool,
 }
 
@@ -75,12 +75,12 @@ impl Figure {
         matches!(self.work, Work::Bytes(_))
     }
 
-    /// Bytes or operations a second.
+    /// Bytes or operations per second.
     pub fn rate(&self) -> f64 {
         self.amount() / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// CPU seconds a gigabyte, or microseconds an operation.
+    /// CPU seconds per gigabyte, or microseconds per operation.
     fn cpu(&self) -> f64 {
         let per = if self.is_bytes() { GB } else { 1e6 };
         self.spent.seconds * per / self.amount().max(1.0)
@@ -195,7 +195,7 @@ impl Report {
         text
     }
 
-    /// For programs: bytes and operations a second, seconds, microseconds.
+    /// The report as JSON. The keys name their units.
     pub fn json(&self) -> Value {
         let figure = |figure: &Figure| {
             let mut object = json!({
@@ -203,7 +203,7 @@ impl Report {
                 "seconds": figure.elapsed.as_secs_f64(),
                 "best_per_second": figure.best,
                 "cpu_seconds": figure.spent.seconds,
-                "cpu_of_all_servers": figure.spent.whole,
+                "cpu_of_all_servers": figure.spent.has_all_servers,
                 "p50_us": figure.latencies.p50(),
                 "p99_us": figure.latencies.p99(),
                 "max_us": figure.latencies.max(),
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_stand_beside_what_is_possible() {
+    fn figures_are_shown_beside_the_hardware_limits() {
         let mut latencies = Latencies::new();
         (1..=100).for_each(|micros| latencies.record(Duration::from_micros(micros * 100)));
         let report = Report {
@@ -258,9 +258,9 @@ mod tests {
                 name: "write".into(),
                 work: Work::Bytes(4_000_000_000),
                 elapsed: Duration::from_secs(8),
-                spent: Spent {
+                spent: CpuTime {
                     seconds: 12.0,
-                    whole: true,
+                    has_all_servers: true,
                 },
                 events: Events {
                     datagrams: Some(64_000),

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Random bytes that a file repeats: more than any cache of a processor, so that reading them costs
-/// what reading a user's data costs.
+/// The length of the random pattern that a file repeats. It exceeds the CPU caches, so that it
+/// costs as much to read as real data.
 const PATTERN_LEN: usize = 32 << 20;
 
 /// Options of `bench write` and `bench read`.
@@ -117,7 +117,7 @@ impl Stream {
         u64::from(self.files.unwrap_or(self.writers))
     }
 
-    /// The last file has what the division leaves over.
+    /// The last file gets the remainder.
     fn len_of(&self, number: u64) -> u64 {
         let each = self.size / self.files();
         match number + 1 == self.files() {
@@ -126,9 +126,9 @@ impl Stream {
         }
     }
 
-    fn what(&self, word: &str, bed: &Bed<'_>) -> String {
+    fn what(&self, verb: &str, bed: &Bed<'_>) -> String {
         format!(
-            "{word} {} in {}, {} at a time, {}",
+            "{verb} {} in {}, {} at a time, {}",
             human(self.size),
             counted(self.files(), "file", "files"),
             self.writers,
@@ -235,7 +235,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     #[tokio::test]
-    async fn a_pattern_is_as_long_as_it_should_be() {
+    async fn a_pattern_repeats_up_to_its_length() {
         let pattern = Bytes::from_static(b"abc");
         let mut source = Pattern {
             pattern,
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_together_are_the_size() {
+    fn file_lengths_add_up_to_the_size() {
         let stream = Stream {
             size: 1000,
             files: Some(3),

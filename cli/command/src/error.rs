@@ -50,7 +50,7 @@ impl fmt::Display for Incomplete {
 
 impl std::error::Error for Incomplete {}
 
-/// The command has printed all that it has to say, and ends with this exit code.
+/// The command has printed its own messages, and ends with this exit code.
 #[derive(Debug)]
 pub struct Exit(pub u8);
 

@@ -1,4 +1,4 @@
-//! What every subcommand of `quarry` builds on: the global flags, the connection, exit codes and basic parsers.
+//! The base of every subcommand of `quarry`: the global flags, the connection, exit codes and basic parsers.
 //!
 //! This crate is internal to Quarry, and its API may change in any release.
 

@@ -1,4 +1,4 @@
-//! What `chmod`, `chown` and `chgrp` share: their flags, and applying a change to files and trees.
+//! Shared by `chmod`, `chown` and `chgrp`: their flags, and applying a change to files and trees.
 
 use super::glob::expand;
 use super::verbose::Verbose;

@@ -35,7 +35,7 @@ pub fn parse_count(text: &str) -> Result<Count, String> {
     Ok(Count { sign, number })
 }
 
-/// What a [`Count`] counts.
+/// The unit of a [`Count`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Lines. The last one need not end in a newline.

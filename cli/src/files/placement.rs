@@ -1,4 +1,4 @@
-//! What `cp`, `mv` and `ln` share: their operands, and the rules for replacing an existing name.
+//! Shared by `cp`, `mv` and `ln`: their operands, and the rules for replacing an existing name.
 
 use super::target::Target;
 use super::verbose::quoted;
@@ -85,7 +85,7 @@ impl Place {
     }
 }
 
-/// Returns the precondition that a name still refers to what was found there.
+/// Returns the precondition that a name is unchanged since its lookup.
 pub fn unchanged(found: &Resolved) -> Expectation {
     Expectation::Dentry {
         parent: found.parent.inode,

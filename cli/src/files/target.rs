@@ -67,7 +67,7 @@ impl Target {
     }
 }
 
-/// The identity of a destination, if it exists. A later one of the same name has another.
+/// The identity of a destination, if it exists. It changes if the destination is recreated.
 ///
 /// # Errors
 /// Any error other than `NotFound`.

@@ -122,7 +122,7 @@ impl Events {
 
     fn list(&self, from: &Path, to: &Path, is_json: bool) {
         let line = format!("'{}' -> '{}'\n", escape(from), escape(to));
-        // The transfer goes on if nobody reads the list.
+        // The transfer continues if the output is closed.
         self.display.above(|| {
             let _ = match is_json {
                 true => std::io::stderr().write_all(line.as_bytes()),

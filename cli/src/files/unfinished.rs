@@ -31,7 +31,7 @@ fn directory() -> Option<PathBuf> {
     Some(state.join("quarry/unfinished"))
 }
 
-/// The identity of a local directory. A later one of the same name has another.
+/// The identity of a local directory. It changes if the directory is recreated.
 pub fn local_identity(path: &Path) -> Option<String> {
     let found = path.metadata().ok()?;
     Some(format!("{} {:?}", found.ino(), found.created().ok()))

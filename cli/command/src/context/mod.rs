@@ -75,7 +75,7 @@ impl Context {
     }
 
     /// Like [`Context::with_client`], for transfers that may take hours and should survive an
-    /// outage of minutes. They fail after a restore of the metadata, which may take back a part.
+    /// outage of minutes. They fail after a restore of the metadata, which may undo a part.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -238,8 +238,8 @@ pub fn connect(
 ) -> BoxFuture<'static, Result<Client>> {
     Box::pin(async move {
         let client = Client::connect_on_demand(file, options).await?;
-        if let Some(words) = client.outdated() {
-            tracing::warn!("{}: {words}", path.display());
+        if let Some(warning) = client.outdated() {
+            tracing::warn!("{}: {warning}", path.display());
         }
         Ok(client)
     })

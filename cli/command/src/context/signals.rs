@@ -62,7 +62,7 @@ pub fn wait_for_group_delivery() {
     setpgid(Pid::from_raw(i32::MAX), None).ok();
 }
 
-/// Completes when the command is told to stop: by a blocked signal, or else by SIGINT or SIGTERM.
+/// Completes on one of the blocked signals, or on SIGINT or SIGTERM if none are blocked.
 ///
 /// # Errors
 /// The signals cannot be watched.

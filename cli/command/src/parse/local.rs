@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 /// Schemes that are recognized even if their colon is missing or mistyped.
 const SCHEMES: [&str; 8] = ["s3", "gs", "az", "quarry", "sftp", "ssh", "http", "https"];
 
-/// What a name resembles, if not a local path.
+/// The kinds of names that are probably not meant as local paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Lookalike {
     /// `sftp://host/dir`, `s3:/bucket`, `s3//bucket`.
@@ -107,7 +107,7 @@ fn is_share(typed: &[u8]) -> bool {
     !share.is_empty() && !Path::new("/").join(OsStr::from_bytes(server)).exists()
 }
 
-/// What a path resembles, unless it exists: earlier releases created such names.
+/// Classifies a path, unless it exists: earlier releases created such names.
 fn lookalike(path: &Path) -> Option<Lookalike> {
     let bytes = path.as_os_str().as_bytes();
     let found = Lookalike::of(bytes).or_else(|| is_share(bytes).then_some(Lookalike::Remote));

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The longest that a shell waits for the cluster.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The most paths that are offered. Nobody chooses among more.
+/// The most paths that are offered. A longer list is of no use.
 const CANDIDATES_MAX: usize = 10_000;
 
 const PAGE_LEN: u32 = 1_024;

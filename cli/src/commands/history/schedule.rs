@@ -294,7 +294,7 @@ impl Which {
     }
 }
 
-/// The newest snapshot that a schedule has taken and that is there.
+/// The newest of a schedule's snapshots that still exists.
 async fn newest(client: &Client, schedule: &Made) -> Result<Option<Version>> {
     let all = client.snapshots_of(schedule.dir).await?;
     let own = all
@@ -376,7 +376,7 @@ fn with_months_as_mo(rule: &str) -> String {
 
 /// The scheduled time of the last run.
 fn ran_for(one: &Made) -> Option<Nanos> {
-    // A new one has the time of its making, from which on it counts.
+    // Until the first run, `ran_for` holds the time of creation.
     (one.ran_for != one.number.time()).then_some(one.ran_for)
 }
 

@@ -270,7 +270,7 @@ async fn remove(context: &Context, name: &str, wait: bool) -> Result<()> {
     }
 }
 
-/// What the list of pools is made from.
+/// The inputs of the list of pools.
 struct Listing {
     status: Status,
     map: Arc<map::ClusterMap>,

@@ -54,7 +54,7 @@ pub struct Ln {
     paths: Vec<OsString>,
 }
 
-/// What a link points to.
+/// The target of a link.
 enum Source {
     Path(RemotePath),
     /// The text of a symbolic link.

@@ -125,7 +125,7 @@ impl Mount {
     /// Serves the mount for a supervisor.
     pub(super) fn work(&self, context: &Context) -> Result<()> {
         if !self.detached {
-            // Whoever kills a command in the foreground expects all of it to end.
+            // Killing a foreground command must end all of its processes.
             set_parent_process_death_signal(Some(Signal::KILL))?;
         }
         let worker = Worker::inherit()?;

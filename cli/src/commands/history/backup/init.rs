@@ -96,7 +96,7 @@ pub fn new_key(path: &Path, instead: &str) -> Result<Vec<u8>> {
     let written = options.open(path).and_then(|mut file| {
         let written = writeln!(file, "{key}").and_then(|()| file.sync_all());
         let written = written.and_then(|()| sync_name(path));
-        // A part of a key would be a weak one.
+        // A partly written key would be weak.
         written.or_else(|error| std::fs::remove_file(path).and(Err(error)))
     });
     match written {

@@ -189,7 +189,7 @@ impl Show {
     }
 }
 
-/// What a directory of a backup has, or the one thing that is no directory. Reads only the directories on the way.
+/// Lists a directory of a backup, or a single file. Reads only the directories on its path.
 async fn lines(
     manifest: &Manifest,
     repository: &Arc<Repository>,
@@ -222,7 +222,7 @@ fn line(name: Vec<u8>, path: Vec<u8>, entry: &Entry) -> Line {
         kind: attr.kind,
         attr: Some(Attr {
             size,
-            // It is only known whether there are several.
+            // A backup records only whether a file has several links.
             links: 0,
             has_acl: xattrs.any(|(name, _)| name == acl::ACCESS || name == acl::DEFAULT),
             ..attr

@@ -48,7 +48,7 @@ struct Supplied {
     raw: Vec<u8>,
     /// Whether the file has text after its first line.
     has_more: bool,
-    /// What to append to the error if it is wrong.
+    /// The hint that the error gets if the password is wrong.
     remedy: &'static str,
 }
 

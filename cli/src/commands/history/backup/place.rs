@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A target, and one backup there if one is named.
+/// A repository, and optionally one of its backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     place: OsString,
@@ -47,12 +47,12 @@ impl Target {
         }
     }
 
-    /// For messages.
+    /// The target as messages show it.
     pub fn shown(&self) -> String {
         escaped(self.place.as_bytes())
     }
 
-    /// The backup that is named.
+    /// The selected backup.
     ///
     /// # Errors
     /// A [`UsageError`] if none is.
@@ -66,7 +66,7 @@ impl Target {
         })
     }
 
-    /// Refuses the name of one backup where all are meant.
+    /// Refuses a backup id for a command that works on the whole repository.
     ///
     /// # Errors
     /// A [`UsageError`].
@@ -101,7 +101,7 @@ impl Target {
         Ok((Arc::new(Directory::new(Path::new(&self.place))), None))
     }
 
-    /// Does something with the store behind a target.
+    /// Runs `body` with the target's store.
     ///
     /// # Errors
     /// Those of `body`, naming the target; [`crate::error::Interrupted`].
@@ -121,7 +121,7 @@ impl Target {
         interruptible(work).await
     }
 
-    /// Opens the repository, and does something with it.
+    /// Opens the repository, and runs `body` with it.
     ///
     /// # Errors
     /// As [`Target::with_store`].
@@ -173,7 +173,7 @@ impl Target {
         Ok(())
     }
 
-    /// Refuses a target within the directory that is to be backed up: each backup would have all those before it.
+    /// Refuses a target within the directory that is to be backed up: each backup would contain all earlier ones.
     ///
     /// # Errors
     /// A [`UsageError`]; those of the cluster.
@@ -240,7 +240,7 @@ pub async fn other_cluster(context: &Context, typed: &OsStr) -> Result<Option<(C
     Ok(Some((client, path)))
 }
 
-/// A client file, after its path.
+/// The path and the contents of a client file.
 type Found = (PathBuf, ClientFile);
 
 /// The client file, and the directory there.

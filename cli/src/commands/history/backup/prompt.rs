@@ -9,10 +9,10 @@ use rustix::termios::{
 use std::io::Write;
 use std::os::fd::AsFd;
 
-/// Passwords are no longer; a terminal takes no longer lines either.
+/// The longest password, which is also a terminal's limit on a line.
 const LEN_MAX: usize = 4_096;
 
-/// A terminal that does not show what is typed, until this is dropped.
+/// A terminal whose echo is off until this is dropped.
 struct Hidden<'a, T: AsFd> {
     terminal: &'a T,
     before: Termios,
@@ -20,7 +20,7 @@ struct Hidden<'a, T: AsFd> {
 
 impl<T: AsFd> Drop for Hidden<'_, T> {
     fn drop(&mut self) {
-        // Nothing more can be done for a terminal that is gone.
+        // This fails only if the terminal is gone.
         let _ = tcsetattr(self.terminal, OptionalActions::Now, &self.before);
     }
 }
@@ -38,12 +38,12 @@ pub fn ask(prompt: &str) -> Result<Vec<u8>> {
 }
 
 fn eprint_now(text: &str) {
-    // Who cannot be asked is not heard either.
+    // The password can be read even if the prompt cannot be written.
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Reads a line that is not shown; `None` if Ctrl-C was typed. That is a letter here which ends the line: no signal could end the read,
-/// since the command handles signals itself.
+/// Reads a line without echo, or returns `None` after Ctrl-C. Ctrl-C is made an end-of-line character, because the
+/// command handles signals itself, so SIGINT would not end the read.
 fn read<T: AsFd>(terminal: &T, prompt: impl FnOnce()) -> rustix::io::Result<Option<Vec<u8>>> {
     let before = tcgetattr(terminal)?;
     let mut hidden = before.clone();
@@ -68,7 +68,7 @@ fn read<T: AsFd>(terminal: &T, prompt: impl FnOnce()) -> rustix::io::Result<Opti
                 line.pop();
                 return Ok(Some(line));
             }
-            // Ctrl-D sends what was typed so far, or ends it.
+            // Ctrl-D flushes the pending input. With none pending, it ends the line.
             _ if len == 0 => return Ok(Some(line)),
             _ => {}
         }
@@ -82,7 +82,7 @@ mod tests {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
     use std::os::fd::OwnedFd;
 
-    /// Both ends of a terminal: that of the person, and that of the command.
+    /// The user's end and the command's end of a pseudoterminal.
     fn terminal() -> (OwnedFd, OwnedFd) {
         let person = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         grantpt(&person).unwrap();

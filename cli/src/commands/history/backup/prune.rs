@@ -38,7 +38,7 @@ impl Forget {
         let target = Target::parse(&self.target);
         let backup = target.backup()?;
         let forget = async |repository: Arc<Repository>| {
-            // Also one that cannot be read.
+            // Matching by id also finds a backup whose manifest is unreadable.
             let id = BackupId::find(backup, repository.ids().await?.iter())?;
             repository.forget(vec![id.clone()]).await?;
             Ok(id)

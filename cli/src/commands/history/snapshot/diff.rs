@@ -83,7 +83,7 @@ pub fn write_line(
     out.write_all(b"\n")
 }
 
-/// What comes before the path.
+/// The columns before the path.
 fn line(one: &Difference) -> String {
     let letter = match one.change {
         Change::Created => '+',

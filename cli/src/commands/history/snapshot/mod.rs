@@ -162,7 +162,7 @@ async fn change_one(
     context.with_client(work).await
 }
 
-/// Changes the snapshot of exactly that name: a time never means one here.
+/// Changes the snapshot with exactly this name, which is never parsed as a time.
 async fn change(client: &Client, dir: &RemotePath, name: &[u8], to: SnapshotChange) -> Result<()> {
     let named = quarry_client::SnapshotSelector::named(name);
     let snapshot = client.snapshot(dir.bytes(), &named).await?;
@@ -183,7 +183,7 @@ async fn create(context: &Context, dir: &OsString, name: Option<OsString>) -> Re
                 _ => [&name[..], format!("-{number}").as_bytes()].concat(),
             };
             match client.take_snapshot(dir.bytes(), &numbered).await {
-                // Another one of this second.
+                // Another snapshot was taken in the same second.
                 Err(error) if error.code == Code::Exists => number += 1,
                 taken => return Ok(taken?),
             }
@@ -200,7 +200,7 @@ async fn create(context: &Context, dir: &OsString, name: Option<OsString>) -> Re
     }
 }
 
-/// A time that is a name everywhere, also where a name has no colon.
+/// Formats a time as a name, without the colons that some file systems refuse.
 pub fn default_name(now: &jiff::ZonedDateTime) -> Vec<u8> {
     now.strftime("%Y-%m-%dT%H-%M-%S").to_string().into_bytes()
 }

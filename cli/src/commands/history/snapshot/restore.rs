@@ -243,7 +243,7 @@ fn inside(dir: &RemotePath, typed: &OsString) -> Result<RemotePath> {
     };
     let rest = path.trimmed().strip_prefix(dir.trimmed());
     let is_inside = dir.trimmed() == b"/" || rest.is_some_and(|rest| rest.starts_with(b"/"));
-    // In the snapshot it would end at the directory, and now it leads out of it.
+    // In a snapshot '..' stops at the directory, but in the live tree it leaves it.
     let mut names = rest.unwrap_or_default().split(|byte| *byte == b'/');
     if is_inside && names.any(|name| name == b"..") {
         let text = format!(

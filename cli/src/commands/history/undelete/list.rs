@@ -16,7 +16,7 @@ use quarry_common::wire::meta::{Attr, FileKind, Removed};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 
-/// Lists what was deleted from each directory, at or after `since` if that is given.
+/// Lists the entries deleted from each directory, at or after `since` if that is given.
 pub async fn list(
     context: &Context,
     paths: &[RemotePath],

@@ -9,7 +9,7 @@ use anyhow::{Result, anyhow};
 use quarry_client::{DeletedEntry, UndeleteEvent};
 use serde_json::{Value, json};
 
-/// The flags that decide what is changed and printed.
+/// The flags `--dry-run` and `--verbose`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Verbosity {
     /// Print what would be done, and change nothing

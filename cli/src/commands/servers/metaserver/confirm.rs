@@ -47,7 +47,7 @@ impl Losses {
     async fn find(client: &Client) -> Result<Losses> {
         let mut losses = Losses::default();
         let visit = |file: FileUse| {
-            // Nobody can open a file without a name, such as an upload that the loss interrupted.
+            // No client can open a file without a name, such as an upload that the loss interrupted.
             if file.kept != Kept::Unnamed {
                 losses.count += 1;
                 losses

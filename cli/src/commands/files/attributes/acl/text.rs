@@ -11,7 +11,7 @@ use quarry_common::ids::{Gid, Uid};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Typed {
     entry: AclEntry,
-    /// `X`: execute permission if the file is a directory or is executable for somebody.
+    /// `X`: execute permission if the file is a directory or has any execute bit set.
     executes_if_executable: bool,
 }
 
@@ -124,7 +124,7 @@ pub fn permissions(may: u16) -> String {
     [(4, 'r'), (2, 'w'), (1, 'x')].map(letter).iter().collect()
 }
 
-/// What an entry grants once the mask is applied.
+/// The effective permissions of an entry, after the mask.
 pub fn effective(acl: &Acl, entry: &Entry) -> u16 {
     match entry.whose {
         Whose::Owner | Whose::Mask | Whose::Other => entry.may,

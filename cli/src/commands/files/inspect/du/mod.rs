@@ -157,7 +157,7 @@ impl Du {
         done
     }
 
-    /// Prints one operand, after what is below it, and adds its usage to `operands`.
+    /// Prints one operand, after its contents, and adds its usage to `operands`.
     async fn operand(
         &self,
         context: &Context,
@@ -183,7 +183,7 @@ impl Du {
         failures.end()
     }
 
-    /// Prints what is below `top`, each directory after its contents.
+    /// Prints the entries below `top`, each directory after its contents.
     async fn below(
         &self,
         context: &Context,

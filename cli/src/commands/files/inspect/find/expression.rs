@@ -51,7 +51,7 @@ pub struct Query {
     pub settings: Settings,
 }
 
-/// What a command line selects for the whole search, wherever it is written.
+/// The options that apply to the whole search, wherever they appear on the command line.
 #[derive(Default)]
 pub struct Settings {
     pub min_depth: usize,

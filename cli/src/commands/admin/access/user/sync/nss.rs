@@ -25,7 +25,7 @@ pub struct Found {
     pub failures: Vec<String>,
     /// The signs that new members are missing. The groups of `users` are right nevertheless.
     pub gaps: Vec<String>,
-    /// Whether a group is empty for an unknown reason, so that nobody may be removed.
+    /// Whether a group is empty for an unknown reason, so that no user may be removed.
     pub suspects_outage: bool,
 }
 

@@ -45,7 +45,7 @@ pub(super) fn list(spared: &[Pid]) -> Vec<Pid> {
     live
 }
 
-/// Sends a signal to all descendants, and returns those that there were.
+/// Sends a signal to all descendants, and returns them.
 pub(super) fn signal_all(signal: Signal, spared: &[Pid]) -> Vec<Pid> {
     let all = list(spared);
     for pid in &all {

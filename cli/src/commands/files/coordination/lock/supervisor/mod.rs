@@ -112,7 +112,7 @@ impl Supervisor {
         })
     }
 
-    /// Sends an order. If the supervisor has gone, [`Supervisor::ending`] tells.
+    /// Sends an order. If the supervisor has gone, [`Supervisor::ending`] reports that.
     pub fn send(&mut self, order: Order) {
         self.socket.write_all(&order.encode(self.origin)).ok();
     }
