@@ -13,6 +13,7 @@ use quarry_common::limits::{INLINE_LEN_MAX, LIST_OPS_MAX, MUTATION_LEN_MAX, PATH
 use quarry_common::sync::lock;
 use quarry_common::task;
 use quarry_common::wire::meta::object::ObjectOp;
+use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::{Caller, Contents, Op, OpReply};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -86,8 +87,10 @@ fn has_few_extents(contents: &Contents) -> bool {
 }
 
 /// Whether a mutation is small, and does not depend on the client's locks.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn is_groupable(op: &Op) -> bool {
+    if !op.has(OpFlag::Groupable) {
+        return false;
+    }
     match op {
         Op::Publish(file) | Op::PublishPath(file) => {
             let xattrs = file.xattrs.iter();
@@ -98,43 +101,7 @@ pub(super) fn is_groupable(op: &Op) -> bool {
             let xattrs_len = put.digest.len() + put.metadata.len() + put.tags.len();
             has_few_extents(&put.contents) && xattrs_len <= XATTRS_LEN_MAX
         }
-        Op::Symlink { .. }
-        | Op::MakeNode { .. }
-        | Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => true,
-        Op::SetAttr { set, .. } => set.size.is_none(),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => false,
+        _ => true,
     }
 }
 

@@ -6,6 +6,7 @@ use quarry_common::error::Error;
 use quarry_common::ids::{InodeId, LockOwner, SessionId, Version};
 use quarry_common::locks::{LockKind, Ranges};
 use quarry_common::sync::lock;
+use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::{Caller, Lock, Op, OpReply};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -132,48 +133,11 @@ impl Drop for InUse {
 }
 
 /// Returns the file whose contents an operation changes.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn written_by(op: &Op) -> Option<InodeId> {
     match op {
-        Op::CommitExtents { inode, .. } | Op::Append { inode, .. } => Some(*inode),
-        Op::SetAttr { inode, set } => set.size.map(|_| *inode),
-        Op::Clone(range) => Some(range.to),
         // No batch changes the contents of two files.
         Op::List { ops, .. } => ops.iter().find_map(written_by),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => None,
+        _ => op.main_inode_if(OpFlag::Writes),
     }
 }
 

@@ -32,7 +32,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ASK_FOR: Duration = Duration::from_millis(1_500);
 
 /// The lock queues that an operation affects if it succeeds, each with the request that it grants.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
     match op {
         Op::Lock { inode, lock, .. } => {
@@ -46,42 +45,7 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
         }
         Op::Unlock { inode, kind, .. } => vec![((*inode, *kind), None)],
         Op::List { ops, .. } => ops.iter().flat_map(|op| changes(session, op)).collect(),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => Vec::new(),
+        _ => Vec::new(),
     }
 }
 

@@ -35,7 +35,6 @@ struct Hints<'a> {
 }
 
 impl Hints<'_> {
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn op(&mut self, op: &Op) -> Result<()> {
         if let Some(inode) = op.named_inode() {
             self.unnamed(inode);
@@ -84,43 +83,7 @@ impl Hints<'_> {
                 }
                 self.inode(put.path.base)
             }
-            Op::Create { .. }
-            | Op::Mkdir { .. }
-            | Op::MakeNode { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::RemoveTree { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::PublishPath(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. }
-            | Op::Object(ObjectOp::Delete { .. } | ObjectOp::DeleteWithUmask { .. }) => {
-                op.main_inode().map_or(Ok(()), |inode| self.inode(inode))
-            }
+            _ => op.main_inode().map_or(Ok(()), |inode| self.inode(inode)),
         }
     }
 

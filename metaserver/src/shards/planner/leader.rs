@@ -453,7 +453,6 @@ fn not_started(error: Error) -> Result<Attempt> {
 }
 
 /// Whether an operation plainly needs a transaction, so that the log entry which would find that out can be saved.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn names_other_shard(shard: ShardId, op: &Op) -> bool {
     match op {
         Op::Rename { to, .. } => to.shard() != shard,
@@ -461,40 +460,6 @@ fn names_other_shard(shard: ShardId, op: &Op) -> bool {
         Op::List { ops, .. } | Op::Once { ops, .. } => {
             ops.iter().any(|op| names_other_shard(shard, op))
         }
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::SetQuota { .. } => false,
+        _ => false,
     }
 }

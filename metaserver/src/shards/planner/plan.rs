@@ -221,7 +221,6 @@ fn is_aborted(reply: &OpReply) -> bool {
 }
 
 impl Job<'_> {
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn is_light(self) -> bool {
         let Job::Request(mutation) = self else {
             return matches!(self, Job::Schedule(..));
@@ -230,42 +229,7 @@ impl Job<'_> {
             Op::List { ops, .. } => ops.len() <= LIGHT_OPS_MAX,
             // One step may remove a tree.
             Op::Transact(_) | Op::Once { .. } => false,
-            Op::Create { .. }
-            | Op::Mkdir { .. }
-            | Op::MakeNode { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::RemoveTree { .. }
-            | Op::Rename { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. } => true,
+            _ => true,
         }
     }
 

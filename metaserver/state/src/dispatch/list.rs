@@ -10,6 +10,7 @@ use crate::namespace::{access, acls};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
 use quarry_common::token::OpenFileToken;
+use quarry_common::wire::meta::op::InList;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
 use quarry_common::{Code, Error};
 
@@ -26,63 +27,6 @@ const NAMES_CHANGES_MAX: usize = 32 * LIST_NAMES_MAX;
 /// last operation. A single operation may examine all names of its files.
 const NAMES_MAX: u64 = 4 * LINKS_MAX as u64;
 
-/// How a list treats an operation. It accepts the first two kinds, and has a refusal for each of the others.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Member {
-    /// Only moves or removes a name. A list of these has higher limits.
-    Name,
-    Ordinary,
-    List,
-    Transaction,
-    Delegation,
-    /// Must be sent on its own. For example, the leader does not validate a schedule inside a list.
-    Standalone,
-}
-
-impl Member {
-    #[deny(clippy::wildcard_enum_match_arm)]
-    fn of(op: &Op) -> Member {
-        match op {
-            Op::Rename { .. } | Op::Unlink { .. } | Op::RemoveTree { .. } => Member::Name,
-            Op::List { .. } => Member::List,
-            Op::Transact(_) | Op::Direct(_) => Member::Transaction,
-            Op::Delegation(_) => Member::Delegation,
-            Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::GrantRange { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. } => Member::Standalone,
-            Op::Create { .. }
-            | Op::Mkdir { .. }
-            | Op::MakeNode { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Rmdir { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Lease(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. } => Member::Ordinary,
-        }
-    }
-}
-
 /// Applies a list. Each operation sees the effects of the earlier ones. They share one version and time, unless a
 /// truncation or the removal of a name created in the list advances the version.
 pub fn list(
@@ -91,8 +35,8 @@ pub fn list(
     expectations: &[Expectation],
     ops: &[Op],
 ) -> OpResult<OpReply> {
-    let contains = |kind| ops.iter().any(|op| Member::of(op) == kind);
-    let is_name = |op| Member::of(op) == Member::Name;
+    let contains = |kind| ops.iter().any(|op| op.in_list() == kind);
+    let is_name = |op: &Op| op.in_list() == InList::Name;
     let (ops_max, changes_max) = match ops.iter().all(is_name) {
         true => (LIST_NAMES_MAX, NAMES_CHANGES_MAX),
         false => (LIST_OPS_MAX, CHANGES_MAX),
@@ -105,21 +49,21 @@ pub fn list(
         };
         return Err(refusal.into());
     }
-    if contains(Member::List) {
+    if contains(InList::List) {
         return Err(Refusal::ListNested.into());
     }
     for expectation in expectations {
         check(txn, actor, expectation)?;
     }
-    if contains(Member::Transaction) {
+    if contains(InList::Transaction) {
         let text = "a list cannot contain a transaction: send it on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
-    if contains(Member::Delegation) {
+    if contains(InList::Delegation) {
         let text = "a list cannot contain an operation on a delegation: send it on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
-    if contains(Member::Standalone) {
+    if contains(InList::Standalone) {
         return Err(Refusal::NotAllowedInList.into());
     }
     let before = txn.mark();

@@ -23,6 +23,7 @@ use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::DelegationOp;
+use quarry_common::wire::meta::op::AcrossShards;
 use quarry_common::wire::meta::{
     FileKind, LeaseOp, NewMode, Op, OpReply, Publish, RenameMode, SnapshotChange,
 };
@@ -87,7 +88,6 @@ fn crosses(at: &Entry, target: &Target) -> bool {
 }
 
 impl Lowering<'_, '_> {
-    #[deny(clippy::wildcard_enum_match_arm)]
     fn run(&mut self) -> OpResult<OpReply> {
         let op = self.op;
         match op {
@@ -142,40 +142,8 @@ impl Lowering<'_, '_> {
             Op::SetUndelete { dir, seconds } => {
                 self.change_directory(*dir, DirectoryChange::SetUndelete(*seconds))
             }
-            Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::List { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::Transact(_)
-            | Op::Direct(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::ChangeSnapshot { .. }
-            | Op::Delegation(
-                DelegationOp::Adopt { .. }
-                | DelegationOp::Reserve { .. }
-                | DelegationOp::Batch(_)
-                | DelegationOp::Return { .. },
-            )
-            | Op::Lease(
-                LeaseOp::CreatePath { .. }
-                | LeaseOp::Acquire { .. }
-                | LeaseOp::Write { .. }
-                | LeaseOp::Release { .. }
-                | LeaseOp::Revoke { .. },
-            ) => {
+            _ => {
+                debug_assert_ne!(op.across_shards(), AcrossShards::Steps);
                 let reply = self.dispatch()?;
                 self.push_local(op.clone(), None);
                 Ok(reply)

@@ -5,6 +5,7 @@ use crate::dispatch;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::OpResult;
 use crate::ops::gateway::calls::{by_key, remember};
+use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::{CallKey, Expectation, Op, OpReply, Outcome};
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
@@ -17,7 +18,7 @@ pub fn once(
     expectations: &[Expectation],
     ops: &[Op],
 ) -> OpResult<OpReply> {
-    if !ops.iter().all(is_allowed) {
+    if !ops.iter().all(|op| op.has(OpFlag::InOnce)) {
         let text = "only changes of names, attributes and snapshots can be applied once per call";
         return Err(Error::new(Code::Invalid, text).into());
     }
@@ -36,50 +37,4 @@ pub fn once(
     };
     remember(txn, uid, key)?;
     Ok(reply)
-}
-
-/// The leader does not look inside a call, so it must hold nothing that the leader prepares or completes.
-#[deny(clippy::wildcard_enum_match_arm)]
-fn is_allowed(op: &Op) -> bool {
-    match op {
-        Op::Mkdir { .. }
-        | Op::MkdirInShard { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Clone(_)
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Direct(_)
-        | Op::Transact(_) => true,
-        Op::Create { .. }
-        | Op::MakeNode { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::SetQuota { .. } => false,
-    }
 }

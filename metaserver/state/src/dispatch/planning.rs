@@ -12,58 +12,22 @@ use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::{OpError, OpResult};
 use crate::ops::gateway::leases;
 use quarry_common::ids::Version;
-use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
-use quarry_common::wire::meta::{Attr, Contents, FileKind, LeaseOp, Op, OpReply, RenameMode};
+use quarry_common::wire::meta::delegation::DelegationReply;
+use quarry_common::wire::meta::op::AcrossShards;
+use quarry_common::wire::meta::{Attr, FileKind, LeaseOp, Op, OpReply, RenameMode};
 use quarry_common::{Code, Error};
 
 /// Runs an operation in a dry run.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
-    let result = match op {
-        Op::List { expectations, .. } | Op::Once { expectations, .. } => {
-            record(txn, |recorder| {
-                recorder.expectations.extend_from_slice(expectations);
-            });
-            dispatch::dispatch(txn, actor, op)
-        }
-        Op::Transact(_)
-        | Op::Object(_)
-        | Op::PublishPath(_)
-        | Op::Lease(LeaseOp::CreatePath { .. }) => dispatch::dispatch(txn, actor, op),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => lower(txn, actor, op),
+    if let Op::List { expectations, .. } | Op::Once { expectations, .. } = op {
+        record(txn, |recorder| {
+            recorder.expectations.extend_from_slice(expectations);
+        });
+    }
+    let result = if op.across_shards() == AcrossShards::Composite {
+        dispatch::dispatch(txn, actor, op)
+    } else {
+        lower(txn, actor, op)
     };
     Ok(unless_incomplete(txn, result)?.unwrap_or(OpReply::Nothing))
 }
@@ -83,62 +47,21 @@ fn lower(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
     Ok(reply)
 }
 
-/// Why an operation cannot be part of a transaction. A receipt could become invalid between prepare and commit, and
-/// whatever a session holds belongs to that session's shard.
-#[deny(clippy::wildcard_enum_match_arm)]
+/// Why an operation cannot be part of a transaction.
 fn needs_one_shard(txn: &Txn<'_>, op: &Op) -> Option<&'static str> {
-    const WRITES: &str = "commit data: commit it to an unnamed file first";
-    const SHARES: &str = "share the chunks of a file: copy the file";
-    match op {
-        Op::Publish(file) => match &file.contents {
-            Contents::Extents { receipts, .. } if !receipts.is_empty() => Some(WRITES),
-            Contents::Shared(_) => Some(SHARES),
-            Contents::Extents { .. } | Contents::Unnamed(_) => None,
-        },
-        Op::CommitExtents { .. } | Op::Append { .. } => Some(WRITES),
-        Op::Clone(_) => Some(SHARES),
-        Op::Direct(_) => Some("use a direct path: resolve the path first"),
-        Op::Lease(LeaseOp::Create { parent, .. }) if parent.shard() == txn.shard() => None,
-        Op::Delegation(DelegationOp::Mkdir { .. }) => None,
-        Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::CreateUnnamed { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::GrantRange { .. }
-        | Op::Lease(_)
-        | Op::Delegation(_) => Some("acquire or release locks, leases or unnamed files"),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::List { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => None,
+    if matches!(op, Op::Lease(LeaseOp::Create { parent, .. }) if parent.shard() == txn.shard()) {
+        return None;
+    }
+    match op.across_shards() {
+        AcrossShards::Composite | AcrossShards::Steps | AcrossShards::Local => None,
+        AcrossShards::CommitsData => Some("commit data: commit it to an unnamed file first"),
+        AcrossShards::SharesData => Some("share the chunks of a file: copy the file"),
+        AcrossShards::DirectPath => Some("use a direct path: resolve the path first"),
+        AcrossShards::Holding => Some("acquire or release locks, leases or unnamed files"),
     }
 }
 
 /// A dry run keeps no history, so it starts without snapshots. It needs those that keep a directory from being removed.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn load_snapshots(txn: &mut Txn<'_>, op: &Op) -> OpResult<()> {
     let (parent, name) = match op {
         Op::Rmdir { parent, name }
@@ -148,47 +71,7 @@ fn load_snapshots(txn: &mut Txn<'_>, op: &Op) -> OpResult<()> {
             mode: RenameMode::Replace,
             ..
         } => (parent, name),
-        Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::RemoveTree { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::List { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. }
-        | Op::Rename {
-            mode: RenameMode::NoReplace | RenameMode::Exchange,
-            ..
-        } => return Ok(()),
+        _ => return Ok(()),
     };
     let dentry = txn.dentry(*parent, name)?;
     if let Some(dir) = dentry.filter(|dentry| dentry.kind == FileKind::Directory) {

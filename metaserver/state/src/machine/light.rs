@@ -6,6 +6,7 @@ use super::command::{Action, Command};
 use quarry_common::codec;
 use quarry_common::limits::STAGED_COMMIT_LEN_MAX;
 use quarry_common::wire::meta::direct::Change;
+use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::{LeaseOp, Op, Removal, Step};
 use quarry_metaserver_store::entry::Entry;
 
@@ -38,8 +39,10 @@ fn is_short_write(op: &Op) -> bool {
     )
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
 fn is_light_op(op: &Op) -> bool {
+    if !op.has(OpFlag::Light) {
+        return false;
+    }
     match op {
         Op::Transact(transaction) => {
             let is_tree = |step: &Step| {
@@ -62,41 +65,7 @@ fn is_light_op(op: &Op) -> bool {
         Op::List { ops, .. } | Op::Once { ops, .. } => {
             ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op)
         }
-        Op::Create { .. }
-        | Op::CreateUnnamed { .. }
-        | Op::Mkdir { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::PublishPath(_)
-        | Op::Lease(_)
-        | Op::CommitExtents { .. }
-        | Op::Append { .. } => true,
-        Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Delegation(_)
-        | Op::Object(_)
-        | Op::MkdirInShard { .. }
-        | Op::SetQuota { .. } => false,
+        _ => true,
     }
 }
 

@@ -50,7 +50,6 @@ pub fn check_exists(txn: &Txn<'_>, shard: ShardId) -> OpResult<()> {
 }
 
 /// Rewrites the operation of a client that cannot follow remote entries, so that its directories are not spread.
-#[deny(clippy::wildcard_enum_match_arm)]
 pub fn keep_local(state: &dyn KvRead, op: &mut Op) -> Result<()> {
     match op {
         Op::List { ops, .. } => ops.iter_mut().try_for_each(|op| keep_local(state, op))?,
@@ -66,43 +65,7 @@ pub fn keep_local(state: &dyn KvRead, op: &mut Op) -> Result<()> {
                 };
             }
         }
-        Op::Create { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Publish(_)
-        | Op::CreateUnnamed { .. }
-        | Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::AddSchedule { .. }
-        | Op::SetSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Transact(_)
-        | Op::Delegation(_)
-        | Op::Lease(_)
-        | Op::Direct(_)
-        | Op::Once { .. }
-        | Op::PublishPath(_)
-        | Op::Object(_)
-        | Op::SetQuota { .. }
-        | Op::MkdirInShard { .. } => {}
+        _ => {}
     }
     Ok(())
 }

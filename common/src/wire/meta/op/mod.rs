@@ -8,6 +8,9 @@ pub(super) mod properties;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use properties::{AcrossShards, InList, OpFlag};
+
 use super::attr::{Attr, NewMode, SetAttr};
 use super::history::schedule::{Plan, Schedule, ScheduleChange};
 use super::lock::Lock;

@@ -268,61 +268,10 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
             | Op::RemoveTree { parent, name, .. },
             OpReply::Nothing,
         ) => vec![Shown::Name(*parent, name, None)],
-        // Every operation is named, so that a new one does not compile until its effect on caches is decided.
-        (
-            Op::Create { .. }
-            | Op::Mkdir { .. }
-            | Op::MakeNode { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::RemoveTree { .. }
-            | Op::Rename { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Publish(_)
-            | Op::CreateUnnamed { .. }
-            | Op::CommitExtents { .. }
-            | Op::Append { .. }
-            | Op::Clone(_)
-            | Op::GrantRange { .. }
-            | Op::List { .. }
-            | Op::Lock { .. }
-            | Op::Unlock { .. }
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Undelete { .. }
-            | Op::SetUndelete { .. }
-            | Op::AddSchedule { .. }
-            | Op::SetSchedule { .. }
-            | Op::ChangeSchedule { .. }
-            | Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::Transact(_)
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Direct(_)
-            | Op::Once { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. },
-            _,
-        ) => match reply {
-            OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. } => {
-                vec![of_attr(attr)]
-            }
-            OpReply::Nothing
-            | OpReply::Range(_)
-            | OpReply::List(_)
-            | OpReply::Snapshot(_)
-            | OpReply::Schedule(_)
-            | OpReply::Transacted(_)
-            | OpReply::Leased { .. }
-            | OpReply::Delegation(_) => Vec::new(),
-        },
+        (_, OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. }) => {
+            vec![of_attr(attr)]
+        }
+        _ => Vec::new(),
     }
 }
 

@@ -24,6 +24,7 @@ use quarry_common::wire::meta::delegation::{
     DELEGATED_DEPTH_MAX, DELEGATED_INODES_MAX, DELEGATED_RANGES_MAX, DELEGATIONS_MAX,
     DELEGATIONS_PER_SESSION_MAX, DelegationOp, DelegationReply, Grant, InodeRange,
 };
+use quarry_common::wire::meta::op::OpFlag;
 use quarry_common::wire::meta::quota::Quota;
 use quarry_common::wire::meta::{NewMode, Op, OpReply};
 use quarry_common::{Code, Error, Result};
@@ -103,16 +104,7 @@ pub(crate) fn entered_by<T>(
 fn keeps_names(op: &Op) -> bool {
     match op {
         Op::List { ops, .. } => ops.iter().all(keeps_names),
-        Op::CommitExtents { .. }
-        | Op::Append { .. }
-        | Op::Clone(_)
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::Lock { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Unlock { .. } => true,
-        _ => false,
+        _ => op.has(OpFlag::KeepsNames),
     }
 }
 
