@@ -13,7 +13,7 @@ mod prediction_tests;
 mod tests;
 
 use crate::engine::delegations::{self, DelegationRecord, end};
-use crate::engine::txn::{Actor, Txn};
+use crate::engine::txn::{Actor, RunOutcome, Txn};
 use crate::engine::usage;
 use crate::format::op_error::{OpError, OpResult};
 use crate::namespace::acls;
@@ -58,17 +58,17 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &DelegationOp) -> OpResult<
     Ok(OpReply::Delegation(reply))
 }
 
-/// Calls `run`, which applies `op`. If the operation depends on delegated trees, it is rolled back, and the result is
-/// their roots. That includes a refusal: the missing name may be in the holder's queue.
+/// Calls `run`, which applies `op`, and rolls it back if it depends on delegated trees. That includes a refusal: the
+/// missing name may be in the holder's queue.
 pub(crate) fn unless_delegated<T>(
     txn: &mut Txn<'_>,
     session: SessionId,
     op: &Op,
-    run: impl FnOnce(&mut Txn<'_>) -> Result<T>,
-) -> Result<Result<T, Vec<InodeId>>> {
+    run: impl FnOnce(&mut Txn<'_>) -> Result<RunOutcome<T>>,
+) -> Result<RunOutcome<T>> {
     let is_holders = matches!(op, Op::Delegation(op) if !matches!(op, DelegationOp::Mkdir { .. }));
     if txn.delegations.is_empty() || is_holders {
-        return run(txn).map(Ok);
+        return run(txn);
     }
     let (mark, before) = (txn.mark(), Arc::clone(&txn.delegations));
     let run = |txn: &mut Txn<'_>| (run(txn), txn.tracked().needs_quota());
@@ -81,11 +81,11 @@ pub(crate) fn unless_delegated<T>(
         entered.retain(|root| before.holder(*root) != Some(session));
     }
     if entered.is_empty() {
-        return Ok(Ok(result));
+        return Ok(result);
     }
     txn.roll_back(mark);
     txn.delegations = before;
-    Ok(Err(entered))
+    Ok(RunOutcome::Recall(entered))
 }
 
 /// Calls `run`. Returns its result and the roots of the delegated trees that it depends on.

@@ -4,7 +4,7 @@
 //! uses. A local command needs the same locks as a transaction, but only for the instant in which it is applied.
 
 use super::locks::{self, Change, Lock, Mode, Resource};
-use crate::engine::txn::{Txn, TxnMark, load};
+use crate::engine::txn::{RunOutcome, Txn, TxnMark, load};
 use crate::format::keys::{self, SessionKey};
 use crate::format::records::{InodeRecord, Record};
 use quarry_common::Result;
@@ -176,14 +176,14 @@ fn moves(before: Option<&[u8]>, after: Option<&[u8]>) -> Result<bool> {
         || (old.undelete, old.policy) != (new.undelete, new.policy))
 }
 
-/// Calls `run`, which applies a local command. If that meets a lock, it is rolled back and the result is `None`. That
-/// includes a refusal: the missing name may be one that other shards already show as moved here.
+/// Calls `run`, which applies a local command, and rolls it back if it conflicts with a lock. That includes a refusal:
+/// the missing name may be one that other shards already show as moved here.
 pub(crate) fn unless_locked<T>(
     txn: &mut Txn<'_>,
-    run: impl FnOnce(&mut Txn<'_>) -> Result<T>,
-) -> Result<Option<T>> {
+    run: impl FnOnce(&mut Txn<'_>) -> Result<RunOutcome<T>>,
+) -> Result<RunOutcome<T>> {
     if !txn.has_prepared() {
-        return run(txn).map(Some);
+        return run(txn);
     }
     let (mark, delegations) = (txn.mark(), Arc::clone(&txn.delegations));
     txn.record_reads();
@@ -192,9 +192,9 @@ pub(crate) fn unless_locked<T>(
     let result = result?;
     let footprint = Footprint::of(txn, mark, reads)?;
     if !locks::conflict(txn.state(), &footprint)? {
-        return Ok(Some(result));
+        return Ok(result);
     }
     txn.roll_back(mark);
     txn.delegations = delegations;
-    Ok(None)
+    Ok(RunOutcome::Locked)
 }

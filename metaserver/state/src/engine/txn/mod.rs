@@ -4,8 +4,8 @@ mod ids;
 mod sharding;
 
 pub use ids::FIRST_INODE_SEQUENCE;
-pub(crate) use sharding::ShardState;
 pub use sharding::shard_of;
+pub(crate) use sharding::{RunOutcome, ShardState};
 
 use super::audit::{Journal, JournalMark, Target, Value};
 use super::delegations;

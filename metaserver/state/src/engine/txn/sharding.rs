@@ -32,6 +32,18 @@ pub(crate) struct ShardState {
     pub has_mirrors: Option<bool>,
 }
 
+/// The outcome of a command in one shard. Unless it ran, it was rolled back.
+pub(crate) enum RunOutcome<T> {
+    /// It was applied or refused, with this result.
+    Ran(T),
+    /// It depends on the delegations with these roots, which must be recalled first.
+    Recall(Vec<InodeId>),
+    /// It conflicts with a lock of a prepared transaction.
+    Locked,
+    /// It [needs a transaction](Txn::needs_transaction) across shards.
+    CrossesBorder,
+}
+
 impl Txn<'_> {
     /// The shard, as of the last [`Txn::load_shard`] or [`Txn::set_shard`].
     pub fn shard(&self) -> ShardId {
@@ -65,19 +77,19 @@ impl Txn<'_> {
         Error::new(Code::CrossDevice, "the operation involves another shard").into()
     }
 
-    /// Calls `run`. If that [needs a transaction](Txn::needs_transaction), it is rolled back and the result is `None`.
+    /// Calls `run`, and rolls it back if it [needs a transaction](Txn::needs_transaction).
     pub(crate) fn unless_crossing<T>(
         &mut self,
         run: impl FnOnce(&mut Txn<'_>) -> Result<T>,
-    ) -> Result<Option<T>> {
+    ) -> Result<RunOutcome<T>> {
         let mark = self.mark();
         self.take_crossing();
         let result = run(self)?;
         if self.take_crossing() {
             self.roll_back(mark);
-            return Ok(None);
+            return Ok(RunOutcome::CrossesBorder);
         }
-        Ok(Some(result))
+        Ok(RunOutcome::Ran(result))
     }
 
     /// Whether [`Txn::needs_transaction`] was called since this was last asked.

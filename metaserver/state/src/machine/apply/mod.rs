@@ -11,7 +11,7 @@ use crate::contents::{conversion, gc, merge, policies};
 use crate::engine::audit::{Journal, Position, Sink};
 use crate::engine::history::Table;
 use crate::engine::sharding::{footprint, shard_table};
-use crate::engine::txn::{AppliedCommand, ShardState, Touched, Txn};
+use crate::engine::txn::{AppliedCommand, RunOutcome, ShardState, Touched, Txn};
 use crate::engine::{delegations, level, replies, time};
 use crate::format::keys::SystemKey;
 use crate::format::op_error::{OpError, OpResult};
@@ -306,13 +306,16 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     let is_purge = matches!(action, Action::Purge { .. } | Action::PurgeDeleted(_));
     // A restore must not wait. It ends only sessions that no transaction uses, and snapshots show nothing of theirs.
     let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
-    let apply = |txn: &mut Txn<'_>| {
-        let answer = txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)))?;
-        Ok(answer.unwrap_or(Ok(Reply::NeedsTransaction)))
-    };
-    let answer = match ignores_locks {
+    let apply = |txn: &mut Txn<'_>| txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)));
+    let outcome = match ignores_locks {
         true => apply(txn)?,
-        false => footprint::unless_locked(txn, apply)?.unwrap_or_else(|| Err(prepared::locked())),
+        false => footprint::unless_locked(txn, apply)?,
+    };
+    let answer = match outcome {
+        RunOutcome::Ran(answer) => answer,
+        RunOutcome::Recall(roots) => Ok(Reply::Recall(roots)),
+        RunOutcome::Locked => Err(prepared::locked()),
+        RunOutcome::CrossesBorder => Ok(Reply::NeedsTransaction),
     };
     txn.load_level()?;
     txn.load_shard()?;

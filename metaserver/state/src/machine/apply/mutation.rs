@@ -3,7 +3,7 @@
 use super::{encode_answer, whole};
 use crate::dispatch::{self, delegation};
 use crate::engine::sharding::footprint;
-use crate::engine::txn::{Actor, AppliedCommand, Txn};
+use crate::engine::txn::{Actor, AppliedCommand, RunOutcome, Txn};
 use crate::format::reply::{Answer, Reply};
 use crate::namespace::quota;
 use crate::sessions::session::Request;
@@ -78,10 +78,10 @@ fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
         footprint::unless_locked(txn, |txn| txn.unless_crossing(|txn| whole(txn, run)))
     });
     Ok(match result? {
-        Err(roots) => Attempt::Deferred(Reply::Recall(roots)),
-        Ok(None) => Attempt::Deferred(Reply::Locked),
-        Ok(Some(None)) => Attempt::Deferred(quota::deferral(txn)),
-        Ok(Some(Some(result))) => Attempt::Answered(result.map(Reply::Op)),
+        RunOutcome::Recall(roots) => Attempt::Deferred(Reply::Recall(roots)),
+        RunOutcome::Locked => Attempt::Deferred(Reply::Locked),
+        RunOutcome::CrossesBorder => Attempt::Deferred(quota::deferral(txn)),
+        RunOutcome::Ran(result) => Attempt::Answered(result.map(Reply::Op)),
     })
 }
 
