@@ -113,7 +113,7 @@ impl Dev {
     pub fn dev(&self, args: &[&str]) -> Result<String> {
         let mut command = self.quarry(["dev"]);
         command.args(args).arg("--dir").arg(&self.dir);
-        Ok(String::from_utf8(crate::run::ok(&mut command)?.stdout)?)
+        crate::run::stdout(&mut command)
     }
 
     /// The user's own configuration is neither read nor written.
@@ -130,6 +130,16 @@ impl Dev {
         args: impl IntoIterator<Item = A>,
     ) -> Result<Output> {
         crate::run::ok(&mut self.quarry(args))
+    }
+
+    /// The same, and returns the standard output.
+    pub fn stdout(&self, args: &[&str]) -> Result<String> {
+        crate::run::stdout(&mut self.quarry(args))
+    }
+
+    /// The same, parsed. The arguments must include `--json`.
+    pub fn parsed(&self, args: &[&str]) -> Result<serde_json::Value> {
+        crate::run::json(&mut self.quarry(args))
     }
 
     /// Runs a `quarry` command that must fail with exit code 1 or 2; returns what it said.
@@ -182,6 +192,23 @@ impl Sandbox {
             _disk: disk,
             scratch,
         })
+    }
+
+    /// A path in the local directory.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    /// A `quarry` command line, split at spaces, that runs in the local directory.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = self.dev.quarry(line.split(' '));
+        command.current_dir(self.scratch.path());
+        command
+    }
+
+    /// Runs such a command, which must succeed, and returns its standard output.
+    pub fn run(&self, line: &str) -> Result<String> {
+        crate::run::stdout(&mut self.command(line))
     }
 
     /// Stops the cluster, which must exit cleanly.

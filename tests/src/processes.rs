@@ -4,7 +4,7 @@ use crate::cluster::start_and_wait;
 use crate::hosts::Hosts;
 use crate::logs;
 use crate::network::Cable;
-use crate::run::{ok, quarry, wait_until};
+use crate::run::{json, ok, quarry, refused, stdout, wait_until};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
@@ -65,6 +65,11 @@ pub struct Processes<'a> {
     running: BTreeMap<String, Child>,
     settings: Vec<(&'static str, &'static str)>,
     keeps_logs: bool,
+    prints_logs: bool,
+    /// The addresses that [`Processes::init_several`] was given.
+    metaservers: Vec<String>,
+    dataservers: Vec<String>,
+    scratch: Option<tempfile::TempDir>,
 }
 
 impl<'a> Processes<'a> {
@@ -94,9 +99,48 @@ impl<'a> Processes<'a> {
         net: Net<'a>,
         more: &[&str],
     ) -> Result<Self> {
-        let cluster = Processes::open(dir, net);
+        let mut cluster = Processes::open(dir, net);
         cluster.create(metaservers, dataservers, more)?;
+        cluster.metaservers = metaservers.to_vec();
+        cluster.dataservers = dataservers.to_vec();
         Ok(cluster)
+    }
+
+    /// The same with this many servers, on free ports of this host.
+    pub fn on_free_ports(
+        dir: &Path,
+        metaservers: usize,
+        dataservers: usize,
+        more: &[&str],
+    ) -> Result<Self> {
+        let addresses = Processes::free_addresses(metaservers + dataservers)?;
+        let (meta, data) = addresses.split_at(metaservers);
+        Processes::init_several(dir, meta, data, Net::Here, more)
+    }
+
+    /// The same in a temporary directory, which is deleted with the cluster.
+    pub fn temporary(metaservers: usize, dataservers: usize, more: &[&str]) -> Result<Self> {
+        let scratch = tempfile::tempdir()?;
+        let dir = scratch.path().join("cluster");
+        let mut cluster = Processes::on_free_ports(&dir, metaservers, dataservers, more)?;
+        cluster.scratch = Some(scratch);
+        Ok(cluster)
+    }
+
+    /// The directory of a [temporary](Processes::temporary) cluster, which also takes the test's own files.
+    pub fn scratch(&self) -> &Path {
+        let scratch = self.scratch.as_ref();
+        scratch.expect("only a temporary cluster has one").path()
+    }
+
+    /// The metaservers' initial addresses. Empty after [`Processes::open`].
+    pub fn metaserver_addresses(&self) -> &[String] {
+        &self.metaservers
+    }
+
+    /// The dataservers' initial addresses. Empty after [`Processes::open`].
+    pub fn dataserver_addresses(&self) -> &[String] {
+        &self.dataservers
     }
 
     /// The cluster in `dir`, which exists already or is made by [`Processes::create`]. Nothing is started yet.
@@ -108,6 +152,10 @@ impl<'a> Processes<'a> {
             running: BTreeMap::new(),
             settings: Vec::new(),
             keeps_logs: false,
+            prints_logs: false,
+            metaservers: Vec::new(),
+            dataservers: Vec::new(),
+            scratch: None,
         }
     }
 
@@ -159,6 +207,16 @@ impl<'a> Processes<'a> {
     /// From now on the test can read a server's log, as the file `log` in its folder.
     pub fn keep_logs(&mut self) {
         self.keeps_logs = true;
+    }
+
+    /// Prints the end of each running server's log when the cluster is dropped. The test runner shows it after a failure.
+    pub fn print_logs_when_dropped(&mut self) {
+        self.prints_logs = true;
+    }
+
+    /// The path of a file in the cluster's directory, for a command line.
+    pub fn path(&self, name: &str) -> String {
+        self.dir.join(name).display().to_string()
     }
 
     /// The folder of a server: `metaserver-1`, `dataserver-2`.
@@ -240,6 +298,21 @@ impl<'a> Processes<'a> {
             }
         }
         failed
+    }
+
+    /// Starts the initial metaservers at once and waits until all are ready.
+    pub fn start_metaservers(&mut self) -> Result<()> {
+        self.start_role("metaserver", self.metaservers.len())
+    }
+
+    /// Starts the initial dataservers at once and waits until all are ready.
+    pub fn start_dataservers(&mut self) -> Result<()> {
+        self.start_role("dataserver", self.dataservers.len())
+    }
+
+    fn start_role(&mut self, role: &str, count: usize) -> Result<()> {
+        let names: Vec<String> = (1..=count).map(|id| format!("{role}-{id}")).collect();
+        self.start_several(&names)
     }
 
     /// Starts the metaserver and then so many dataservers.
@@ -325,10 +398,44 @@ impl<'a> Processes<'a> {
     pub fn ok<A: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = A>) -> Result<Output> {
         ok(&mut self.quarry(args))
     }
+
+    /// The same with `--json`. Returns the parsed output.
+    pub fn json(&self, args: &[&str]) -> Result<Value> {
+        json(self.quarry(args).arg("--json"))
+    }
+
+    /// Runs a command line, split at spaces, that must succeed. Returns its standard output.
+    pub fn run(&self, line: &str) -> Result<String> {
+        stdout(&mut self.quarry(line.split_whitespace()))
+    }
+
+    /// The same with `--json`. Returns the parsed output.
+    pub fn run_json(&self, line: &str) -> Result<Value> {
+        self.json(&Vec::from_iter(line.split_whitespace()))
+    }
+
+    /// The parsed output of a command line with `--json`, whatever its exit code.
+    pub fn report(&self, line: &str) -> Result<Value> {
+        let output = self
+            .quarry(line.split_whitespace())
+            .arg("--json")
+            .output()?;
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{line}: {output:?}"))
+    }
+
+    /// Runs a command line that must fail with `expected` in its standard error.
+    pub fn refuses(&self, line: &str, expected: &str) -> Result<()> {
+        refused(&mut self.quarry(line.split_whitespace()), expected)
+    }
 }
 
 impl Drop for Processes<'_> {
     fn drop(&mut self) {
+        if self.prints_logs {
+            for server in self.running.keys() {
+                eprintln!("{}", self.end_of_log(server));
+            }
+        }
         for process in self.running.values_mut() {
             // It may have died by itself.
             process.kill().ok();

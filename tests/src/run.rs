@@ -1,9 +1,10 @@
 //! Runs commands, and reports their output when they fail.
 
 use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
 use std::ffi::OsStr;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -51,6 +52,31 @@ pub fn ok(command: &mut Command) -> Result<Output> {
         );
     }
     Ok(output)
+}
+
+/// Like [`ok`], and returns the standard output.
+pub fn stdout(command: &mut Command) -> Result<String> {
+    Ok(String::from_utf8(ok(command)?.stdout)?)
+}
+
+/// Like [`ok`], and parses the standard output.
+pub fn json(command: &mut Command) -> Result<Value> {
+    Ok(serde_json::from_slice(&ok(command)?.stdout)?)
+}
+
+/// Runs a command that must fail with `expected` in its standard error.
+pub fn refused(command: &mut Command, expected: &str) -> Result<()> {
+    let output = command.output()?;
+    ensure!(
+        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(expected),
+        "{command:?}: expected '{expected}': {output:?}"
+    );
+    Ok(())
+}
+
+/// A path as an argument among strings.
+pub fn utf8(path: &Path) -> Result<&str> {
+    path.to_str().context("a temporary path is not UTF-8")
 }
 
 /// Runs a program with arguments; fails with its output unless it succeeds. Returns its standard output.

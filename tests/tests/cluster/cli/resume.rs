@@ -9,7 +9,6 @@ use quarry_tests::cluster::Sandbox;
 use std::fs::{self, File};
 use std::future::poll_fn;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -17,143 +16,132 @@ use std::task::Poll;
 /// Slightly more than a transfer may repeat.
 const INTERRUPTED_AT: u64 = 131 << 20;
 
-/// A cluster with the directory `/home/anna/dir` of an ordinary user, and the local file `dir/file`.
-struct World(Sandbox);
-
-impl World {
-    fn new() -> Result<World> {
-        let world = World(Sandbox::start(1)?);
-        let user = world.path("anna.toml");
-        world
-            .0
-            .dev
-            .ok(["user", "add", "anna", "--out", &user.to_string_lossy()])?;
-        world.run("mkdir /home/anna/dir")?;
-        fs::create_dir(world.path("dir"))?;
-        let file = File::create(world.path("dir/file"))?;
-        for number in (0..140).filter(|number| *number != 3) {
-            file.write_all_at(&vec![number + 1; 1 << 20], u64::from(number) << 20)?;
-        }
-        Ok(world)
+/// Starts a cluster with the directory `/home/anna/dir` of an ordinary user, and creates the local file `dir/file`.
+fn start_sandbox() -> Result<Sandbox> {
+    let sandbox = Sandbox::start(1)?;
+    let user = sandbox.path("anna.toml");
+    sandbox
+        .dev
+        .ok(["user", "add", "anna", "--out", &user.to_string_lossy()])?;
+    run(&sandbox, "mkdir /home/anna/dir")?;
+    fs::create_dir(sandbox.path("dir"))?;
+    let file = File::create(sandbox.path("dir/file"))?;
+    for number in (0..140).filter(|number| *number != 3) {
+        file.write_all_at(&vec![number + 1; 1 << 20], u64::from(number) << 20)?;
     }
+    Ok(sandbox)
+}
 
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.scratch.path().join(name)
-    }
+/// Runs a command as the user, and returns its output and its log.
+fn run(sandbox: &Sandbox, line: &str) -> Result<String> {
+    let mut command = sandbox.command(line);
+    command
+        .env("QUARRY_CLUSTER", "anna.toml")
+        .env("QUARRY_LOG", "quarry_client::tree=info");
+    let output = quarry_tests::run::ok(&mut command)?;
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
 
-    /// Runs a command as the user, and returns its output and its log.
-    fn run(&self, line: &str) -> Result<String> {
-        let mut command = self.0.dev.quarry(line.split(' '));
-        command
-            .current_dir(self.path(""))
-            .env("QUARRY_CLUSTER", "anna.toml")
-            .env("QUARRY_LOG", "quarry_client::tree=info");
-        let output = quarry_tests::run::ok(&mut command)?;
-        Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
-    }
+fn resumes(sandbox: &Sandbox, line: &str) -> Result<bool> {
+    Ok(run(sandbox, line)?.contains("resuming"))
+}
 
-    fn resumes(&self, line: &str) -> Result<bool> {
-        Ok(self.run(line)?.contains("resuming"))
-    }
+fn in_session<T>(sandbox: &Sandbox, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
+    tokio::runtime::Runtime::new()?.block_on(async {
+        let client = Client::connect(ClientFile::load(&sandbox.path("anna.toml"))?).await?;
+        let done = body(&client).await;
+        client.close().await?;
+        done
+    })
+}
 
-    fn in_session<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
-        tokio::runtime::Runtime::new()?.block_on(async {
-            let client = Client::connect(ClientFile::load(&self.path("anna.toml"))?).await?;
-            let done = body(&client).await;
-            client.close().await?;
-            done
-        })
-    }
+fn interrupt<T>(
+    sandbox: &Sandbox,
+    start: impl AsyncFnOnce(&Client, &Transfer) -> quarry_common::Result<T>,
+) -> Result<()> {
+    in_session(sandbox, async |client| {
+        let transfer = Transfer::new(TreeOptions::default(), Arc::default());
+        let mut running = Box::pin(start(client, &transfer));
+        let is_due = || transfer.progress().bytes.load(Ordering::Relaxed) >= INTERRUPTED_AT;
+        let ended = poll_fn(|context| match running.as_mut().poll(context) {
+            Poll::Pending if is_due() => Poll::Ready(None),
+            polled => polled.map(Some),
+        });
+        ensure!(ended.await.transpose()?.is_none(), "it was not interrupted");
+        Ok(())
+    })
+}
 
-    fn interrupt<T>(
-        &self,
-        start: impl AsyncFnOnce(&Client, &Transfer) -> quarry_common::Result<T>,
-    ) -> Result<()> {
-        self.in_session(async |client| {
-            let transfer = Transfer::new(TreeOptions::default(), Arc::default());
-            let mut running = Box::pin(start(client, &transfer));
-            let is_due = || transfer.progress().bytes.load(Ordering::Relaxed) >= INTERRUPTED_AT;
-            let ended = poll_fn(|context| match running.as_mut().poll(context) {
-                Poll::Pending if is_due() => Poll::Ready(None),
-                polled => polled.map(Some),
-            });
-            ensure!(ended.await.transpose()?.is_none(), "it was not interrupted");
-            Ok(())
-        })
-    }
+fn interrupt_put(sandbox: &Sandbox) -> Result<()> {
+    let from = sandbox.path("dir/file");
+    interrupt(sandbox, async |client, transfer| {
+        put_file(client, &from, b"/home/anna/dir/file", transfer).await
+    })
+}
 
-    fn interrupt_put(&self) -> Result<()> {
-        let from = self.path("dir/file");
-        self.interrupt(async |client, transfer| {
-            put_file(client, &from, b"/home/anna/dir/file", transfer).await
-        })
-    }
+fn interrupt_get(sandbox: &Sandbox) -> Result<()> {
+    fs::create_dir_all(sandbox.path("back"))?;
+    let to = sandbox.path("back/file");
+    interrupt(sandbox, async |client, transfer| {
+        get_file(client, b"/home/anna/dir/file", &to, transfer).await
+    })
+}
 
-    fn interrupt_get(&self) -> Result<()> {
-        fs::create_dir_all(self.path("back"))?;
-        let to = self.path("back/file");
-        self.interrupt(async |client, transfer| {
-            get_file(client, b"/home/anna/dir/file", &to, transfer).await
-        })
-    }
-
-    fn has_parts(&self) -> Result<bool> {
-        self.in_session(async |client| {
-            let dir = client.stat(b"/home/anna/dir").await?.inode;
-            let deleted = client.read(Read::Removed { dir, after: None }).await?;
-            Ok(deleted != ReadReply::Removed(Vec::new()))
-        })
-    }
+fn has_parts(sandbox: &Sandbox) -> Result<bool> {
+    in_session(sandbox, async |client| {
+        let dir = client.stat(b"/home/anna/dir").await?.inode;
+        let deleted = client.read(Read::Removed { dir, after: None }).await?;
+        Ok(deleted != ReadReply::Removed(Vec::new()))
+    })
 }
 
 #[test]
 fn transfers_resume_in_a_new_session_and_leave_no_parts() -> Result<()> {
-    let world = World::new()?;
-    world.interrupt_put()?;
-    ensure!(world.has_parts()?);
-    ensure!(!world.run("ls -a /home/anna/dir")?.contains(".quarry"));
-    ensure!(
-        !world
-            .run("undelete list /home/anna/dir")?
-            .contains(".quarry")
-    );
-    ensure!(world.resumes("put -r dir /home/anna")?);
-    ensure!(!world.has_parts()?);
+    let sandbox = start_sandbox()?;
+    interrupt_put(&sandbox)?;
+    ensure!(has_parts(&sandbox)?);
+    ensure!(!run(&sandbox, "ls -a /home/anna/dir")?.contains(".quarry"));
+    ensure!(!run(&sandbox, "undelete list /home/anna/dir")?.contains(".quarry"));
+    ensure!(resumes(&sandbox, "put -r dir /home/anna")?);
+    ensure!(!has_parts(&sandbox)?);
 
-    world.interrupt_get()?;
-    ensure!(world.resumes("sync --delete quarry:///home/anna/dir back")?);
-    ensure!(fs::read(world.path("back/file"))? == fs::read(world.path("dir/file"))?);
-    ensure!(fs::read_dir(world.path("back"))?.count() == 1);
-    world.0.end()
+    interrupt_get(&sandbox)?;
+    ensure!(resumes(
+        &sandbox,
+        "sync --delete quarry:///home/anna/dir back"
+    )?);
+    ensure!(fs::read(sandbox.path("back/file"))? == fs::read(sandbox.path("dir/file"))?);
+    ensure!(fs::read_dir(sandbox.path("back"))?.count() == 1);
+    sandbox.end()
 }
 
 #[test]
 fn an_upload_resumes_where_undelete_is_off() -> Result<()> {
-    let world = World::new()?;
-    world.run("policy set /home/anna undelete=0")?;
-    world.interrupt_put()?;
-    ensure!(world.resumes("sync dir quarry:///home/anna/dir")?);
-    world.run("check dir /home/anna/dir")?;
-    ensure!(!world.has_parts()?);
-    world.0.end()
+    let sandbox = start_sandbox()?;
+    run(&sandbox, "policy set /home/anna undelete=0")?;
+    interrupt_put(&sandbox)?;
+    ensure!(resumes(&sandbox, "sync dir quarry:///home/anna/dir")?);
+    run(&sandbox, "check dir /home/anna/dir")?;
+    ensure!(!has_parts(&sandbox)?);
+    sandbox.end()
 }
 
 #[test]
 fn a_changed_source_starts_again() -> Result<()> {
-    let world = World::new()?;
-    world.interrupt_put()?;
-    let file = File::options().write(true).open(world.path("dir/file"))?;
+    let sandbox = start_sandbox()?;
+    interrupt_put(&sandbox)?;
+    let file = File::options().write(true).open(sandbox.path("dir/file"))?;
     let modified = file.metadata()?.modified()?;
     file.write_all_at(b"changed", 5)?;
     file.set_modified(modified)?;
-    world.run("put dir/file /home/anna/dir")?;
-    world.run("check dir /home/anna/dir")?;
-    ensure!(!world.has_parts()?);
+    run(&sandbox, "put dir/file /home/anna/dir")?;
+    run(&sandbox, "check dir /home/anna/dir")?;
+    ensure!(!has_parts(&sandbox)?);
 
-    world.interrupt_get()?;
-    world.run("truncate -s 9 /home/anna/dir/file")?;
-    world.run("truncate -s 140M /home/anna/dir/file")?;
-    ensure!(!world.resumes("get /home/anna/dir/file back")?);
-    world.run("check back /home/anna/dir")?;
-    world.0.end()
+    interrupt_get(&sandbox)?;
+    run(&sandbox, "truncate -s 9 /home/anna/dir/file")?;
+    run(&sandbox, "truncate -s 140M /home/anna/dir/file")?;
+    ensure!(!resumes(&sandbox, "get /home/anna/dir/file back")?);
+    run(&sandbox, "check back /home/anna/dir")?;
+    sandbox.end()
 }

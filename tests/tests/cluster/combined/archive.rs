@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use quarry_common::time::Nanos;
 use quarry_tests::power::LoopDisk;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, tool, wait_until};
 use serde_json::{Value, json};
 use std::fs;
@@ -12,17 +12,13 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const DATASERVERS: [&str; 3] = ["dataserver-1", "dataserver-2", "dataserver-3"];
-
 /// The files that move from shard to shard.
 const FILES: [&str; 2] = ["a", "b"];
 
+/// A cluster, and the directory of its checkpoints.
 struct Site {
     cluster: Processes<'static>,
-    /// The address of metaserver 1.
-    address: String,
     checkpoints: String,
-    scratch: tempfile::TempDir,
 }
 
 /// Long enough to be stored in a chunk.
@@ -32,24 +28,16 @@ fn contents(name: &str) -> String {
 
 /// Runs `body` on a new cluster, and prints the archive's files and the logs if that fails.
 fn with_site(metaservers: usize, body: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let addresses = Processes::free_addresses(metaservers + DATASERVERS.len())?;
-    let (meta, data) = addresses.split_at(metaservers);
-    let dir = scratch.path().join("cluster");
-    let mut cluster = Processes::init_several(&dir, meta, data, Net::Here, &[])?;
+    let mut cluster = Processes::temporary(metaservers, 3, &[])?;
     cluster.keep_logs();
     cluster.set("QUARRY_CACHE_MIB", "16");
-    let names: Vec<String> = (1..=metaservers)
-        .map(|id| format!("metaserver-{id}"))
-        .collect();
-    cluster.start_several(&names)?;
-    cluster.start_several(&DATASERVERS)?;
+    cluster.start_metaservers()?;
+    cluster.start_dataservers()?;
     cluster.wait_until_all_vote()?;
+    let checkpoints = cluster.scratch().join("checkpoints").display().to_string();
     let mut site = Site {
         cluster,
-        address: meta[0].clone(),
-        checkpoints: scratch.path().join("checkpoints").display().to_string(),
-        scratch,
+        checkpoints,
     };
     body(&mut site).inspect_err(|_| {
         eprintln!("{:?}", tool("ls", ["-lR", site.checkpoints.as_str()]));
@@ -60,42 +48,16 @@ fn with_site(metaservers: usize, body: impl FnOnce(&mut Site) -> Result<()>) -> 
 }
 
 impl Site {
-    fn ok(&self, line: &str) -> Result<String> {
-        Ok(String::from_utf8(
-            self.cluster.ok(line.split_whitespace())?.stdout,
-        )?)
-    }
-
-    /// The output of a command with `--json`, whatever its exit code.
-    fn json(&self, line: &str) -> Result<Value> {
-        let output = self
-            .cluster
-            .quarry(line.split_whitespace())
-            .arg("--json")
-            .output()?;
-        serde_json::from_slice(&output.stdout).with_context(|| format!("{line}: {output:?}"))
-    }
-
-    fn refused(&self, line: &str, expected: &str) -> Result<()> {
-        let output = self.cluster.quarry(line.split_whitespace()).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            !output.status.success() && said.contains(expected),
-            "{line}: {said}"
-        );
-        Ok(())
-    }
-
     fn schedule(&self, flags: &str) -> Result<()> {
         let line = format!(
             "metaserver checkpoint {} --every 1h {flags}",
             self.checkpoints
         );
-        self.ok(&line).map(drop)
+        self.cluster.run(&line).map(drop)
     }
 
     fn archive(&self) -> Result<Value> {
-        Ok(self.json("status")?["checkpoints"]["archive"].clone())
+        Ok(self.cluster.report("status")?["checkpoints"]["archive"].clone())
     }
 
     /// Waits until the archive has every change so far, and returns the time of the call.
@@ -129,10 +91,10 @@ impl Site {
 
     fn restore(&mut self, flags: &str) -> Result<()> {
         let out = self.cluster.folder("metaserver-restored");
-        let report = self.ok(&format!(
+        let report = self.cluster.run(&format!(
             "metaserver restore {} --address {} --out {} {flags}",
             self.checkpoints,
-            self.address,
+            self.cluster.metaserver_addresses()[0],
             out.display()
         ))?;
         eprintln!("{report}");
@@ -176,10 +138,11 @@ fn destroy_during_renames(
 ) -> Result<()> {
     // The checkpoint has one shard, so the archive must supply the others from their first entries.
     site.schedule("")?;
-    site.ok("shard add")?;
-    site.ok("shard add")?;
+    site.cluster.run("shard add")?;
+    site.cluster.run("shard add")?;
     for shard in 0..3 {
-        site.ok(&format!("mkdir --shard {shard} /{shard}"))?;
+        site.cluster
+            .run(&format!("mkdir --shard {shard} /{shard}"))?;
     }
     for name in FILES {
         feed(
@@ -191,7 +154,7 @@ fn destroy_during_renames(
     let (safe, moves) = std::thread::scope(|scope| {
         let movers = FILES.map(|name| scope.spawn(move || keep_moving(client_file, name, is_done)));
         let moving = wait_until("the files are moving", || {
-            Ok(!site.ok("ls /0")?.contains("-0"))
+            Ok(!site.cluster.run("ls /0")?.contains("-0"))
         });
         let safe = moving.and_then(|()| meanwhile(site));
         let safe = safe.and_then(|safe| site.destroy_metaservers().map(|()| safe));
@@ -204,17 +167,22 @@ fn destroy_during_renames(
     let safe = safe?;
 
     site.restore("")?;
-    let status = site.json("metaserver restore-status --wait")?;
+    let status = site.cluster.report("metaserver restore-status --wait")?;
     let repairs = status["reconciliation"]["repair_count"].as_u64();
     ensure!(
         repairs.unwrap_or(0) == 0,
         "the cut was inconsistent: {status}"
     );
-    site.ok("metaserver confirm-restore")?;
+    site.cluster.run("metaserver confirm-restore")?;
     wait_until("no transaction is in doubt", || {
-        Ok(site.json("txn list")? == json!([]))
+        Ok(site.cluster.report("txn list")? == json!([]))
     })?;
-    let listing = [site.ok("ls /0")?, site.ok("ls /1")?, site.ok("ls /2")?].concat();
+    let listing = [
+        site.cluster.run("ls /0")?,
+        site.cluster.run("ls /1")?,
+        site.cluster.run("ls /2")?,
+    ]
+    .concat();
     ensure!(listing.lines().count() == FILES.len(), "{listing}");
     for (name, times) in FILES.into_iter().zip(moves) {
         let (times, prefix) = (times?, format!("{name}-"));
@@ -228,9 +196,9 @@ fn destroy_during_renames(
             lost.map(|(first, last)| last.since(*first))
         );
         ensure!(required > 0 && (required..=times.len() + 1).contains(&step));
-        ensure!(site.ok(&format!("cat {}", place(name, step)))? == contents(name));
+        ensure!(site.cluster.run(&format!("cat {}", place(name, step)))? == contents(name));
     }
-    site.ok("fsck").map(drop)
+    site.cluster.run("fsck").map(drop)
 }
 
 #[test]
@@ -239,7 +207,7 @@ fn archived_renames_across_shards_survive_the_loss_of_all_metaservers() -> Resul
         destroy_during_renames(site, |site| {
             site.wait_until_archived()?;
             wait_until("another metaserver leads", || {
-                Ok(site.ok("metaserver transfer-leader").is_ok())
+                Ok(site.cluster.run("metaserver transfer-leader").is_ok())
             })?;
             site.wait_until_archived()
         })
@@ -249,33 +217,33 @@ fn archived_renames_across_shards_survive_the_loss_of_all_metaservers() -> Resul
 #[test]
 fn an_encrypted_archive_restores_a_point_in_time_and_continues_after_it() -> Result<()> {
     with_site(1, |site| {
-        let file = site.scratch.path().join("password");
+        let file = site.cluster.scratch().join("password");
         fs::write(&file, "correct horse battery staple\n")?;
         let password = format!("--password-file {}", file.display());
         site.schedule(&password)?;
-        site.ok("mkdir /precious")?;
+        site.cluster.run("mkdir /precious")?;
         site.wait_until_archived()?;
         let before = Nanos::now().timestamp();
-        site.ok("mv /precious /mistake")?;
+        site.cluster.run("mv /precious /mistake")?;
         site.wait_until_archived()?;
         site.destroy_metaservers()?;
         ensure!(tool("grep", ["-r", "precious", site.checkpoints.as_str()]).is_err());
 
         let dry_run = format!("metaserver restore {} --dry-run", site.checkpoints);
-        site.refused(&dry_run, "password")?;
-        site.refused(
+        site.cluster.refuses(&dry_run, "password")?;
+        site.cluster.refuses(
             &format!("{dry_run} {password} --until 1d"),
             "has no checkpoint",
         )?;
         site.restore(&format!("{password} --until {before}"))?;
-        ensure!(site.ok("ls /")? == "home\nprecious\n");
+        ensure!(site.cluster.run("ls /")? == "home\nprecious\n");
 
         site.wait_until_archived()?;
-        site.ok("mkdir /second")?;
+        site.cluster.run("mkdir /second")?;
         site.wait_until_archived()?;
         site.destroy_metaservers()?;
         site.restore(&password)?;
-        ensure!(site.ok("ls /")? == "home\nprecious\nsecond\n");
+        ensure!(site.cluster.run("ls /")? == "home\nprecious\nsecond\n");
         Ok(())
     })
 }
@@ -288,14 +256,14 @@ mod long {
         with_site(3, |site| {
             destroy_during_renames(site, |site| {
                 site.wait_until_archived()?;
-                let members = site.json("metaserver status")?;
+                let members = site.cluster.report("metaserver status")?;
                 let mut members = members.as_array().context("no metaservers")?.iter();
                 let leader = members
                     .find(|one| one["leads"] == true)
                     .context("no leader")?;
                 site.cluster
                     .kill(&format!("metaserver-{}", leader["server"]))?;
-                site.ok("mkdir /after-the-election")?;
+                site.cluster.run("mkdir /after-the-election")?;
                 let safe = Nanos::now();
                 std::thread::sleep(Duration::from_secs(5));
                 Ok(safe)
@@ -316,9 +284,9 @@ mod long {
             let mut commit_until = |site: &Site, cause: &str| {
                 wait_until(cause, || {
                     count += 1;
-                    site.ok(&format!("mkdir /{count:0200}"))?;
+                    site.cluster.run(&format!("mkdir /{count:0200}"))?;
                     std::thread::sleep(Duration::from_millis(100));
-                    let problems = site.json("status")?["problems"].to_string();
+                    let problems = site.cluster.report("status")?["problems"].to_string();
                     Ok(problems.contains("metadata archive") && problems.contains(cause))
                 })
             };
@@ -329,7 +297,7 @@ mod long {
             commit_until(site, "No space")?;
             fs::remove_file(filler)?;
             site.wait_until_archived()?;
-            site.ok(&format!(
+            site.cluster.run(&format!(
                 "metaserver restore {} --dry-run",
                 site.checkpoints
             ))?;
@@ -347,7 +315,8 @@ mod long {
             site.cluster.stop("metaserver-1")?;
             site.restore("")?;
             ensure!(
-                site.ok("ls /")?
+                site.cluster
+                    .run("ls /")?
                     .lines()
                     .filter(|name| *name != "home")
                     .count()

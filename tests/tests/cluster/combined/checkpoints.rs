@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::fill;
 use quarry_tests::erasure::{self, Admin, CONVERTIBLE_LEN, content, poll_until};
 use quarry_tests::power::LoopDisk;
-use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::{ok, tool};
+use quarry_tests::processes::Processes;
+use quarry_tests::run::{ok, refused, tool};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -13,7 +13,6 @@ use std::process::Command;
 /// A cluster on a file system of its own, because retention depends on the free space.
 struct Site {
     cluster: Processes<'static>,
-    addresses: Vec<String>,
     disk: LoopDisk,
     scratch: tempfile::TempDir,
 }
@@ -22,23 +21,18 @@ impl Site {
     fn start(metaservers: usize, dataservers: usize) -> Result<Site> {
         let scratch = tempfile::tempdir()?;
         let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
-        let addresses = Processes::free_addresses(metaservers + dataservers)?;
-        let (dir, (meta, data)) = (disk.path().join("cluster"), addresses.split_at(metaservers));
-        let mut cluster = Processes::init_several(&dir, meta, data, Net::Here, &[])?;
+        let dir = disk.path().join("cluster");
+        let mut cluster = Processes::on_free_ports(&dir, metaservers, dataservers, &[])?;
         ok(Command::new("cp")
             .arg("-a")
             .arg(dir)
             .arg(scratch.path().join("initial")))?;
         cluster.keep_logs();
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", "1");
-        for (role, count) in [("metaserver", metaservers), ("dataserver", dataservers)] {
-            cluster.start_several(&Vec::from_iter(
-                (1..=count).map(|id| format!("{role}-{id}")),
-            ))?;
-        }
+        cluster.start_metaservers()?;
+        cluster.start_dataservers()?;
         Ok(Site {
             cluster,
-            addresses,
             disk,
             scratch,
         })
@@ -140,7 +134,7 @@ impl Site {
             "restore",
             source,
             "--address",
-            &self.addresses[0],
+            &self.cluster.metaserver_addresses()[0],
         ]);
         ok(restore.args(flags).arg("--out").arg(&out))?;
         self.cluster.start("metaserver-restored")?;
@@ -166,15 +160,6 @@ impl Site {
         });
         waited.context(text)
     }
-}
-
-fn refused(command: &mut Command, expected: &str) -> Result<()> {
-    let output = command.output()?;
-    ensure!(
-        !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(expected),
-        "{output:?}"
-    );
-    Ok(())
 }
 
 fn contains(path: &str, text: &str) -> Result<bool> {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use quarry_tests::compare::assert_same;
 use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
 use quarry_tests::load::Plan;
-use quarry_tests::run::wait_until;
+use quarry_tests::run::{utf8, wait_until};
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
 use std::fs;
@@ -22,10 +22,6 @@ const SETUP: Setup = Setup {
 /// Files of the tree, and the longest of them in bytes: work for some seconds.
 const FILES: usize = 1_500;
 const LEN_MAX: usize = 100_000;
-
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("utf-8")
-}
 
 fn make_files(drill: &mut Drill, dir: &Path, count: usize) -> Result<()> {
     fs::create_dir_all(dir)?;
@@ -81,7 +77,7 @@ fn two_die(drill: &mut Drill) -> Result<()> {
 /// What a directory of the cluster has is what a local one has.
 fn is_as(drill: &Drill, remote: &str, local: &Path) -> Result<()> {
     let back = drill.local().join("back");
-    drill.cluster.ok(["get", "-r", remote, text(&back)?])?;
+    drill.cluster.ok(["get", "-r", remote, utf8(&back)?])?;
     assert_same(local, &back)?;
     Ok(fs::remove_dir_all(back)?)
 }
@@ -90,7 +86,7 @@ fn is_as(drill: &Drill, remote: &str, local: &Path) -> Result<()> {
 fn new_target(drill: &mut Drill) -> Result<PathBuf> {
     let name = format!("backups-{:08x}", drill.random.random::<u32>());
     let target = drill.local().join(name);
-    drill.cluster.ok(["backup", "init", text(&target)?])?;
+    drill.cluster.ok(["backup", "init", utf8(&target)?])?;
     Ok(target)
 }
 
@@ -101,7 +97,7 @@ fn backups_go_on() -> Result<()> {
         for folder in ["a", "b/c", ""] {
             make_files(drill, &tree.join(folder), FILES / 3)?;
         }
-        drill.cluster.ok(["put", "-r", text(&tree)?, "/"])?;
+        drill.cluster.ok(["put", "-r", utf8(&tree)?, "/"])?;
         for _ in 0..if drill.is_long { 5 } else { 1 } {
             backups_and_restores(drill, &tree)?;
             a_directory_comes_back(drill, &tree)?;
@@ -117,14 +113,14 @@ fn backups_and_restores(drill: &mut Drill, tree: &Path) -> Result<()> {
     for strike in strikes {
         // All is read for it: what an earlier backup has would be taken over.
         target = new_target(drill)?;
-        let create = ["backup", "create", "/tree", text(&target)?];
+        let create = ["backup", "create", "/tree", utf8(&target)?];
         let is_begun = |_: &Drill| Ok(has_entries(&target, "running"));
         in_the_middle(drill, &create, is_begun, strike)?;
     }
-    let place = text(&target)?;
+    let place = utf8(&target)?;
 
     let back = drill.local().join("restored");
-    let restore = ["backup", "restore", place, text(&back)?];
+    let restore = ["backup", "restore", place, utf8(&back)?];
     in_the_middle(drill, &restore, |_| Ok(has_entries(&back, "")), two_die)?;
     assert_same(tree, &back)?;
     fs::remove_dir_all(back)?;
@@ -161,7 +157,7 @@ fn a_directory_comes_back(drill: &mut Drill, tree: &Path) -> Result<()> {
 /// The leader makes a scheduled backup and is cut off: the next one makes it.
 fn a_schedule_moves_on(drill: &mut Drill) -> Result<()> {
     let target = new_target(drill)?;
-    let place = text(&target)?;
+    let place = utf8(&target)?;
     let schedule = ["schedule", "add", "/tree", "--every", "365d", "--backup"];
     drill.cluster.ok(schedule.iter().chain([&place]))?;
     drill.cluster.ok(["schedule", "run", "/tree"])?;

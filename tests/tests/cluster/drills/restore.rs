@@ -6,7 +6,7 @@ use quarry_tests::cluster::start_and_wait;
 use quarry_tests::drill::{Drill, GAP_MAX, Setup, run};
 use quarry_tests::load::Plan;
 use quarry_tests::processes::CLIENTS;
-use quarry_tests::run::{feed, ok, quarry, tool, wait_until};
+use quarry_tests::run::{feed, ok, quarry, tool, utf8, wait_until};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
@@ -14,16 +14,6 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a temporary path is not UTF-8")
-}
-
-fn json(drill: &Drill, args: &[&str]) -> Result<Value> {
-    Ok(serde_json::from_slice(
-        &drill.cluster.ok([args, &["--json"]].concat())?.stdout,
-    )?)
-}
 
 /// Restores `source` into the folder of `server`, at its former address, and starts it. Returns the command's report.
 fn restore(drill: &mut Drill, source: &Path, server: &str) -> Result<Value> {
@@ -43,7 +33,9 @@ fn restore(drill: &mut Drill, source: &Path, server: &str) -> Result<Value> {
 }
 
 fn searched(drill: &Drill) -> Result<Value> {
-    let report = json(drill, &["metaserver", "restore-status", "--wait"])?;
+    let report = drill
+        .cluster
+        .json(&["metaserver", "restore-status", "--wait"])?;
     drill.say(&format!("searched: {report}"));
     Ok(report)
 }
@@ -109,7 +101,7 @@ fn put(drill: &Drill, dir: &str, number: u64) -> Result<()> {
 fn count_files(drill: &Drill, dir: &str) -> Result<u64> {
     let local = tempfile::tempdir_in(drill.local())?;
     let copy = local.path().join("copy");
-    drill.cluster.ok(["get", "-r", dir, text(&copy)?])?;
+    drill.cluster.ok(["get", "-r", dir, utf8(&copy)?])?;
     let count = fs::read_dir(&copy)?.count() as u64;
     for number in 0..count {
         ensure!(
@@ -246,7 +238,7 @@ fn change_the_cluster(drill: &mut Drill) -> Result<Joined> {
         "find",
         [
             "-L",
-            text(&root)?,
+            utf8(&root)?,
             "-path",
             "*/trash/*",
             "-print",
@@ -331,7 +323,9 @@ fn all_metaservers_are_lost() -> Result<()> {
         let stream = Stream::start(drill, "/stream");
         stream.wait_for(6)?;
         let (checkpoints, at_least) = (drill.local().join("checkpoints"), stream.count());
-        let written = json(drill, &["metaserver", "checkpoint", text(&checkpoints)?])?;
+        let written = drill
+            .cluster
+            .json(&["metaserver", "checkpoint", utf8(&checkpoints)?])?;
         let at_most = stream.count() + 1;
         let copy = drill.local().join("copy.checkpoint");
         fs::copy(written["path"].as_str().context("no path")?, &copy)?;

@@ -16,14 +16,6 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-fn said(dev: &Dev, args: &[&str]) -> Result<String> {
-    Ok(String::from_utf8(dev.ok(args)?.stdout)?)
-}
-
-fn json(dev: &Dev, args: &[&str]) -> Result<serde_json::Value> {
-    Ok(serde_json::from_str(&said(dev, args)?)?)
-}
-
 /// Stores a file of that text.
 fn put(dev: &Dev, scratch: &Path, text: &str, path: &str) -> Result<()> {
     let local = scratch.join("text");
@@ -47,7 +39,7 @@ fn is_same(dev: &Dev, scratch: &Path, args: &[&str], local: &Path) -> Result<()>
 fn changes(dev: &Dev, args: &[&str]) -> Result<BTreeSet<(String, String)>> {
     let mut words = vec!["snapshot", "diff", "--json"];
     words.extend(args);
-    let all = json(dev, &words)?;
+    let all = dev.parsed(&words)?;
     let all = all.as_array().context("a list")?.iter().map(|one| {
         let text = |key: &str| Some(one[key].as_str()?.to_owned());
         // Odd names are told in base64.
@@ -92,11 +84,11 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     dev.ok(["rm", "-r", "/a/odd"])?;
     dev.kill()?;
     dev.start_again()?;
-    ensure!(said(&dev, &["ls", "/a"])?.is_empty());
+    ensure!(dev.stdout(&["ls", "/a"])?.is_empty());
     is_same(&dev, scratch, &["/a/.snapshot/one/odd"], &odd)?;
     is_same(&dev, scratch, &["--at", "one", "/a/odd"], &odd)?;
     is_same(&dev, scratch, &["--at", "0s", "/a/odd"], &odd)?;
-    ensure!(said(&dev, &["ls", "/a/.snapshot"])? == "one\n");
+    ensure!(dev.stdout(&["ls", "/a/.snapshot"])? == "one\n");
     ensure!(
         dev.refused(["rm", "-r", "/a/.snapshot/one/odd"])?
             .contains("snapshots are read-only")
@@ -176,10 +168,10 @@ fn differences(dev: &Dev, scratch: &Path) -> Result<()> {
         dev.refused(["snapshot", "diff", "/d", "new", "old"])?
             .contains("older")
     );
-    ensure!(said(dev, &["cat", "--at", "old", "/d/goes"])? == "goes");
+    ensure!(dev.stdout(&["cat", "--at", "old", "/d/goes"])? == "goes");
     dev.ok(["snapshot", "restore", "/d", "--at", "old", "goes"])?;
-    ensure!(said(dev, &["cat", "/d/goes"])? == "goes");
-    let usage = json(dev, &["du", "--snapshots", "--json", "/d"])?;
+    ensure!(dev.stdout(&["cat", "/d/goes"])? == "goes");
+    let usage = dev.parsed(&["du", "--snapshots", "--json", "/d"])?;
     ensure!(usage[0]["snapshots"].as_array().context("a list")?.len() == 2);
     Ok(())
 }
@@ -207,8 +199,8 @@ fn files_with_several_names(dev: &Dev, scratch: &Path) -> Result<()> {
         "/l/.snapshot/new",
         "/copies",
     ])?;
-    ensure!(said(dev, &["cat", "/copies/old/other"])? == "one");
-    ensure!(said(dev, &["cat", "/copies/new/other"])? == "o");
+    ensure!(dev.stdout(&["cat", "/copies/old/other"])? == "one");
+    ensure!(dev.stdout(&["cat", "/copies/new/other"])? == "o");
     Ok(())
 }
 
@@ -263,17 +255,20 @@ fn what_has_settings_keeps_them(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["chmod", "700", "/n/a/policy"])?;
     dev.ok(["snapshot", "restore", "/n", "--at", "one", "--reopen"])?;
     for dir in ["/n/a/scheduled", "/n/a/policy", "/n/b/shown", "/n/c"] {
-        ensure!(said(dev, &["ls", dir])? == "file\ngoes\n", "{dir}");
+        ensure!(dev.stdout(&["ls", dir])? == "file\ngoes\n", "{dir}");
         ensure!(
-            said(dev, &["cat", &format!("{dir}/file")])? == "old",
+            dev.stdout(&["cat", &format!("{dir}/file")])? == "old",
             "{dir}"
         );
     }
-    ensure!(json(dev, &["stat", "--json", "/n/a/policy"])?[0]["mode"] == "0750");
-    let schedules = json(dev, &["schedule", "list", "--json"])?;
+    ensure!(dev.parsed(&["stat", "--json", "/n/a/policy"])?[0]["mode"] == "0750");
+    let schedules = dev.parsed(&["schedule", "list", "--json"])?;
     ensure!(schedules[0]["path"] == "/n/a/scheduled", "{schedules}");
-    ensure!(said(dev, &["policy", "get", "/n/a/policy"])? == "undelete=7d\n");
-    ensure!(said(dev, &["snapshot", "list", "/n/b/shown"])?.contains("own"));
+    ensure!(dev.stdout(&["policy", "get", "/n/a/policy"])? == "undelete=7d\n");
+    ensure!(
+        dev.stdout(&["snapshot", "list", "/n/b/shown"])?
+            .contains("own")
+    );
     Ok(())
 }
 
@@ -286,7 +281,7 @@ fn all_that_reads_sees_snapshots(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["rm", "/at/file"])?;
     let then = |command: &[&str], more: &[&str]| {
         let args = [command, &["--at", "then"], more].concat();
-        said(dev, &args)
+        dev.stdout(&args)
     };
     ensure!(then(&["ls"], &["/at"])? == "file\n");
     ensure!(then(&["stat"], &["/at/file"])?.contains("/at/file"));
@@ -294,7 +289,7 @@ fn all_that_reads_sees_snapshots(dev: &Dev, scratch: &Path) -> Result<()> {
     ensure!(then(&["xattr", "get"], &["/at/file", "user.word"])?.contains("then"));
     then(&["locate"], &["/at/file"])?;
     then(&["cp"], &["/at/file", "/at/copy"])?;
-    ensure!(said(dev, &["cat", "/at/copy"])? == "then");
+    ensure!(dev.stdout(&["cat", "/at/copy"])? == "then");
     Ok(())
 }
 
@@ -313,11 +308,11 @@ fn a_large_directory_comes_back_in_place(dev: &Dev, scratch: &Path) -> Result<()
     dev.ok(["snapshot", "restore", "/many", "--at", "one"])?;
     is_same(dev, scratch, &["/many"], &many)?;
     // Files that had not changed are themselves still, not copies in their place.
-    let removed = said(dev, &["undelete", "list", "--json", "/many"])?;
+    let removed = dev.stdout(&["undelete", "list", "--json", "/many"])?;
     ensure!(removed.contains("/many/8\"") && !removed.contains("/many/10\""));
     // What was replaced has its name.
     dev.ok(["undelete", "/many/8", "--to", "/many/9-"])?;
-    ensure!(said(dev, &["cat", "/many/9-"])? == "other");
+    ensure!(dev.stdout(&["cat", "/many/9-"])? == "other");
     comes_back_in_one_step(dev, 1_200)?;
     ensure!(
         dev.refused(["snapshot", "restore", "/many", "--at", "one", "../d"])?
@@ -455,7 +450,7 @@ async fn set_list(client: &Client, path: &str, which: &[u8]) -> Result<()> {
 /// A program acts for nobody else than before, and what comes back gets nothing from the directory that it comes back to.
 fn rights_come_back_as_they_were(dev: &Dev, ann: &User, scratch: &Path) -> Result<()> {
     let mode = |path: &str| -> Result<String> {
-        let about = json(dev, &["stat", "--json", path])?;
+        let about = dev.parsed(&["stat", "--json", path])?;
         Ok(about[0]["mode"].as_str().context("a mode")?.to_owned())
     };
     ann.ok(&["mkdir", "/home/ann/p"])?;
@@ -481,7 +476,7 @@ fn rights_come_back_as_they_were(dev: &Dev, ann: &User, scratch: &Path) -> Resul
     })?;
     dev.ok(["snapshot", "restore", "/p", "--at", "one", "program"])?;
     ensure!(mode("/p/program")? == "4755");
-    let names = said(dev, &["xattr", "list", "/p/program"])?;
+    let names = dev.stdout(&["xattr", "list", "/p/program"])?;
     ensure!(names.trim() == "security.capability", "{names}");
     Ok(())
 }
@@ -521,7 +516,7 @@ fn undelete_restores_every_version() -> Result<()> {
     let mut dev = Dev::start(&disk.path().join("cluster"), 1)?;
     let odd = scratch.join("odd");
     make(&odd, 7, Scale::Medium)?;
-    ensure!(said(&dev, &["policy", "get", "/home"])? == "undelete=1d  (inherited)\n");
+    ensure!(dev.stdout(&["policy", "get", "/home"])? == "undelete=1d  (inherited)\n");
     dev.ok([
         "put",
         "-r",
@@ -539,7 +534,7 @@ fn undelete_restores_every_version() -> Result<()> {
 
     dev.ok(["undelete", "/odd"])?;
     is_same(&dev, scratch, &["/odd"], &odd)?;
-    let removed = json(&dev, &["undelete", "list", "/", "--json"])?;
+    let removed = dev.parsed(&["undelete", "list", "/", "--json"])?;
     let removed = removed.as_array().context("a list")?;
     let versions: Vec<u64> = removed
         .iter()
@@ -548,11 +543,11 @@ fn undelete_restores_every_version() -> Result<()> {
         .collect();
     ensure!(versions.len() == 2, "{removed:?}");
     dev.ok(["undelete", "/f"])?;
-    ensure!(said(&dev, &["cat", "/f"])? == "second");
+    ensure!(dev.stdout(&["cat", "/f"])? == "second");
     ensure!(dev.refused(["undelete", "/f"])?.contains("already"));
     let first = versions[0].to_string();
     dev.ok(["undelete", "/f", "--number", &first, "--to", "/g"])?;
-    ensure!(said(&dev, &["cat", "/g"])? == "first");
+    ensure!(dev.stdout(&["cat", "/g"])? == "first");
     ensure!(
         dev.refused(["undelete", "/nothing"])?
             .contains("nothing to restore: no file of that name")
@@ -570,10 +565,10 @@ fn undelete_restores_every_version() -> Result<()> {
     dev.ok(["rmdir", "/t/u"])?;
     dev.ok(["rmdir", "/t"])?;
     dev.ok(["undelete", "/t"])?;
-    ensure!(said(&dev, &["ls", "-R", "/t"])? == "/t:\na\nu\n\n/t/u:\nb\n");
+    ensure!(dev.stdout(&["ls", "-R", "/t"])? == "/t:\na\nu\n\n/t/u:\nb\n");
 
     dev.ok(["rm", "/t/u/b"])?;
-    let below = json(&dev, &["undelete", "list", "-R", "/t", "--json"])?;
+    let below = dev.parsed(&["undelete", "list", "-R", "/t", "--json"])?;
     let below = below.as_array().context("a list")?;
     ensure!(below.iter().any(|one| one["path"] == "/t/u/b"), "{below:?}");
 
@@ -599,7 +594,7 @@ fn locked_snapshots_stay(dev: &Dev) -> Result<()> {
     dev.ok(["snapshot", "rename", "/locked", "one", "other"])?;
     dev.refused(["snapshot", "delete", "/locked", "other"])?;
     dev.refused(["rm", "-r", "--snapshots", "/locked"])?;
-    ensure!(said(dev, &["ls", "/locked/.snapshot"])?.trim() == "other");
+    ensure!(dev.stdout(&["ls", "/locked/.snapshot"])?.trim() == "other");
     Ok(())
 }
 
@@ -619,7 +614,7 @@ fn scheduled_backups_are_made_or_told(dev: &Dev, scratch: &Path) -> Result<()> {
         dev.ok(["schedule", "run", dir])?;
     }
     wait_until("a scheduled backup", || {
-        let made = json(dev, &["backup", "list", "--json", target])?;
+        let made = dev.parsed(&["backup", "list", "--json", target])?;
         Ok(made.as_array().is_some_and(|made| !made.is_empty()))
     })?;
     let back = scratch.join("restored");
@@ -633,7 +628,7 @@ fn scheduled_backups_are_made_or_told(dev: &Dev, scratch: &Path) -> Result<()> {
     })?;
     // Another snapshot is taken, and is no backup.
     dev.ok(["schedule", "run", "/no-target"])?;
-    let told = json(dev, &["schedule", "list", "--json", "/no-target"])?;
+    let told = dev.parsed(&["schedule", "list", "--json", "/no-target"])?;
     ensure!(told[0]["failed"].is_string(), "{told}");
     Ok(())
 }
@@ -668,7 +663,7 @@ fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
     for _ in 0..2 {
         dev.ok(["schedule", "run", "/lacks"])?;
         wait_until("one backup, and another one than before", || {
-            let made = json(dev, &["backup", "list", "--json", target])?;
+            let made = dev.parsed(&["backup", "list", "--json", target])?;
             let is_new = made.as_array().is_some_and(|made| made.len() == 1) && made != last;
             if is_new {
                 last = made;
@@ -676,7 +671,7 @@ fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
             Ok(is_new)
         })?;
         wait_until("what it lacks is told", || {
-            let told = json(dev, &["schedule", "list", "--json", "/lacks"])?;
+            let told = dev.parsed(&["schedule", "list", "--json", "/lacks"])?;
             let told = told[0]["failed"].as_str().unwrap_or_default();
             Ok(told.starts_with("the last backup omits") && told.contains("/lacks/file"))
         })?;
@@ -698,7 +693,7 @@ fn old_scheduled_backups_go(dev: &Dev, scratch: &Path) -> Result<()> {
         dev.ok(["backup", "create", "/by-hand", target])?;
     }
     let ids = |dir: &str| -> Result<Vec<String>> {
-        let list = json(dev, &["backup", "list", "--json", target])?;
+        let list = dev.parsed(&["backup", "list", "--json", target])?;
         let list = list.as_array().context("a list")?;
         let of_dir = list.iter().filter(|backup| backup["path"] == dir);
         Ok(of_dir.map(|backup| backup["id"].to_string()).collect())
@@ -714,7 +709,7 @@ fn old_scheduled_backups_go(dev: &Dev, scratch: &Path) -> Result<()> {
         "--keep-backups",
         "1d",
     ])?;
-    let schedules = json(dev, &["schedule", "list", "--json", "/pruned"])?;
+    let schedules = dev.parsed(&["schedule", "list", "--json", "/pruned"])?;
     ensure!(schedules[0]["keep_backups"] == "1d", "{schedules}");
     dev.ok(["schedule", "run", "/pruned"])?;
     wait_until("a backup", || Ok(ids("/pruned")?.len() == 1))?;
@@ -748,21 +743,21 @@ fn schedules_take_snapshots_and_keep_the_last() -> Result<()> {
     }
     dev.kill()?;
     dev.start_again()?;
-    let left = json(&dev, &["snapshot", "list", "/s", "--json"])?;
+    let left = dev.parsed(&["snapshot", "list", "/s", "--json"])?;
     ensure!(left.as_array().context("a list")?.len() == 1, "{left}");
     locked_snapshots_stay(&dev)?;
     scheduled_backups_are_made_or_told(&dev, disk.path())?;
     old_scheduled_backups_go(&dev, disk.path())?;
     a_scheduled_backup_may_lack_a_file(&dev, disk.path())?;
     dev.ok(["schedule", "pause", "/s"])?;
-    let schedules = json(&dev, &["schedule", "list", "--json"])?;
+    let schedules = dev.parsed(&["schedule", "list", "--json"])?;
     ensure!(schedules[0]["path"] == "/s" && schedules[0]["paused"] == true);
     dev.ok(["schedule", "resume", "/s"])?;
-    let schedules = json(&dev, &["schedule", "list", "--json", "/s"])?;
+    let schedules = dev.parsed(&["schedule", "list", "--json", "/s"])?;
     ensure!(schedules[0]["paused"] == false, "{schedules}");
     dev.ok(["schedule", "remove", "/s"])?;
     dev.ok(["schedule", "add", "/s", "--cron", "30 2 * * *"])?;
-    let schedules = json(&dev, &["schedule", "list", "--json", "/s"])?;
+    let schedules = dev.parsed(&["schedule", "list", "--json", "/s"])?;
     ensure!(schedules[0]["cron"] == "30 2 * * *", "{schedules}");
     dev.ok(["schedule", "remove", "/s"])?;
     Ok(())

@@ -17,10 +17,6 @@ fn put(dev: &Dev, files: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-fn text(dev: &Dev, args: &[&str]) -> Result<String> {
-    Ok(String::from_utf8(dev.ok(args)?.stdout)?)
-}
-
 /// Runs a command with `--json`, checks its exit code, and returns its entries.
 fn entries(mut command: Command, code: i32) -> Result<Vec<Value>> {
     let output = command.arg("--json").output()?;
@@ -77,22 +73,22 @@ fn restores_since(dev: &Dev) -> Result<()> {
         "restored /p/twice",
         "superseded /p/twice",
     ];
-    let before = text(dev, &["ls", "-R", "/p"])?;
+    let before = dev.stdout(&["ls", "-R", "/p"])?;
     let planned = outcomes(dev.quarry(["undelete", "-n", "--since", &since, "/p"]), 1)?;
     ensure!(planned == expected, "{planned:?}");
-    ensure!(text(dev, &["ls", "-R", "/p"])? == before);
+    ensure!(dev.stdout(&["ls", "-R", "/p"])? == before);
     let done = outcomes(dev.quarry(["undelete", "--since", &since, "/p"]), 1)?;
     ensure!(done == expected, "{done:?}");
     let paths = "/p/live/deep/a /p/emptied/sub/b /p/tree/sub/c /p/again/d /p/again/taken /p/twice";
     let args: Vec<&str> = ["cat"].into_iter().chain(paths.split(' ')).collect();
-    ensure!(text(dev, &args)? == "abcdnewtwo");
+    ensure!(dev.stdout(&args)? == "abcdnewtwo");
     dev.refused(["stat", "/p/early"])?;
 
     // The top of the walk may be deleted too, and a glob matches deleted names.
     dev.ok(["rm", "-r", "/p/live"])?;
     ensure!(outcomes(dev.quarry(["undelete", "-R", "/p/live"]), 0)? == ["restored /p/live"]);
     dev.ok(["undelete", "/p/ear*"])?;
-    ensure!(text(dev, &["cat", "/p/early"])? == "early");
+    ensure!(dev.stdout(&["cat", "/p/early"])? == "early");
     ensure!(
         dev.refused(["undelete", "-R", "/p/never"])?
             .contains("no such")
@@ -133,9 +129,9 @@ fn purges(dev: &Dev, scratch: &Path) -> Result<()> {
     let rest = ["/q/e", "/q/e/s", "/q/e/s/f", "/q/t"].map(|path| format!("purged {path}"));
     ensure!(purge(&["/q"])? == rest);
     ensure!(entries(dev.quarry(["undelete", "list", "-R", "/q"]), 0)?.is_empty());
-    ensure!(text(dev, &["cat", "/q/kept"])? == "/q/kept");
+    ensure!(dev.stdout(&["cat", "/q/kept"])? == "/q/kept");
     for path in files {
-        ensure!(text(dev, &["cat", "--at", "before", path])? == path);
+        ensure!(dev.stdout(&["cat", "--at", "before", path])? == path);
     }
     Ok(())
 }

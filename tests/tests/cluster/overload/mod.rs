@@ -8,7 +8,7 @@ mod users;
 use anyhow::{Context, Result, ensure};
 use crowd::{Crowd, Operation};
 use quarry_client::ClientFile;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::wait_until;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -20,16 +20,13 @@ fn start(
     dataservers: usize,
     settings: &[(&'static str, &'static str)],
 ) -> Result<(Processes<'static>, ClientFile)> {
-    let addresses = Processes::free_addresses(metaservers + dataservers)?;
-    let (meta, data) = addresses.split_at(metaservers);
-    let mut cluster = Processes::init_several(&dir.join("cluster"), meta, data, Net::Here, &[])?;
+    let mut cluster =
+        Processes::on_free_ports(&dir.join("cluster"), metaservers, dataservers, &[])?;
     for (variable, value) in settings {
         cluster.set(variable, value);
     }
-    for (role, count) in [("metaserver", metaservers), ("dataserver", dataservers)] {
-        let servers: Vec<String> = (1..=count).map(|id| format!("{role}-{id}")).collect();
-        cluster.start_several(&servers)?;
-    }
+    cluster.start_metaservers()?;
+    cluster.start_dataservers()?;
     let file = ClientFile::load(&cluster.client_file())?;
     Ok((cluster, file))
 }

@@ -2,9 +2,8 @@
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::wait_until;
+use quarry_tests::run::{refused, utf8, wait_until};
 use quarry_tests::runbook::Runbook;
-use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
@@ -19,32 +18,9 @@ fn start(dir: &Path, metaservers: &[String], dataservers: &[String]) -> Result<P
         &[],
     )?;
     cluster.keep_logs();
-    let names: Vec<String> = (1..=metaservers.len())
-        .map(|id| format!("metaserver-{id}"))
-        .collect();
-    cluster.start_several(&names)?;
-    cluster.start_several(&DATASERVERS)?;
+    cluster.start_metaservers()?;
+    cluster.start_dataservers()?;
     Ok(cluster)
-}
-
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a temporary path is not UTF-8")
-}
-
-fn json(cluster: &Processes, args: &[&str]) -> Result<Value> {
-    Ok(serde_json::from_slice(
-        &cluster.ok([args, &["--json"]].concat())?.stdout,
-    )?)
-}
-
-fn refused(cluster: &Processes, args: &[&str], expected: &str) -> Result<()> {
-    let output = cluster.quarry(args).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        !output.status.success() && said.contains(expected),
-        "{args:?}: {said}"
-    );
-    Ok(())
 }
 
 fn contents(name: &str) -> Vec<u8> {
@@ -54,7 +30,7 @@ fn contents(name: &str) -> Vec<u8> {
 fn put(cluster: &Processes, dir: &Path, name: &str) -> Result<()> {
     let local = dir.join("upload");
     fs::write(&local, contents(name))?;
-    cluster.ok(["put", text(&local)?, name]).map(drop)
+    cluster.ok(["put", utf8(&local)?, name]).map(drop)
 }
 
 fn check(cluster: &Processes, name: &str) -> Result<()> {
@@ -78,37 +54,42 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
 
     let unwritable = dir.join("upload/checkpoints");
     refused(
-        &cluster,
-        &[
+        &mut cluster.quarry([
             "metaserver",
             "checkpoint",
-            text(&unwritable)?,
+            utf8(&unwritable)?,
             "--every",
             "1h",
-        ],
+        ]),
         "failed",
     )?;
     ensure!(String::from_utf8(cluster.ok(["status"])?.stdout)?.contains("checkpoint failed"));
     cluster.ok([
         "metaserver",
         "checkpoint",
-        text(&checkpoints)?,
+        utf8(&checkpoints)?,
         "--every",
         "1h",
     ])?;
-    let written = json(&cluster, &["metaserver", "checkpoint", text(&checkpoints)?])?;
-    ensure!(json(&cluster, &["status"])?["checkpoints"]["newest"]["path"] == written["path"]);
+    let written = cluster.json(&["metaserver", "checkpoint", utf8(&checkpoints)?])?;
+    ensure!(cluster.json(&["status"])?["checkpoints"]["newest"]["path"] == written["path"]);
     let file = written["path"].as_str().context("no path")?;
     put(&cluster, dir, "/after")?;
 
     let restore = |source, out| ["metaserver", "restore", source, "--out", out];
-    refused(&cluster, &restore(file, text(&out)?), "still has a leader")?;
+    refused(
+        &mut cluster.quarry(restore(file, utf8(&out)?)),
+        "still has a leader",
+    )?;
     cluster.kill_all(&cluster.running())?;
     fs::remove_dir_all(cluster.folder("metaserver-1"))?;
     let (cut, bytes) = (dir.join("cut.checkpoint"), fs::read(file)?);
     fs::write(&cut, &bytes[..bytes.len() - 1])?;
-    refused(&cluster, &restore(text(&cut)?, text(&out)?), "damaged")?;
-    refused(&cluster, &restore(file, text(dir)?), "not empty")?;
+    refused(
+        &mut cluster.quarry(restore(utf8(&cut)?, utf8(&out)?)),
+        "damaged",
+    )?;
+    refused(&mut cluster.quarry(restore(file, utf8(dir)?)), "not empty")?;
     ensure!(!out.exists(), "a refused restore has created its directory");
 
     let book = Runbook::open("lost-metadata")?
@@ -123,8 +104,7 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
     cluster.start("metaserver-restored")?;
     fs::copy(out.join("client.toml"), cluster.client_file())?;
     refused(
-        &cluster,
-        &["metaserver", "confirm-restore"],
+        &mut cluster.quarry(["metaserver", "confirm-restore"]),
         "not been searched",
     )?;
     for server in DATASERVERS {
@@ -136,10 +116,10 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
         "{report}"
     );
     check(&cluster, "/before")?;
-    refused(&cluster, &["cat", "/after"], "/after")?;
+    refused(&mut cluster.quarry(["cat", "/after"]), "/after")?;
     put(&cluster, dir, "/new")?;
     check(&cluster, "/new")?;
-    ensure!(json(&cluster, &["status"])?["restore"]["confirmed"] == false);
+    ensure!(cluster.json(&["status"])?["restore"]["confirmed"] == false);
 
     let book = book
         .cluster(&cluster.client_file())
@@ -147,7 +127,7 @@ fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
     for section in ["Confirm", "Add metaservers", "Verify"] {
         book.run_section(section)?;
     }
-    ensure!(json(&cluster, &["status"])?["restore"]["confirmed"] == true);
+    ensure!(cluster.json(&["status"])?["restore"]["confirmed"] == true);
     Ok(())
 }
 
@@ -157,7 +137,7 @@ fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
     let (dir, addresses) = (scratch.path(), Processes::free_addresses(7)?);
     let mut cluster = start(dir, &addresses[..3], &addresses[3..6])?;
     put(&cluster, dir, "/last")?;
-    let members = json(&cluster, &["metaserver", "status"])?;
+    let members = cluster.json(&["metaserver", "status"])?;
     let mut members = members.as_array().context("no metaservers")?.iter();
     let leader = members
         .find(|one| one["leads"] == true)
@@ -168,14 +148,13 @@ fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
         cluster.folder("metaserver-restored"),
     );
     refused(
-        &cluster,
-        &[
+        &mut cluster.quarry([
             "metaserver",
             "restore",
-            text(&config)?,
+            utf8(&config)?,
             "--out",
-            text(&out)?,
-        ],
+            utf8(&out)?,
+        ]),
         "stop",
     )?;
     let mut former = vec!["metaserver-1", "metaserver-2", "metaserver-3"];
@@ -219,7 +198,7 @@ fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
     cluster.start("metaserver-new")?;
     // It is a voter a moment before it has caught up and can lead.
     wait_until("the new metaserver votes", || {
-        Ok(json(&cluster, &["metaserver", "status"])?[1]["role"] == "follows")
+        Ok(cluster.json(&["metaserver", "status"])?[1]["role"] == "follows")
     })?;
     book.run_section("Verify")?;
     cluster.ok(["metaserver", "transfer-leader"])?;

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::wire::meta::RenameMode;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use serde_json::Value;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,9 +22,7 @@ const FAILOVER: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(60);
 
 fn start(dir: &std::path::Path) -> Result<Processes<'static>> {
-    let addresses = Processes::free_addresses(4)?;
-    let (metaservers, dataservers) = addresses.split_at(3);
-    let mut cluster = Processes::init_several(dir, metaservers, dataservers, Net::Here, &[])?;
+    let mut cluster = Processes::on_free_ports(dir, 3, 1, &[])?;
     for server in ["metaserver-1", "metaserver-2", "metaserver-3"] {
         cluster.start(server)?;
     }

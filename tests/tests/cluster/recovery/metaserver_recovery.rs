@@ -1,7 +1,7 @@
 //! Metaservers recover from damaged files and full disks by themselves, and hand over the leadership.
 
 use anyhow::{Context, Result, ensure};
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,9 +14,7 @@ const ALL: [&str; 3] = ["metaserver-1", "metaserver-2", "metaserver-3"];
 
 /// A cluster with this many metaservers, of which none runs yet.
 fn cluster(dir: &Path, metaservers: usize) -> Result<Processes<'static>> {
-    let addresses = Processes::free_addresses(metaservers + 1)?;
-    let (metaservers, dataservers) = addresses.split_at(metaservers);
-    let mut cluster = Processes::init_several(dir, metaservers, dataservers, Net::Here, &[])?;
+    let mut cluster = Processes::on_free_ports(dir, metaservers, 1, &[])?;
     cluster.keep_logs();
     Ok(cluster)
 }

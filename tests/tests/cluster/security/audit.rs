@@ -5,7 +5,7 @@ use quarry_client::{Client, ClientFile, LockOptions};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
 use quarry_tests::mounts::Mount;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -19,9 +19,7 @@ const METASERVERS: [&str; 3] = ["metaserver-1", "metaserver-2", "metaserver-3"];
 
 /// Creates a cluster with one dataserver, in which metaserver N writes `logs/metaserver-N.log`.
 fn create(dir: &Path, logs: &Path, metaservers: usize) -> Result<Processes<'static>> {
-    let addresses = Processes::free_addresses(metaservers + 1)?;
-    let (meta, data) = addresses.split_at(metaservers);
-    let mut cluster = Processes::init_several(dir, meta, data, Net::Here, &["--admin", "ann"])?;
+    let mut cluster = Processes::on_free_ports(dir, metaservers, 1, &["--admin", "ann"])?;
     for server in &METASERVERS[..metaservers] {
         let config = cluster.folder(server).join("metaserver.toml");
         let (log, text) = (logs.join(server), fs::read_to_string(&config)?);

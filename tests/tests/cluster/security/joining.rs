@@ -4,7 +4,6 @@ use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::start_and_wait;
 use quarry_tests::processes::Processes;
 use quarry_tests::run::{quarry, wait_until};
-use serde_json::Value;
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command};
@@ -29,11 +28,6 @@ fn cluster(dir: &Path) -> Result<Processes<'static>> {
 fn token(cluster: &Processes<'_>, more: &[&str]) -> Result<String> {
     let output = cluster.ok(["cluster", "join-token"].iter().chain(more))?;
     Ok(String::from_utf8(output.stdout)?)
-}
-
-fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
-    let output = cluster.ok(args.iter().chain(&["--json"]))?;
-    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 /// `quarry ROLE run` on a machine that has nothing but `home`.
@@ -66,7 +60,7 @@ fn a_dataserver_joins_takes_data_and_restarts_with_or_without_its_token() -> Res
     let (home, token) = (scratch.path().join("new"), token(&cluster, &[])?);
     let joining = ["--join", &token, "--disk", "a", "--disk", "b"];
     let groups_on_new_disks = || -> Result<u64> {
-        let disks = json(&cluster, &["disk", "list"])?;
+        let disks = cluster.json(&["disk", "list"])?;
         let disks = disks.as_array().context("a list")?;
         ensure!(disks.len() == 3, "{disks:?}");
         Ok(disks[1..]
@@ -100,7 +94,7 @@ fn a_metaserver_joins_with_the_leaders_settings_and_takes_over() -> Result<()> {
     cluster.ok(["mkdir", "/before"])?;
     let (home, token) = (scratch.path().join("new"), token(&cluster, &[])?);
     let server = start("metaserver", &home, &["--join", &token])?;
-    let has_joined = || Ok(json(&cluster, &["metaserver", "status"])?[1]["role"] == "follows");
+    let has_joined = || Ok(cluster.json(&["metaserver", "status"])?[1]["role"] == "follows");
     wait_until("the new metaserver votes", has_joined)?;
     drop(server);
     let _server = start("metaserver", &home, &[])?;
@@ -139,7 +133,7 @@ fn bad_tokens_are_refused_with_the_cause_and_spend_nothing() -> Result<()> {
         ensure!(text.contains(cause), "no '{cause}' in: {text}");
         Ok(())
     };
-    let status = json(&ours, &["status"])?;
+    let status = ours.json(&["status"])?;
     let taken = status["metaservers"][0]["address"]
         .as_str()
         .context("an address")?;

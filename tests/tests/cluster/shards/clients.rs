@@ -9,12 +9,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-fn said(dev: &Dev, args: &[&str]) -> Result<String> {
-    Ok(String::from_utf8(dev.ok(args)?.stdout)?)
-}
-
 fn stat(dev: &Dev, format: &str, path: &str) -> Result<String> {
-    Ok(said(dev, &["stat", "-c", format, path])?.trim().to_owned())
+    Ok(dev.stdout(&["stat", "-c", format, path])?.trim().to_owned())
 }
 
 fn shard_of(dev: &Dev, path: &str) -> Result<u32> {
@@ -22,7 +18,7 @@ fn shard_of(dev: &Dev, path: &str) -> Result<u32> {
 }
 
 fn chunks(dev: &Dev, path: &str) -> Result<BTreeSet<String>> {
-    let located: Value = serde_json::from_str(&said(dev, &["locate", path, "--json"])?)?;
+    let located: Value = serde_json::from_str(&dev.stdout(&["locate", path, "--json"])?)?;
     let extents = located["extents"].as_array().context("a list of extents")?;
     ensure!(!extents.is_empty(), "{path} has no extents");
     Ok(extents
@@ -42,7 +38,7 @@ fn put(dev: &Dev, path: &str, word: &str) -> Result<()> {
 
 fn expect(dev: &Dev, path: &str, word: &str, shard: u32) -> Result<()> {
     ensure!(
-        said(dev, &["cat", path])? == text(word),
+        dev.stdout(&["cat", path])? == text(word),
         "{path} is not '{word}'"
     );
     let found = shard_of(dev, path)?;
@@ -65,7 +61,10 @@ fn directories_are_placed(dev: &Dev) -> Result<()> {
 
     dev.ok(["mkdir", "/spread"])?;
     dev.ok(["policy", "set", "/spread", "placement=spread"])?;
-    ensure!(said(dev, &["policy", "get", "/spread"])?.ends_with("placement=spread\n"));
+    ensure!(
+        dev.stdout(&["policy", "get", "/spread"])?
+            .ends_with("placement=spread\n")
+    );
     let mut shards = BTreeSet::new();
     for path in ["/spread/a", "/spread/b", "/spread/c"] {
         dev.ok(["mkdir", path])?;
@@ -73,7 +72,10 @@ fn directories_are_placed(dev: &Dev) -> Result<()> {
     }
     ensure!(shards.len() == 3, "{shards:?}");
     dev.ok(["policy", "set", "/spread", "placement=local"])?;
-    ensure!(!said(dev, &["policy", "get", "/spread"])?.contains("placement"));
+    ensure!(
+        !dev.stdout(&["policy", "get", "/spread"])?
+            .contains("placement")
+    );
     dev.ok(["rm", "-r", "/spread"])?;
     Ok(())
 }
@@ -138,7 +140,7 @@ fn a_restore_keeps_shards_and_chunks(dev: &Dev) -> Result<()> {
     expect(dev, "/t/two/moved", "new", 2)?;
     ensure!(chunks(dev, "/t/one/below/file")? == original);
     ensure!(
-        said(dev, &["ls", "-A", "/"])?
+        dev.stdout(&["ls", "-A", "/"])?
             .split_whitespace()
             .all(|name| !name.starts_with(".quarry"))
     );

@@ -3,12 +3,12 @@
 use anyhow::{Context, Result, ensure};
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
-use quarry_tests::run::{tool, wait_until};
+use quarry_tests::run::{tool, utf8, wait_until};
 use quarry_tests::runbook::Runbook;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Makes the runbook's dataserver record its process id.
 const RECORD_PID: &str = r#"
@@ -33,20 +33,11 @@ impl Drop for Background {
     }
 }
 
-fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
-    let output = cluster.ok([args, &["--json"]].concat())?;
-    Ok(serde_json::from_slice(&output.stdout)?)
-}
-
 fn per_disk(disks: &Value, key: &str) -> Result<Vec<u64>> {
     let disks = disks.as_array().context("a list")?.iter();
     disks
         .map(|disk| disk[key].as_u64().context("a number"))
         .collect()
-}
-
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("utf-8")
 }
 
 #[test]
@@ -62,15 +53,15 @@ fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result
     for number in 0..FILES {
         fs::write(tree.join(number.to_string()), vec![number; 1_000])?;
     }
-    cluster.ok(["put", "-r", text(&tree)?, "/tree"])?;
+    cluster.ok(["put", "-r", utf8(&tree)?, "/tree"])?;
 
-    cluster.ok(["user", "add", "bob", "--uid", "1234", "--out", text(&bob)?])?;
-    cluster.ok(["--cluster", text(&bob)?, "balance", "status"])?;
+    cluster.ok(["user", "add", "bob", "--uid", "1234", "--out", utf8(&bob)?])?;
+    cluster.ok(["--cluster", utf8(&bob)?, "balance", "status"])?;
     let refused = cluster
-        .quarry(["--cluster", text(&bob)?, "balance", "pause"])
+        .quarry(["--cluster", utf8(&bob)?, "balance", "pause"])
         .output()?;
     ensure!(refused.status.code() == Some(1), "{refused:?}");
-    ensure!(json(&cluster, &["balance", "status"])?["mode"] == "on");
+    ensure!(cluster.json(&["balance", "status"])?["mode"] == "on");
 
     let book = Runbook::open("growing")?
         .cluster(&cluster.client_file())
@@ -80,13 +71,13 @@ fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result
     let _server = Background(book.dir().join("pid"));
     book.run_section("Before you start")?;
     book.run_section("Add the servers")?;
-    let paused = json(&cluster, &["balance", "status", "--wait"])?;
+    let paused = cluster.json(&["balance", "status", "--wait"])?;
     let groups = per_disk(&paused["pools"][0]["disks"], "groups")?;
     ensure!(
         paused["mode"] == "paused" && groups == [64, 64, 64, 0],
         "{paused:#}"
     );
-    ensure!(json(&cluster, &["status"])?["balance"]["mode"] == "paused");
+    ensure!(cluster.json(&["status"])?["balance"]["mode"] == "paused");
 
     ensure!(paused["pace_percent"] == 5, "{paused:#}");
     for bad in ["0", "101", "fast"] {
@@ -97,7 +88,7 @@ fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result
 
     book.run_section("Let the data move")?;
     book.run_section("Verify")?;
-    let after = json(&cluster, &["balance", "status"])?;
+    let after = cluster.json(&["balance", "status"])?;
     ensure!(after["pace_percent"] == 20, "{after:#}");
     let groups = per_disk(&after["pools"][0]["disks"], "groups")?;
     ensure!(
@@ -105,10 +96,10 @@ fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result
         "{after:#}"
     );
     wait_until("the old disks have deleted what moved", || {
-        let chunks = per_disk(&json(&cluster, &["disk", "list"])?, "chunks")?;
+        let chunks = per_disk(&cluster.json(&["disk", "list"])?, "chunks")?;
         Ok(chunks[3] > 0 && chunks.iter().sum::<u64>() == 3 * u64::from(FILES))
     })?;
-    cluster.ok(["get", "-r", "/tree", text(&copy)?])?;
-    tool("diff", ["-r", text(&tree)?, text(&copy)?])?;
+    cluster.ok(["get", "-r", "/tree", utf8(&copy)?])?;
+    tool("diff", ["-r", utf8(&tree)?, utf8(&copy)?])?;
     Ok(())
 }

@@ -21,16 +21,13 @@ const REPLICATED: [&str; 2] = ["/cold/small", "/cold/hot/c"];
 struct Site {
     cluster: Processes<'static>,
     files: BTreeMap<&'static str, Vec<u8>>,
-    scratch: tempfile::TempDir,
 }
 
 impl Site {
     fn start() -> Result<Site> {
-        let scratch = tempfile::tempdir()?;
-        let addresses = Processes::free_addresses(1 + DATASERVERS as usize)?;
-        let mut cluster = Processes::init(&scratch.path().join("cluster"), &addresses, None)?;
+        let mut cluster = Processes::temporary(1, DATASERVERS as usize, &[])?;
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", "1");
-        let fault_points = scratch.path().display().to_string();
+        let fault_points = cluster.scratch().display().to_string();
         cluster.set("QUARRY_TEST_FAULT_POINTS", fault_points.leak());
         cluster.start_all(DATASERVERS)?;
         cluster.ok(["shard", "add", "--on", "1"])?;
@@ -39,12 +36,11 @@ impl Site {
         Ok(Site {
             cluster,
             files: BTreeMap::new(),
-            scratch,
         })
     }
 
     fn local(&self, name: &str) -> String {
-        self.scratch.path().join(name).display().to_string()
+        self.cluster.scratch().join(name).display().to_string()
     }
 
     fn put(&mut self, path: &'static str, len: usize) -> Result<()> {
@@ -236,7 +232,7 @@ fn files_are_converted_back(site: &Site) -> Result<()> {
     ensure!(policies[0]["redundancy"] == "replicas", "{status}");
     for chunk in &chunks {
         poll_until("the fragments are deleted", || {
-            Ok(erasure::fragment_files(site.scratch.path(), chunk)?.is_empty())
+            Ok(erasure::fragment_files(site.cluster.scratch(), chunk)?.is_empty())
         })?;
     }
     site.check_files()?;

@@ -72,16 +72,6 @@ impl Tiers {
             .quarry_json(&line.split(' ').collect::<Vec<_>>())
     }
 
-    fn refuses(&self, line: &str, cause: &str) -> Result<()> {
-        let output = self.cluster.quarry(line.split(' ')).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            !output.status.success() && said.contains(cause),
-            "{line}: {said}"
-        );
-        Ok(())
-    }
-
     fn disks(&self) -> Result<Vec<Value>> {
         Ok(serde_json::from_value(self.quarry("disk list")?)?)
     }
@@ -157,7 +147,9 @@ fn one_replica_grows_to_three_under_load_and_survives_the_first_disk() -> Result
 fn a_lost_host_adds_no_replicas_to_the_others_and_the_count_can_be_lowered() -> Result<()> {
     Tiers::run(3, |tiers| {
         tiers.put("/before")?;
-        tiers.refuses("pool set main --replicas 4", "4 replicas need 4 hosts")?;
+        tiers
+            .cluster
+            .refuses("pool set main --replicas 4", "4 replicas need 4 hosts")?;
         tiers.cluster.stop("dataserver-3")?;
         poll_until("the host is out", || {
             Ok(tiers
@@ -169,8 +161,8 @@ fn a_lost_host_adds_no_replicas_to_the_others_and_the_count_can_be_lowered() -> 
         })?;
         erasure::wait_clean(&tiers.cluster)?;
         tiers.put("/after")?;
-        let status = tiers.cluster.quarry(["status", "--json"]).output()?;
-        let pool = &serde_json::from_slice::<Value>(&status.stdout)?["pools"][0];
+        let status = tiers.cluster.report("status")?;
+        let pool = &status["pools"][0];
         ensure!(pool["crowded"] == 0 && pool["degraded"] != 0, "{pool}");
         tiers.wait_for_chunks(|ssd, hdd| ssd + hdd == 4)?;
 
@@ -187,9 +179,15 @@ fn data_lands_on_ssds_and_cools_to_fragments_on_hdds_that_survive_a_rack() -> Re
         tiers.quarry("pool set main --class hdd --wait")?;
         tiers.put("/old")?;
         tiers.wait_for_chunks(|ssd, hdd| (ssd, hdd) == (0, 3))?;
-        tiers.refuses("pool set main --class nvme", "no disk has the class 'nvme'")?;
-        tiers.refuses("pool set main --failure-domain rack", "need 3 racks")?;
-        tiers.refuses("pool set main --failure-domain zone", "has no zone label")?;
+        tiers
+            .cluster
+            .refuses("pool set main --class nvme", "no disk has the class 'nvme'")?;
+        tiers
+            .cluster
+            .refuses("pool set main --failure-domain rack", "need 3 racks")?;
+        tiers
+            .cluster
+            .refuses("pool set main --failure-domain zone", "has no zone label")?;
         tiers.quarry("pool set main --class ssd")?;
         erasure::wait_clean(&tiers.cluster)?;
         tiers.quarry("mkdir /cold")?;
@@ -221,10 +219,10 @@ fn a_pool_is_removed_only_when_no_shard_uses_it() -> Result<()> {
         let first = erasure::create_pool(&tiers.cluster, "2+2")?;
         erasure::set_policy(&tiers.cluster, "/cold", "2+2")?;
         let chunks = erasure::wait_converted(&tiers.cluster, "/cold/a")?;
-        tiers.refuses("pool remove main", "all new data")?;
-        tiers.refuses("pool remove cold", "policy")?;
+        tiers.cluster.refuses("pool remove main", "all new data")?;
+        tiers.cluster.refuses("pool remove cold", "policy")?;
         tiers.quarry("policy set /cold redundancy=inherit")?;
-        tiers.refuses("pool remove cold", "holds data")?;
+        tiers.cluster.refuses("pool remove cold", "holds data")?;
 
         tiers
             .cluster

@@ -38,7 +38,7 @@ impl Cluster {
         let others: Vec<String> = (2..=5).map(|id| format!("dataserver-{id}")).collect();
         cluster.servers.start_several(&others)?;
         // The first balancing would move chunks that are written before it.
-        cluster.json("balance status --wait")?;
+        cluster.servers.run_json("balance status --wait")?;
         let local = cluster.local("files");
         fs::create_dir(&local)?;
         for number in 0..FILES {
@@ -74,30 +74,9 @@ impl Cluster {
         self.servers.start_with("dataserver-1", &[disks.as_str()])
     }
 
-    fn json(&self, command: &str) -> Result<Value> {
-        let output = self.servers.ok(command.split(' ').chain(["--json"]))?;
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-
-    /// The status, whether the cluster is healthy or not.
-    fn status(&self) -> Result<Value> {
-        let output = self.servers.quarry(["status", "--json"]).output()?;
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-
-    fn refused(&self, command: &str, reason: &str) -> Result<()> {
-        let output = self.servers.quarry(command.split(' ')).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            !output.status.success() && said.contains(reason),
-            "{command}: {said}"
-        );
-        Ok(())
-    }
-
     /// The disks for which `quarry disk list` has this value.
     fn disks_with(&self, key: &str, value: impl Into<Value>) -> Result<Vec<u64>> {
-        let (list, value) = (self.json("disk list")?, value.into());
+        let (list, value) = (self.servers.run_json("disk list")?, value.into());
         let disks = list.as_array().context("a list")?.iter();
         let found = disks.filter(|disk| disk[key] == value);
         Ok(found.filter_map(|disk| disk["disk"].as_u64()).collect())
@@ -105,7 +84,7 @@ impl Cluster {
 
     /// The other two dataservers of one of a dataserver's placement groups.
     fn partners_of(&self, server: u64) -> Result<[u64; 2]> {
-        let disks: Vec<Value> = serde_json::from_value(self.json("disk list")?)?;
+        let disks: Vec<Value> = serde_json::from_value(self.servers.run_json("disk list")?)?;
         let server_of = |member: &Value| -> Option<u64> {
             let disk = disks.iter().find(|disk| disk["disk"] == member["disk"])?;
             disk["server"].as_u64()
@@ -124,7 +103,7 @@ impl Cluster {
 
     fn wait_until_clean(&self) -> Result<()> {
         wait_until("all groups are clean", || {
-            Ok(self.status()?["pools"][0]["unclean"] == 0)
+            Ok(self.servers.report("status")?["pools"][0]["unclean"] == 0)
         })
     }
 
@@ -139,7 +118,7 @@ impl Cluster {
 }
 
 fn what_if_names_the_files_and_changes_nothing(cluster: &Cluster) -> Result<()> {
-    let one = cluster.json("what-if --server 2")?;
+    let one = cluster.servers.run_json("what-if --server 2")?;
     ensure!(
         one["unavailable_files"] == 0 && one["rebuild"]["fits"] == true,
         "{one}"
@@ -152,7 +131,10 @@ fn what_if_names_the_files_and_changes_nothing(cluster: &Cluster) -> Result<()> 
             .context("files")?
             .iter()
             .any(|file| file["path"] == path);
-        let located = cluster.json(&format!("locate {path}"))?.to_string();
+        let located = cluster
+            .servers
+            .run_json(&format!("locate {path}"))?
+            .to_string();
         ensure!(
             is_listed == located.contains("\"dataserver-2\""),
             "{located} and {one}"
@@ -160,14 +142,20 @@ fn what_if_names_the_files_and_changes_nothing(cluster: &Cluster) -> Result<()> 
         on_it += u64::from(is_listed);
     }
     ensure!(on_it > 0 && one["degraded_files"] == on_it, "{one}");
-    let all = cluster.json("what-if --server 1,2,3 --server 4 --server data-5")?;
+    let all = cluster
+        .servers
+        .run_json("what-if --server 1,2,3 --server 4 --server data-5")?;
     ensure!(
         all["unavailable_files"] == FILES && all["rebuild"]["fits"] == false,
         "{all}"
     );
     ensure!(cluster.disks_with("state", "up")?.len() == 6);
-    cluster.refused("what-if --rack nowhere", "there is no rack 'nowhere'")?;
-    cluster.refused("disk drain 99", "there is no disk 99")
+    cluster
+        .servers
+        .refuses("what-if --rack nowhere", "there is no rack 'nowhere'")?;
+    cluster
+        .servers
+        .refuses("disk drain 99", "there is no disk 99")
 }
 
 fn a_planned_reboot_starts_no_rebuild(cluster: &mut Cluster) -> Result<()> {
@@ -175,16 +163,20 @@ fn a_planned_reboot_starts_no_rebuild(cluster: &mut Cluster) -> Result<()> {
     book.run_section("Before")?;
     // Not every three dataservers share a placement group.
     let [second, third] = cluster.partners_of(2)?;
-    cluster.json(&format!("dataserver maintenance {second} --for 10m"))?;
-    cluster.refused(
+    cluster
+        .servers
+        .run_json(&format!("dataserver maintenance {second} --for 10m"))?;
+    cluster.servers.refuses(
         &format!("dataserver maintenance {third} --for 10m"),
         "no replica that is up",
     )?;
-    cluster.json(&format!("dataserver maintenance {second} --end"))?;
+    cluster
+        .servers
+        .run_json(&format!("dataserver maintenance {second} --end"))?;
     cluster.servers.stop("dataserver-2")?;
     // Twice the time after which its disk would be out.
     std::thread::sleep(Duration::from_secs(2));
-    let status = cluster.status()?;
+    let status = cluster.servers.report("status")?;
     ensure!(status["servers"][1]["state"] == "down", "{status}");
     ensure!(
         status["rebuild"]["groups"] == 0 && status["copied_bytes"] == 0,
@@ -202,7 +194,9 @@ fn a_failed_disk_is_removed_and_stays_away(cluster: &mut Cluster) -> Result<()> 
         cluster.second_disk().with_extension("aside"),
     );
     // The window keeps the disks in, so only the removal can start the rebuild.
-    cluster.json("dataserver maintenance 1 --for 10m")?;
+    cluster
+        .servers
+        .run_json("dataserver maintenance 1 --for 10m")?;
     cluster.servers.stop("dataserver-1")?;
     fs::rename(&segments, &aside)?;
     cluster.start_first()?;
@@ -215,8 +209,8 @@ fn a_failed_disk_is_removed_and_stays_away(cluster: &mut Cluster) -> Result<()> 
     );
     book.run_section("Remove it")?;
     ensure!(cluster.disks_with("server", 1)? == [1]);
-    ensure!(cluster.json("disk remove 2")?["state"] == "removed");
-    cluster.refused("disk undrain 2", "was removed")?;
+    ensure!(cluster.servers.run_json("disk remove 2")?["state"] == "removed");
+    cluster.servers.refuses("disk undrain 2", "was removed")?;
 
     book.run_section("Put in a new disk")?;
     cluster.servers.stop("dataserver-1")?;
@@ -234,12 +228,14 @@ fn a_failed_disk_is_removed_and_stays_away(cluster: &mut Cluster) -> Result<()> 
 
 fn a_dataserver_is_retired_with_full_redundancy(cluster: &mut Cluster) -> Result<()> {
     let book = cluster.runbook("retiring-a-server", "5")?;
-    ensure!(cluster.json("dataserver drain 5")?["groups_left"] != 0);
-    cluster.json("dataserver drain 4")?;
-    cluster.refused("dataserver drain 3", "only 2 hosts would remain")?;
-    cluster.json("dataserver undrain 4")?;
+    ensure!(cluster.servers.run_json("dataserver drain 5")?["groups_left"] != 0);
+    cluster.servers.run_json("dataserver drain 4")?;
+    cluster
+        .servers
+        .refuses("dataserver drain 3", "only 2 hosts would remain")?;
+    cluster.servers.run_json("dataserver undrain 4")?;
     wait_until("the dataserver is drained", || {
-        let status = cluster.status()?;
+        let status = cluster.servers.report("status")?;
         let pool = &status["pools"][0];
         ensure!(pool["groups_by_copies"][3] == pool["pg_count"], "{status}");
         Ok(status["drains"][0]["state"] == "drained")
@@ -247,7 +243,12 @@ fn a_dataserver_is_retired_with_full_redundancy(cluster: &mut Cluster) -> Result
     book.run_section("Drain it")?;
     ensure!(cluster.disks_with("server", 5)? == cluster.disks_with("chunks", 0)?);
     book.run_section("Remove it")?;
-    ensure!(cluster.status()?["servers"].as_array().map(Vec::len) == Some(4));
+    ensure!(
+        cluster.servers.report("status")?["servers"]
+            .as_array()
+            .map(Vec::len)
+            == Some(4)
+    );
     cluster.servers.kill("dataserver-5")?;
     let started = cluster.servers.start("dataserver-5");
     let said = format!(

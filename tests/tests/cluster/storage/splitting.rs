@@ -9,14 +9,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 
-fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
-    let output = cluster.ok([args, &["--json"]].concat())?;
-    Ok(serde_json::from_slice(&output.stdout)?)
-}
-
 /// The placement groups, as `quarry pg list` prints them.
 pub fn groups(cluster: &Processes<'_>) -> Result<Vec<Value>> {
-    Ok(serde_json::from_value(json(cluster, &["pg", "list"])?)?)
+    Ok(serde_json::from_value(cluster.json(&["pg", "list"])?)?)
 }
 
 /// How many groups are on other disks than the group that kept the number of their ancestor, which was one of `parents`.
@@ -83,7 +78,7 @@ fn a_dataserver_that_was_down_across_two_splits_catches_up() -> Result<()> {
     cluster.stop("dataserver-3")?;
     cluster.ok(["put", "-r", &tree, "/between"])?;
     for from in [64, 256] {
-        let done = json(&cluster, &["pg", "split", "--to", "256"])?;
+        let done = cluster.json(&["pg", "split", "--to", "256"])?;
         let wanted = json!({ "pool": 1, "previous_pg_count": from, "pg_count": 256 });
         ensure!(done == wanted, "{done}");
     }

@@ -1,7 +1,7 @@
 //! A stored cluster of each release, made by `tests/fixtures/make.sh`, is opened by this release.
 
 use super::contents::{Contents, fixtures};
-use super::{CURRENT, LATEST, finalize, json, refused};
+use super::{CURRENT, LATEST, finalize, refused};
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::start_and_wait;
 use quarry_tests::mounts::Mount;
@@ -85,7 +85,7 @@ fn the_release_opens_whole_before_and_after_finalizing(release: Release) -> Resu
     let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
     contents.verify()?;
     wait_until("status shows a healthy cluster with its versions", || {
-        let status = json(cluster, &["status"])?;
+        let status = cluster.json(&["status"])?;
         let servers = [&status["metaservers"][0], &status["servers"][1]];
         let is_current = servers.iter().all(|server| server["version"] == CURRENT);
         Ok(is_current && status["healthy"] == true && status["feature_level"] == release.level)
@@ -99,13 +99,13 @@ fn the_release_opens_whole_before_and_after_finalizing(release: Release) -> Resu
         ensure!(said.contains("upgrade finalize"), "{said}");
     }
     finalize(cluster, release)?;
-    let again = json(cluster, &["upgrade", "finalize"])?;
+    let again = cluster.json(&["upgrade", "finalize"])?;
     ensure!(again["changed"] == false, "{again}");
     restart(cluster)?;
-    ensure!(json(cluster, &["status"])?["feature_level"] == LATEST);
+    ensure!(cluster.json(&["status"])?["feature_level"] == LATEST);
     contents.verify()?;
     contents.undelete()?;
-    json(cluster, &schedule)?;
+    cluster.json(&schedule)?;
     ok(&mut contents.quarry(&["backup", "create", "/data", "backups"]))?;
     ok(&mut contents.quarry(&["backup", "verify", "--deep", "backups"])).map(drop)
 }
@@ -118,7 +118,7 @@ fn stored_quotas_are_enforced_and_stored_parity_replaces_lost_fragments() -> Res
     ensure!(said.contains("quota"), "{said}");
 
     let whole = cluster.ok(["cat", "/more/cold/coded"])?.stdout;
-    let located = json(cluster, &["locate", "/more/cold/coded"])?;
+    let located = cluster.json(&["locate", "/more/cold/coded"])?;
     let extent = &located["extents"][0];
     ensure!(extent["erasure"] == "2+2", "{located}");
     for fragment in 0..2 {
@@ -165,10 +165,9 @@ fn a_stored_compressed_checkpoint_and_its_archive_restore_every_change() -> Resu
 fn stored_uploads_continue_and_packed_writes_share_their_chunk() -> Result<()> {
     let fixture = Fixture::start(Release::V0_4)?;
     finalize(&fixture.cluster, Release::V0_4)?;
-    let located = json(
-        &fixture.cluster,
-        &["locate", "/packed/.snapshot/scattered/file"],
-    )?;
+    let located = fixture
+        .cluster
+        .json(&["locate", "/packed/.snapshot/scattered/file"])?;
     let chunk = |extent: usize| &located["extents"][extent]["chunk"];
     ensure!(chunk(0) == chunk(2) && chunk(0) != chunk(1), "{located}");
     fixture.contents.run(&["finish_uploads"])
@@ -228,7 +227,7 @@ fn the_first_release_gets_a_second_shard_and_keeps_its_data_and_snapshots() -> R
     let said = refused(cluster, &["shard", "add"])?;
     ensure!(said.contains("upgrade finalize"), "{said}");
     finalize(cluster, Release::V0_1)?;
-    ensure!(json(cluster, &["shard", "add", "--on", "1"])?["shard"] == 1);
+    ensure!(cluster.json(&["shard", "add", "--on", "1"])?["shard"] == 1);
     cluster.ok(["mkdir", "--shard", "1", "/new"])?;
     let fresh = "in the second shard\n".repeat(1_000);
     feed(&mut cluster.quarry(["put", "-", "/new/fresh"]), &fresh)?;
@@ -268,7 +267,7 @@ fn before_finalizing_a_purge_is_refused_and_closed_temporary_files_are_freed() -
     file.write_all(b"contents")?;
     drop(file);
     wait_until("the file is emptied and deleted", || {
-        let deleted = json(cluster, &["undelete", "list", "/temporary"])?;
+        let deleted = cluster.json(&["undelete", "list", "/temporary"])?;
         Ok(deleted[0]["was"]["size"] == 0)
     })?;
     cluster.ok(["undelete", "-R", "/temporary"])?;
@@ -286,12 +285,12 @@ fn only_an_admin_finalizes_and_must_name_a_dataserver_that_is_gone() -> Result<(
     ensure!(said.contains("admin"), "{said}");
 
     // The leader has just seen the dataserver, which must not count.
-    json(cluster, &["upgrade", "status"])?;
+    cluster.json(&["upgrade", "status"])?;
     cluster.kill("dataserver-2")?;
     let said = refused(cluster, &["upgrade", "finalize"])?;
     ensure!(said.contains("'--skip-dataserver 2'"), "{said}");
-    ensure!(json(cluster, &["status"])?["feature_level"] == 1);
-    let done = json(cluster, &["upgrade", "finalize", "--skip-dataserver", "2"])?;
+    ensure!(cluster.json(&["status"])?["feature_level"] == 1);
+    let done = cluster.json(&["upgrade", "finalize", "--skip-dataserver", "2"])?;
     ensure!(done["changed"] == true, "{done}");
     cluster.start("dataserver-2")
 }

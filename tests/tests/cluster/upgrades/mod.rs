@@ -9,19 +9,12 @@ use quarry_common::version::FeatureLevel;
 use quarry_tests::processes::Processes;
 use quarry_tests::releases::Release;
 use quarry_tests::run::wait_until;
-use serde_json::Value;
 
 /// The version of this tree.
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
 
 /// The newest feature level of this tree.
 const LATEST: u64 = FeatureLevel::LATEST.0 as u64;
-
-/// Runs a command of this release with `--json`.
-fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
-    let output = cluster.ok([args, &["--json"]].concat())?;
-    Ok(serde_json::from_slice(&output.stdout)?)
-}
 
 /// Runs a command of this release that must fail with exit code 1, and returns its message.
 fn refused(cluster: &Processes<'_>, args: &[&str]) -> Result<String> {
@@ -33,13 +26,13 @@ fn refused(cluster: &Processes<'_>, args: &[&str]) -> Result<String> {
 /// Waits until the leader has reached every server, and raises the level from the release's, if there is a newer one.
 fn finalize(cluster: &Processes<'_>, release: Release) -> Result<()> {
     wait_until("the upgrade can be finalized", || {
-        let status = json(cluster, &["upgrade", "status"])?;
+        let status = cluster.json(&["upgrade", "status"])?;
         ensure!(status["feature_level"] == release.level, "{status}");
         Ok(status["can_finalize"] == (release.level < LATEST))
     })?;
-    let done = json(cluster, &["upgrade", "finalize"])?;
+    let done = cluster.json(&["upgrade", "finalize"])?;
     ensure!(done["feature_level"] == LATEST, "{done}");
-    let status = json(cluster, &["upgrade", "status"])?;
+    let status = cluster.json(&["upgrade", "status"])?;
     ensure!(status["feature_level"] == LATEST, "{status}");
     ensure!(status["can_roll_back"] == false, "{status}");
     Ok(())

@@ -1,6 +1,5 @@
 //! `quarry bench`: what it counts, keeps and refuses. No test checks a speed.
 
-use super::{json, said};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::scenarios;
@@ -14,7 +13,7 @@ scenarios! {
 
 fn bench(dev: &Dev, arguments: &str) -> Result<serde_json::Value> {
     let words = ["bench", "--json"].into_iter().chain(arguments.split(' '));
-    Ok(json(dev, &words.collect::<Vec<_>>())?["figures"].clone())
+    Ok(dev.parsed(&words.collect::<Vec<_>>())?["figures"].clone())
 }
 
 fn fill_and_scan(dev: &Dev) -> Result<()> {
@@ -24,8 +23,8 @@ fn fill_and_scan(dev: &Dev) -> Result<()> {
     for key in ["datagrams_per_operation", "context_switches_per_operation"] {
         ensure!(stat[key].as_f64() > Some(0.0), "{key}: {stat}");
     }
-    ensure!(said(dev, &["ls", "/empty/d0"])?.lines().count() == 1000);
-    ensure!(said(dev, &["ls", "/empty/d1"])?.lines().count() == 50);
+    ensure!(dev.stdout(&["ls", "/empty/d0"])?.lines().count() == 1000);
+    ensure!(dev.stdout(&["ls", "/empty/d1"])?.lines().count() == 50);
     let refused = dev.refused(["bench", "fill", "/empty"])?;
     ensure!(refused.contains("/empty"), "{refused}");
 
@@ -33,7 +32,7 @@ fn fill_and_scan(dev: &Dev) -> Result<()> {
     let figures = bench(dev, "scan /small/d0/f0 /small/d0/f2")?;
     ensure!(figures[0]["bytes"] == 2048, "{figures}");
     ensure!(dev.refused(["bench", "scan", "/none"])?.contains("/none"));
-    ensure!(!said(dev, &["ls", "/"])?.contains("bench-"));
+    ensure!(!dev.stdout(&["ls", "/"])?.contains("bench-"));
     Ok(())
 }
 

@@ -8,10 +8,10 @@ pub(super) fn a_copied_tree_is_as_the_one_it_is_of(dev: &Dev, scratch: &Path) ->
     make(&tree, 11, Scale::Small)?;
     let (local, fetched) = (tree.to_str(), back.to_str());
     let (local, fetched) = (local.context("utf-8")?, fetched.context("utf-8")?);
-    let put = json(dev, &["--json", "put", "-r", local, "/odd"])?;
+    let put = dev.parsed(&["--json", "put", "-r", local, "/odd"])?;
     // The second time over what is there.
     for _ in 0..2 {
-        let copied = json(dev, &["--json", "cp", "-rp", "/odd/.", "/odd-too"])?;
+        let copied = dev.parsed(&["--json", "cp", "-rp", "/odd/.", "/odd-too"])?;
         for figure in ["files", "directories", "failed"] {
             ensure!(copied[figure] == put[figure], "{figure}: {copied} {put}");
         }
@@ -30,9 +30,9 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     with_input(dev.quarry(["put", "-", "/c/data"]), &vec![b'd'; 200_000])?;
     dev.ok(["ln", "/c/data", "/c/second"])?;
     dev.ok(["ln", "-s", "data", "/c/link"])?;
-    ensure!(said(dev, &["ls", "-l", "/c"])?.contains(" link -> data\n"));
-    ensure!(said(dev, &["cat", "/c/link"])?.len() == 200_000);
-    ensure!(said(dev, &["locate", "/c/data"])?.contains("disk"));
+    ensure!(dev.stdout(&["ls", "-l", "/c"])?.contains(" link -> data\n"));
+    ensure!(dev.stdout(&["cat", "/c/link"])?.len() == 200_000);
+    ensure!(dev.stdout(&["locate", "/c/data"])?.contains("disk"));
 
     dev.ok(["cp", "/c/data", "/copy"])?;
     let (old, new) = (chunks(dev, "/c/data")?, chunks(dev, "/copy")?);
@@ -40,7 +40,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.refused(["cp", "/c", "/tree"])?;
     for _again in 0..2 {
         dev.ok(["cp", "-r", "/c/.", "/tree"])?;
-        let tree = json(dev, &["ls", "--json", "/tree"])?;
+        let tree = dev.parsed(&["ls", "--json", "/tree"])?;
         let inode = |at: usize| (tree[at]["path"].clone(), tree[at]["inode"].clone());
         ensure!(inode(0).0 == "/tree/data" && inode(2).0 == "/tree/second");
         ensure!(
@@ -52,14 +52,14 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
             "{tree}"
         );
     }
-    ensure!(said(dev, &["cat", "/tree/second"])?.len() == 200_000);
+    ensure!(dev.stdout(&["cat", "/tree/second"])?.len() == 200_000);
     // Also over what is named one after the other.
     dev.ok(["mkdir", "/c2"])?;
     dev.ok(["ln", "/c/data", "/c2/third"])?;
     dev.ok(["mkdir", "/both"])?;
     dev.ok(["cp", "-r", "/c", "/c2", "/c2/third", "/both"])?;
     let names = ["/both/c/data", "/both/c2/third", "/both/third"];
-    let copies = json(dev, &[&["stat", "--json"][..], &names].concat())?;
+    let copies = dev.parsed(&[&["stat", "--json"][..], &names].concat())?;
     for at in 0..names.len() {
         ensure!(copies[at]["inode"] == copies[0]["inode"], "{copies}");
     }
@@ -74,11 +74,11 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["ln", "-s", "file", "/t/link"])?;
     dev.ok(["ln", "-s", "nowhere", "/t/dangling"])?;
     dev.ok(["cp", "-p", "/t/copied", "/t/link"])?;
-    ensure!(said(dev, &["cat", "/t/file"])? == "copied");
+    ensure!(dev.stdout(&["cat", "/t/file"])? == "copied");
     dev.ok(["put", local, "/t/link"])?;
-    ensure!(said(dev, &["cat", "/t/file"])? == "put");
+    ensure!(dev.stdout(&["cat", "/t/file"])? == "put");
     with_input(dev.quarry(["put", "-", "/t/link"]), b"input")?;
-    ensure!(said(dev, &["cat", "/t/file"])? == "input");
+    ensure!(dev.stdout(&["cat", "/t/file"])? == "input");
     for args in [
         ["cp", "/t/copied", "/t/dangling"],
         ["put", local, "/t/dangling"],
@@ -87,15 +87,15 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
         let told = "/t/dangling: cannot write through a dangling link";
         ensure!(refused.contains(told), "{refused}");
     }
-    let links = said(dev, &["ls", "-l", "/t"])?;
+    let links = dev.stdout(&["ls", "-l", "/t"])?;
     ensure!(links.contains(" link -> file\n") && links.contains(" dangling -> nowhere\n"));
     ensure!(
         dev.refused(["cp", "/t/file", "/t/link"])?
             .contains("same file")
     );
     dev.ok(["mv", "/t/copied", "/t/link"])?;
-    ensure!(said(dev, &["ls", "/t"])? == "dangling\nfile\nlink\n");
-    ensure!(said(dev, &["cat", "/t/file"])? == "input");
+    ensure!(dev.stdout(&["ls", "/t"])? == "dangling\nfile\nlink\n");
+    ensure!(dev.stdout(&["cat", "/t/file"])? == "input");
     dev.ok(["rm", "-r", "/t"])?;
 
     // Within a tree nothing goes where a link leads.
@@ -107,7 +107,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
         refused.contains("/into/sub: exists and is not a directory"),
         "{refused}"
     );
-    ensure!(said(dev, &["ls", "/outside"])?.is_empty());
+    ensure!(dev.stdout(&["ls", "/outside"])?.is_empty());
 
     head(dev, "/c/data")?;
 
@@ -124,21 +124,21 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(log(ClientFile::load(&dev.client_file())?, 2_500))?;
     dev.ok(["cp", "/log", "/log-too"])?;
-    let copy = said(dev, &["cat", "/log-too"])?;
-    ensure!(copy.len() == 25_000 && copy == said(dev, &["cat", "/log"])?);
+    let copy = dev.stdout(&["cat", "/log-too"])?;
+    ensure!(copy.len() == 25_000 && copy == dev.stdout(&["cat", "/log"])?);
 
     dev.ok(["ln", "/c/data", "/c/third"])?;
     dev.ok(["mv", "/c/third", "/c/second"])?;
-    ensure!(said(dev, &["ls", "/c"])? == "data\nlink\nsecond\n");
+    ensure!(dev.stdout(&["ls", "/c"])? == "data\nlink\nsecond\n");
     ensure!(
         dev.refused(["mv", "/c/data", "//c/data"])?
             .contains("same file")
     );
-    ensure!(said(dev, &["cat", "/c/second"])?.len() == 200_000);
+    ensure!(dev.stdout(&["cat", "/c/second"])?.len() == 200_000);
 
     dev.ok(["mv", "/copy", "/moved"])?;
     dev.ok(["mv", "/moved", "/tree"])?;
-    ensure!(said(dev, &["ls", "/tree/moved"])? == "/tree/moved\n");
+    ensure!(dev.stdout(&["ls", "/tree/moved"])? == "/tree/moved\n");
     dev.refused(["mv", "-n", "/tree/moved", "/c/data"])?;
     dev.refused(["ls", "/copy"])?;
     Ok(())
@@ -156,6 +156,6 @@ fn chunks(dev: &Dev, path: &str) -> Result<Vec<String>> {
         }
     }
     let mut all = Vec::new();
-    gather(&json(dev, &["locate", "--json", path])?, &mut all);
+    gather(&dev.parsed(&["locate", "--json", path])?, &mut all);
     Ok(all)
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::power::LoopDisk;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, ok, wait_until};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
@@ -102,9 +102,7 @@ fn items(value: &Value) -> &[Value] {
 }
 
 fn start(dir: &Path, metaservers: usize) -> Result<Processes<'static>> {
-    let addresses = Processes::free_addresses(metaservers + 2)?;
-    let (meta, data) = addresses.split_at(metaservers);
-    let mut cluster = Processes::init_several(dir, meta, data, Net::Here, &[])?;
+    let mut cluster = Processes::on_free_ports(dir, metaservers, 2, &[])?;
     cluster.keep_logs();
     for other in 2..=metaservers {
         cluster.start(&format!("metaserver-{other}"))?;

@@ -30,11 +30,6 @@ use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use users::{lost_client_files, what_is_allowed};
 
-/// What a command that succeeds writes.
-fn said(dev: &Dev, args: &[&str]) -> Result<String> {
-    Ok(String::from_utf8(dev.ok(args)?.stdout)?)
-}
-
 /// Runs a command with that on its standard input.
 fn with_input(mut command: Command, input: &[u8]) -> Result<Output> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -45,10 +40,6 @@ fn with_input(mut command: Command, input: &[u8]) -> Result<Output> {
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "{command:?}: {}", output.status);
     Ok(output)
-}
-
-fn json(dev: &Dev, args: &[&str]) -> Result<serde_json::Value> {
-    Ok(serde_json::from_str(&said(dev, args)?)?)
 }
 
 /// Sends SIGINT, as Ctrl-C does, and returns the exit code.
@@ -92,21 +83,30 @@ fn directories_and_lists(dev: &Dev) -> Result<()> {
     for (name, len) in [("/l/.hidden", 1), ("/l/large", 3_000), ("/l/small", 20)] {
         with_input(dev.quarry(["put", "-", name]), &vec![b'x'; len])?;
     }
-    ensure!(said(dev, &["ls", "/l"])? == "a\nc\nlarge\nsmall\n");
-    ensure!(said(dev, &["ls", "-a", "/l"])?.starts_with(".hidden\n"));
-    ensure!(said(dev, &["ls", "-r", "/l"])? == "small\nlarge\nc\na\n");
-    ensure!(said(dev, &["ls", "-S", "/l"])?.starts_with("large\nsmall\n"));
-    ensure!(said(dev, &["ls", "-t", "/l"])?.starts_with("small\nlarge\n"));
-    ensure!(said(dev, &["ls", "-tr", "/l"])?.ends_with("large\nsmall\n"));
-    ensure!(said(dev, &["ls", "-d", "/l"])? == "/l\n");
-    let deep = said(dev, &["ls", "-R", "/l/a"])?;
+    ensure!(dev.stdout(&["ls", "/l"])? == "a\nc\nlarge\nsmall\n");
+    ensure!(dev.stdout(&["ls", "-a", "/l"])?.starts_with(".hidden\n"));
+    ensure!(dev.stdout(&["ls", "-r", "/l"])? == "small\nlarge\nc\na\n");
+    ensure!(
+        dev.stdout(&["ls", "-S", "/l"])?
+            .starts_with("large\nsmall\n")
+    );
+    ensure!(
+        dev.stdout(&["ls", "-t", "/l"])?
+            .starts_with("small\nlarge\n")
+    );
+    ensure!(
+        dev.stdout(&["ls", "-tr", "/l"])?
+            .ends_with("large\nsmall\n")
+    );
+    ensure!(dev.stdout(&["ls", "-d", "/l"])? == "/l\n");
+    let deep = dev.stdout(&["ls", "-R", "/l/a"])?;
     ensure!(deep == "/l/a:\nb\n\n/l/a/b:\n", "{deep:?}");
     // Files before directories, each in their order; a link that leads to nothing is itself a file.
     dev.ok(["ln", "-s", "nowhere", "/l/c/dangling"])?;
     let operands = ["/l/c", "/l/small", "/l/a", "/l/large", "/l/c/dangling"];
     let sorted = |flag: &'static str| -> Result<String> {
         let args: Vec<&str> = ["ls", flag].into_iter().chain(operands).collect();
-        said(dev, &args)
+        dev.stdout(&args)
     };
     let dirs = "\n/l/a:\nb\n\n/l/c:\ndangling\n";
     let back = "\n/l/c:\ndangling\n\n/l/a:\nb\n";
@@ -122,23 +122,26 @@ fn directories_and_lists(dev: &Dev) -> Result<()> {
     ] {
         ensure!(sorted(flag)? == expected, "{flag}: {}", sorted(flag)?);
     }
-    ensure!(said(dev, &["ls", "/l/c/dangling"])? == "/l/c/dangling\n");
+    ensure!(dev.stdout(&["ls", "/l/c/dangling"])? == "/l/c/dangling\n");
     let mut some = dev.quarry(["ls", "/l/none", "/l/small"]);
     let output = some.output()?;
     ensure!(output.status.code() == Some(1) && output.stdout == b"/l/small\n");
     dev.ok(["rm", "/l/c/dangling"])?;
-    let long = said(dev, &["ls", "-l", "/l"])?;
+    let long = dev.stdout(&["ls", "-l", "/l"])?;
     let line = |name: &str| long.lines().find(|line| line.ends_with(name));
     let large = line(" large").context("a line")?;
     ensure!(
         large.starts_with("-rw-r--r-- 1 root root 3000 "),
         "umask 022 is expected here: {large}"
     );
-    ensure!(said(dev, &["ls", "-n", "/l/large"])?.starts_with("-rw-r--r-- 1 0 0 3000 "));
+    ensure!(
+        dev.stdout(&["ls", "-n", "/l/large"])?
+            .starts_with("-rw-r--r-- 1 0 0 3000 ")
+    );
     ensure!(line(" c").context("a line")?.starts_with("drwx------ "));
-    ensure!(said(dev, &["ls", "-lh", "/l/large"])?.contains(" 2.9K "));
-    ensure!(said(dev, &["ls", "/l/large"])? == "/l/large\n");
-    let listed = json(dev, &["ls", "--json", "/l"])?;
+    ensure!(dev.stdout(&["ls", "-lh", "/l/large"])?.contains(" 2.9K "));
+    ensure!(dev.stdout(&["ls", "/l/large"])? == "/l/large\n");
+    let listed = dev.parsed(&["ls", "--json", "/l"])?;
     ensure!(listed[2]["path"] == "/l/large" && listed[2]["size"] == 3_000);
     ensure!(listed[0]["kind"] == "directory", "{listed}");
     Ok(())
@@ -147,13 +150,13 @@ fn directories_and_lists(dev: &Dev) -> Result<()> {
 fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
     with_input(dev.quarry(["put", "-", "/file"]), b"one\n")?;
     with_input(dev.quarry(["append", "/file"]), b"two\n")?;
-    ensure!(said(dev, &["cat", "/file", "/file"])? == "one\ntwo\none\ntwo\n");
-    ensure!(said(dev, &["get", "/file", "-"])? == "one\ntwo\n");
+    ensure!(dev.stdout(&["cat", "/file", "/file"])? == "one\ntwo\none\ntwo\n");
+    ensure!(dev.stdout(&["get", "/file", "-"])? == "one\ntwo\n");
     dev.ok(["truncate", "-s", "3", "/file"])?;
-    ensure!(said(dev, &["cat", "/file"])? == "one");
+    ensure!(dev.stdout(&["cat", "/file"])? == "one");
     dev.ok(["truncate", "-s", "5", "/file"])?;
-    ensure!(said(dev, &["cat", "/file"])? == "one\0\0");
-    let stat = json(dev, &["stat", "--json", "/file"])?;
+    ensure!(dev.stdout(&["cat", "/file"])? == "one\0\0");
+    let stat = dev.parsed(&["stat", "--json", "/file"])?;
     ensure!(stat[0]["size"] == 5 && stat[0]["links"] == 1, "{stat}");
     let refused = dev.refused(["append", "/file", "/"])?;
     ensure!(!refused.contains("standard input"), "{refused}");
@@ -189,7 +192,7 @@ fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
     let output = put.stdin(Stdio::null()).output()?;
     let figures: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     ensure!(figures["files"] == 0 && figures["failed"] == 1, "{figures}");
-    ensure!(said(dev, &["cat", "/file"])? == "one\0\0");
+    ensure!(dev.stdout(&["cat", "/file"])? == "one\0\0");
     Ok(())
 }
 
@@ -229,7 +232,7 @@ fn an_interrupted_append_tells_what_stays(dev: &Dev) -> Result<()> {
     let mut input = append.stdin.take().context("a pipe was asked for")?;
     input.write_all(&vec![b'x'; 16 << 20])?;
     let until = Instant::now() + Duration::from_secs(60);
-    while json(dev, &["stat", "--json", "/pieces"])?[0]["size"] != 16 << 20 {
+    while dev.parsed(&["stat", "--json", "/pieces"])?[0]["size"] != 16 << 20 {
         ensure!(Instant::now() < until, "a whole piece is not appended");
     }
     // The cluster has it before the command hears of that.
@@ -256,10 +259,10 @@ fn trees(dev: &Dev, scratch: &Path) -> Result<()> {
         inside.to_str().context("utf-8")?,
         to.to_str().context("utf-8")?,
     );
-    let before = json(dev, &["stat", "--json", "/"])?;
+    let before = dev.parsed(&["stat", "--json", "/"])?;
     dev.ok(["put", "-r", inside, "/"])?;
-    ensure!(said(dev, &["cat", "/contents/two"])? == "two");
-    let after = json(dev, &["stat", "--json", "/"])?;
+    ensure!(dev.stdout(&["cat", "/contents/two"])? == "two");
+    let after = dev.parsed(&["stat", "--json", "/"])?;
     ensure!(
         before[0]["mode"] == after[0]["mode"],
         "the root was closed: {after}"
@@ -288,21 +291,21 @@ fn trees(dev: &Dev, scratch: &Path) -> Result<()> {
 
 fn attributes(dev: &Dev) -> Result<()> {
     let mode =
-        |dev: &Dev| Ok::<_, anyhow::Error>(json(dev, &["stat", "--json", "/file"])?[0].clone());
+        |dev: &Dev| Ok::<_, anyhow::Error>(dev.parsed(&["stat", "--json", "/file"])?[0].clone());
     dev.ok(["chmod", "600", "/file"])?;
     dev.ok(["chmod", "u+x,g+r", "/file"])?;
     ensure!(mode(dev)?["mode"] == "0740");
     dev.ok(["mkdir", "/group"])?;
     for (change, expected) in [("g+s", "2755"), ("750", "2750"), ("00750", "0750")] {
         dev.ok(["chmod", change, "/group"])?;
-        let group = json(dev, &["stat", "--json", "/group"])?;
+        let group = dev.parsed(&["stat", "--json", "/group"])?;
         ensure!(group[0]["mode"] == expected, "{change}: {group}");
     }
     dev.ok(["chown", "1000:100", "/file"])?;
     ensure!(mode(dev)?["uid"] == 1000 && mode(dev)?["gid"] == 100);
     dev.ok(["xattr", "set", "/file", "user.colour", "blue"])?;
-    ensure!(said(dev, &["xattr", "get", "/file", "user.colour"])? == "blue");
-    ensure!(said(dev, &["xattr", "list", "/file"])? == "user.colour\n");
+    ensure!(dev.stdout(&["xattr", "get", "/file", "user.colour"])? == "blue");
+    ensure!(dev.stdout(&["xattr", "list", "/file"])? == "user.colour\n");
     dev.refused(["xattr", "set", "--create", "/file", "user.colour", "red"])?;
     dev.ok(["xattr", "remove", "/file", "user.colour"])?;
     let refused = dev.refused(["xattr", "get", "/file", "user.colour"])?;
@@ -322,7 +325,7 @@ fn removals(dev: &Dev) -> Result<()> {
     dev.ok(["rm", "-rf", "/c", "/none"])?;
     dev.ok(["mkdir", "/empty"])?;
     dev.ok(["rmdir", "/empty"])?;
-    ensure!(!said(dev, &["ls", "/"])?.contains("empty"));
+    ensure!(!dev.stdout(&["ls", "/"])?.contains("empty"));
     Ok(())
 }
 
@@ -379,7 +382,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
         told.contains("stored 0 files, ") && told.contains("; no partial files are visible"),
         "{told}"
     );
-    ensure!(said(&dev, &["ls", "/"])? == "home\npiped\nshown\n");
+    ensure!(dev.stdout(&["ls", "/"])? == "home\npiped\nshown\n");
 
     let back = scratch.path().join("back");
     fs::create_dir(&back)?;

@@ -55,11 +55,11 @@ pub(super) fn slashes(dev: &Dev, scratch: &Path) -> Result<()> {
     ] {
         ensure!(dev.refused(&args)?.contains("/s/x/"), "{args:?}");
     }
-    ensure!(said(dev, &["ls", "/s/"])? == "d\nf\nlink\n");
+    ensure!(dev.stdout(&["ls", "/s/"])? == "d\nf\nlink\n");
     dev.ok(["put", local, "/s/d/"])?;
-    ensure!(said(dev, &["ls", "/s/link/"])? == "slashes\n");
+    ensure!(dev.stdout(&["ls", "/s/link/"])? == "slashes\n");
     dev.ok(["mkdir", "-p", "-m", "700", "/s/new/deep/"])?;
-    let made = json(dev, &["stat", "--json", "/s/new/deep"])?;
+    let made = dev.parsed(&["stat", "--json", "/s/new/deep"])?;
     ensure!(made[0]["mode"] == "0700", "{made}");
     dev.ok(["cp", "-r", "/s/d/", "/s/copy/"])?;
     ensure!(
@@ -70,7 +70,7 @@ pub(super) fn slashes(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mv", "/s/e/", "/s/d/"])?;
     dev.ok(["rmdir", "/s/new/deep/"])?;
     dev.ok(["rm", "-r", "/s/copy/"])?;
-    ensure!(said(dev, &["ls", "/s/"])? == "d\nf\nlink\nnew\n");
+    ensure!(dev.stdout(&["ls", "/s/"])? == "d\nf\nlink\nnew\n");
     dev.ok(["rm", "-r", "/s/"])?;
     Ok(())
 }
@@ -81,7 +81,7 @@ pub(super) fn odd_names(dev: &Dev) -> Result<()> {
         dev.quarry([OsStr::new("put"), OsStr::new("-"), odd]),
         b"odd",
     )?;
-    let listed = json(dev, &["ls", "--json", "/"])?;
+    let listed = dev.parsed(&["ls", "--json", "/"])?;
     let entries = listed.as_array().context("a list")?;
     let coded = entries
         .iter()

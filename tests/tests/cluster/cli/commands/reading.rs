@@ -1,6 +1,6 @@
 //! Patterns, `head`, `tail`, `checksum`, `df` and `acl`.
 
-use super::{json, said, with_input};
+use super::with_input;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::run::{tool, wait_until};
@@ -41,7 +41,7 @@ fn patterns(dev: &Dev) -> Result<()> {
         (&["--at", "old", "/g/a?"], "a1 a2 "),
         (&["/g/.snapshot/*/a?"], "a1 a2 "),
     ] {
-        let printed = said(dev, &[&["cat"], arguments].concat())?;
+        let printed = dev.stdout(&[&["cat"], arguments].concat())?;
         ensure!(printed == expected, "{arguments:?}: {printed}");
     }
     ensure!(dev.refused(["cat", "/g/*.none"])?.contains("/g/*.none"));
@@ -72,7 +72,7 @@ fn long_files(dev: &Dev, scratch: &Path) -> Result<()> {
         ("tail", "70000"),
         ("tail", "+70000"),
     ] {
-        let printed = said(dev, &[command, "-n", count, "/lines"])?;
+        let printed = dev.stdout(&[command, "-n", count, "/lines"])?;
         ensure!(
             printed == tool(command, ["-n", count, local])?,
             "{command} -n {count}"
@@ -80,24 +80,24 @@ fn long_files(dev: &Dev, scratch: &Path) -> Result<()> {
     }
     for algorithm in ["md5", "sha1", "sha256", "sha512"] {
         let expected = tool(&format!("{algorithm}sum"), [local])?.replace(local, "/lines");
-        ensure!(said(dev, &["checksum", "-a", algorithm, "/lines"])? == expected);
+        ensure!(dev.stdout(&["checksum", "-a", algorithm, "/lines"])? == expected);
     }
     dev.ok(["mkdir", "/d"])?;
     put(dev, "/d/new\nline", "")?;
-    let escaped = said(dev, &["checksum", "-r", "-a", "md5", "/d"])?;
+    let escaped = dev.stdout(&["checksum", "-r", "-a", "md5", "/d"])?;
     ensure!(escaped == "\\d41d8cd98f00b204e9800998ecf8427e  /d/new\\nline\n");
 
     // The search for the end of the line skips a hole that would take years to read.
     dev.ok(["truncate", "-s", "1P", "/lines"])?;
-    ensure!(said(dev, &["head", "-n", "-99999", "/lines"])? == "0\n1\n");
+    ensure!(dev.stdout(&["head", "-n", "-99999", "/lines"])? == "0\n1\n");
     Ok(())
 }
 
 fn space(dev: &Dev) -> Result<()> {
-    let space = json(dev, &["df", "--json"])?;
+    let space = dev.parsed(&["df", "--json"])?;
     let total = space["total"].as_u64().context("a total")?;
     ensure!((4 << 30..8 << 30).contains(&total), "{space}");
-    let table = said(dev, &["df", "/"])?;
+    let table = dev.stdout(&["df", "/"])?;
     let row: Vec<&str> = table
         .lines()
         .nth(1)
@@ -105,7 +105,7 @@ fn space(dev: &Dev) -> Result<()> {
         .split_whitespace()
         .collect();
     ensure!(row[1] == total.div_ceil(1024).to_string(), "{table}");
-    ensure!(said(dev, &["df", "-h"])?.contains("G "));
+    ensure!(dev.stdout(&["df", "-h"])?.contains("G "));
     ensure!(dev.refused(["df", "/none"])?.contains("/none"));
     Ok(())
 }
@@ -167,7 +167,7 @@ fn acls(dev: &Dev, scratch: &Path) -> Result<()> {
     ] {
         dev.ok(["acl"].into_iter().chain(ours.split(' ')).chain(["/tree"]))?;
         tool("setfacl", theirs.split(' ').chain([local]))?;
-        let printed = said(dev, &["acl", "get", "-Rcn", "/tree"])?;
+        let printed = dev.stdout(&["acl", "get", "-Rcn", "/tree"])?;
         let expected = tool("getfacl", ["-Rcnp", local])?;
         ensure!(
             printed == expected,

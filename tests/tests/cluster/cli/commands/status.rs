@@ -3,21 +3,21 @@
 use super::*;
 
 pub(super) fn standing(dev: &Dev) -> Result<()> {
-    ensure!(said(dev, &["status"])?.contains("disk"));
+    ensure!(dev.stdout(&["status"])?.contains("disk"));
     for args in [
         ["status", "--json"],
         ["disk", "list"],
         ["pg", "list"],
         ["user", "list"],
     ] {
-        ensure!(!said(dev, &args)?.is_empty(), "{args:?}");
+        ensure!(!dev.stdout(&args)?.is_empty(), "{args:?}");
     }
     for args in [
         ["disk", "list", "--json"],
         ["pg", "list", "--json"],
         ["user", "list", "--json"],
     ] {
-        json(dev, &args)?;
+        dev.parsed(&args)?;
     }
     // One process runs all servers: they are shown, and can not be ended one by one.
     let running: serde_json::Value = serde_json::from_str(&dev.dev(&["status", "--json"])?)?;
@@ -42,32 +42,29 @@ pub(super) fn standing(dev: &Dev) -> Result<()> {
     ])?;
     ensure!(String::from_utf8(checked.stdout)?.contains("client"));
     let client_file = client_file.to_str().context("utf-8")?;
-    let checked = json(dev, &["config", "check", "--json", client_file])?;
+    let checked = dev.parsed(&["config", "check", "--json", client_file])?;
     ensure!(checked["good_configuration_of"] == "client", "{checked}");
-    let again = json(dev, &["dev", "--detach", "--json", "--dir", dir])?;
+    let again = dev.parsed(&["dev", "--detach", "--json", "--dir", dir])?;
     ensure!(again["ready"] == true && again["pid"] == pid, "{again}");
     let scratch = tempfile::tempdir()?;
     let none = scratch.path().to_str().context("utf-8")?;
-    let stopped = json(dev, &["dev", "stop", "--json", "--dir", none])?;
+    let stopped = dev.parsed(&["dev", "stop", "--json", "--dir", none])?;
     ensure!(
         stopped["stopped"] == false && stopped["dir"] == none,
         "{stopped}"
     );
     let new = scratch.path().join("new");
     let new = new.to_str().context("utf-8")?;
-    let made = json(
-        dev,
-        &[
-            "cluster",
-            "init",
-            "--json",
-            "--metaserver",
-            "m",
-            "--dataservers",
-            "2",
-            new,
-        ],
-    )?;
+    let made = dev.parsed(&[
+        "cluster",
+        "init",
+        "--json",
+        "--metaserver",
+        "m",
+        "--dataservers",
+        "2",
+        new,
+    ])?;
     ensure!(
         made["dataservers"][1] == "dataserver-2" && made["dir"] == new,
         "{made}"

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile, Location, SyncOptions, Transfer, TreeOptions};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
-use quarry_tests::cluster::{Dev, Sandbox};
+use quarry_tests::cluster::Sandbox;
 use quarry_tests::compare::assert_same;
 use quarry_tests::mounts::Mount;
 use quarry_tests::run::{ok, quarry};
@@ -12,73 +12,50 @@ use quarry_tests::scenarios;
 use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 scenarios! {
     it = Sandbox::start(1);
-    only_differences_are_copied_in_every_direction: differences(&World::of(&it));
-    nothing_is_lost_to_bad_sources_overlaps_or_kills: deletions(&World::of(&it))
-        .and_then(|()| overlaps(&World::of(&it)))
-        .and_then(|()| resumption(&World::of(&it)));
-    limited_targets_get_the_files_or_an_error: ordinary_user(&World::of(&it))
-        .and_then(|()| exfat(&World::of(&it)));
-    links_inside_the_target_are_not_followed: links(&World::of(&it));
-    filters_and_the_deletion_limit_work_as_in_rsync: filters(&World::of(&it));
-    only_the_client_of_the_target_writes: two_clients(&World::of(&it));
+    only_differences_are_copied_in_every_direction: differences(&it);
+    nothing_is_lost_to_bad_sources_overlaps_or_kills: deletions(&it)
+        .and_then(|()| overlaps(&it))
+        .and_then(|()| resumption(&it));
+    limited_targets_get_the_files_or_an_error: ordinary_user(&it)
+        .and_then(|()| exfat(&it));
+    links_inside_the_target_are_not_followed: links(&it);
+    filters_and_the_deletion_limit_work_as_in_rsync: filters(&it);
+    only_the_client_of_the_target_writes: two_clients(&it);
 }
 
-struct World<'a> {
-    dev: &'a Dev,
-    dir: &'a Path,
+fn shell(sandbox: &Sandbox, script: &str) -> Result<()> {
+    let mut shell = Command::new("bash");
+    shell
+        .args(["-ec", script])
+        .current_dir(sandbox.scratch.path());
+    ok(shell
+        .env("QUARRY", quarry())
+        .env("QUARRY_CLUSTER", sandbox.dev.client_file()))
+    .map(drop)
 }
 
-impl World<'_> {
-    fn of(sandbox: &Sandbox) -> World<'_> {
-        World {
-            dev: &sandbox.dev,
-            dir: sandbox.scratch.path(),
-        }
-    }
+/// Runs a command that must fail with `code`, and returns all of its output.
+fn fails(sandbox: &Sandbox, line: &str, code: i32) -> Result<String> {
+    let output = sandbox.command(line).output()?;
+    ensure!(output.status.code() == Some(code), "{line}: {output:?}");
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
 
-    fn shell(&self, script: &str) -> Result<()> {
-        let mut shell = Command::new("bash");
-        shell.args(["-ec", script]).current_dir(self.dir);
-        ok(shell
-            .env("QUARRY", quarry())
-            .env("QUARRY_CLUSTER", self.dev.client_file()))
-        .map(drop)
-    }
-
-    fn command(&self, line: &str) -> Command {
-        let mut command = self.dev.quarry(line.split(' '));
-        command.current_dir(self.dir);
-        command
-    }
-
-    fn ok(&self, line: &str) -> Result<String> {
-        Ok(String::from_utf8(ok(&mut self.command(line))?.stdout)?)
-    }
-
-    /// Runs a command that must fail with `code`, and returns all of its output.
-    fn fails(&self, line: &str, code: i32) -> Result<String> {
-        let output = self.command(line).output()?;
-        ensure!(output.status.code() == Some(code), "{line}: {output:?}");
-        Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
-    }
-
-    /// Runs a sync, and returns its changes in sorted order.
-    fn sync(&self, arguments: &str) -> Result<String> {
-        let listed = self.ok(&format!("sync -v {arguments}"))?;
-        let mut lines: Vec<String> = listed
-            .lines()
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
-        lines.sort();
-        Ok(lines.join(", "))
-    }
+/// Runs a sync, and returns its changes in sorted order.
+fn sync(sandbox: &Sandbox, arguments: &str) -> Result<String> {
+    let listed = sandbox.run(&format!("sync -v {arguments}"))?;
+    let mut lines: Vec<String> = listed
+        .lines()
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
+        .collect();
+    lines.sort();
+    Ok(lines.join(", "))
 }
 
 const TREE: &str = "
@@ -99,24 +76,24 @@ rm -r gone becomes-dir becomes-file becomes-pipe locked/old; mkdir becomes-dir; 
 mkfifo becomes-pipe; ln -sfn gone link; ln linked linked3; cp -p split copy; mv copy split2; echo new > locked/new
 ";
 
-fn differences(world: &World<'_>) -> Result<()> {
-    world.shell(TREE)?;
+fn differences(sandbox: &Sandbox) -> Result<()> {
+    shell(sandbox, TREE)?;
     let legs = [
         "src quarry:///a/up",
         "quarry:///a/up/ quarry:///copy",
         "quarry:///copy back/",
     ];
     for leg in legs {
-        let planned = world.sync(&format!("-n {leg}"))?;
-        ensure!(world.sync(leg)? == planned, "{leg}: {planned}");
-        ensure!(world.sync(leg)?.is_empty(), "{leg}");
+        let planned = sync(sandbox, &format!("-n {leg}"))?;
+        ensure!(sync(sandbox, leg)? == planned, "{leg}: {planned}");
+        ensure!(sync(sandbox, leg)?.is_empty(), "{leg}");
     }
-    world.ok("check back /a/up")?;
-    world.ok("snapshot create /a before")?;
-    ensure!(fs::metadata(world.dir.join("back/sparse"))?.blocks() < 10_000);
+    sandbox.run("check back /a/up")?;
+    sandbox.run("snapshot create /a before")?;
+    ensure!(fs::metadata(sandbox.path("back/sparse"))?.blocks() < 10_000);
 
-    world.shell(CHANGES)?;
-    let found = world.fails("check src quarry:///a/up", 1)?;
+    shell(sandbox, CHANGES)?;
+    let found = fails(sandbox, "check src quarry:///a/up", 1)?;
     for line in [
         "contents differ: edited\n",
         "size differs: grown (local 11, remote 6)\n",
@@ -128,7 +105,7 @@ fn differences(world: &World<'_>) -> Result<()> {
     ] {
         ensure!(found.contains(line), "{line} is missing in {found}");
     }
-    let quick = world
+    let quick = sandbox
         .command("check --json --size-only --one-way --exclude becomes-* src /a/up")
         .output()?;
     let quick: Value = serde_json::from_slice(&quick.stdout)?;
@@ -149,80 +126,75 @@ fn differences(world: &World<'_>) -> Result<()> {
              replace becomes-pipe, replace edited, replace grown, replace link, replace split2,{copied} update chmodded, \
              update labelled{updated}"
         );
-        let changes = world.sync(&format!("--delete {leg}"))?;
+        let changes = sync(sandbox, &format!("--delete {leg}"))?;
         ensure!(
             changes == expected,
             "{leg}:\n{changes}\nexpected:\n{expected}"
         );
         ensure!(
-            world.sync(&format!("--delete -c {leg}"))?.is_empty(),
+            sync(sandbox, &format!("--delete -c {leg}"))?.is_empty(),
             "{leg}"
         );
     }
-    world.shell("truncate -s 1M src/sparse")?;
+    shell(sandbox, "truncate -s 1M src/sparse")?;
     legs.into_iter()
-        .try_for_each(|leg| world.sync(leg).map(drop))?;
-    assert_same(&world.dir.join("src"), &world.dir.join("back"))?;
+        .try_for_each(|leg| sync(sandbox, leg).map(drop))?;
+    assert_same(&sandbox.path("src"), &sandbox.path("back"))?;
 
-    world.shell("echo SAME > new; touch -r src/same new; cp -p new src/same; touch -r back src")?;
-    ensure!(world.sync(legs[0])?.is_empty());
+    shell(
+        sandbox,
+        "echo SAME > new; touch -r src/same new; cp -p new src/same; touch -r back src",
+    )?;
+    ensure!(sync(sandbox, legs[0])?.is_empty());
     let json: Value =
-        serde_json::from_str(&world.ok("sync -avr --checksum --json src quarry:///a/up")?)?;
+        serde_json::from_str(&sandbox.run("sync -avr --checksum --json src quarry:///a/up")?)?;
     ensure!(
         json["files"] == 1 && json["bytes"] == 5 && json["changes"][0]["path"] == "same",
         "{json}"
     );
 
-    world.ok("sync --delete --at before quarry:///a/up quarry:///a/up")?;
-    ensure!(world.ok("cat /a/up/gone /a/up/edited")? == "gone\nedited\n");
-    ensure!(world.sync("quarry:///a/up/gone one/")? == "create gone");
-    ensure!(world.sync("one/gone quarry:///a/up")?.is_empty());
+    sandbox.run("sync --delete --at before quarry:///a/up quarry:///a/up")?;
+    ensure!(sandbox.run("cat /a/up/gone /a/up/edited")? == "gone\nedited\n");
+    ensure!(sync(sandbox, "quarry:///a/up/gone one/")? == "create gone");
+    ensure!(sync(sandbox, "one/gone quarry:///a/up")?.is_empty());
     Ok(())
 }
 
-fn deletions(world: &World<'_>) -> Result<()> {
-    world.shell(r"mkdir -p d/old/cache d/dir && touch d/{a,a.log,old/b,old/cache/c,dir/x} && printf '\xef\xbb\xbfcache/\r\n' > list")?;
-    world.ok("sync d quarry:///d")?;
-    world.shell("rm -r d/{a,a.log,old,dir}; touch d/b.log")?;
-    let all = world.ok("find /d")?;
-    ensure!(
-        world
-            .fails("sync --delete missing quarry:///d", 1)?
-            .contains("missing")
-    );
-    world.fails("sync --delete quarry:///missing d", 1)?;
-    ensure!(world.fails("sync d /d", 2)?.contains("quarry:///d"));
-    world.shell("mkfifo pipe")?;
+fn deletions(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
+        r"mkdir -p d/old/cache d/dir && touch d/{a,a.log,old/b,old/cache/c,dir/x} && printf '\xef\xbb\xbfcache/\r\n' > list",
+    )?;
+    sandbox.run("sync d quarry:///d")?;
+    shell(sandbox, "rm -r d/{a,a.log,old,dir}; touch d/b.log")?;
+    let all = sandbox.run("find /d")?;
+    ensure!(fails(sandbox, "sync --delete missing quarry:///d", 1)?.contains("missing"));
+    fails(sandbox, "sync --delete quarry:///missing d", 1)?;
+    ensure!(fails(sandbox, "sync d /d", 2)?.contains("quarry:///d"));
+    shell(sandbox, "mkfifo pipe")?;
     for operands in ["quarry:///d/a pipe", "pipe quarry:///d/a"] {
-        ensure!(
-            world
-                .fails(&format!("sync {operands}"), 1)?
-                .contains("neither a file")
-        );
+        ensure!(fails(sandbox, &format!("sync {operands}"), 1)?.contains("neither a file"));
     }
     let arguments = "--delete --exclude *.log --exclude-from list d quarry:///d";
     let expected = "delete a, delete dir/, delete dir/x, delete old/b";
-    ensure!(world.sync(&format!("--dry-run {arguments}"))? == expected);
-    ensure!(world.ok("find /d")? == all);
-    world.shell("touch d/dir")?;
-    ensure!(
-        world
-            .fails("sync --exclude *.log d quarry:///d", 1)?
-            .contains("use --delete")
-    );
-    world.shell("rm d/dir")?;
-    ensure!(world.sync(arguments)? == expected);
-    ensure!(world.ok("find /d -type f")? == "/d/a.log\n/d/old/cache/c\n");
+    ensure!(sync(sandbox, &format!("--dry-run {arguments}"))? == expected);
+    ensure!(sandbox.run("find /d")? == all);
+    shell(sandbox, "touch d/dir")?;
+    ensure!(fails(sandbox, "sync --exclude *.log d quarry:///d", 1)?.contains("use --delete"));
+    shell(sandbox, "rm d/dir")?;
+    ensure!(sync(sandbox, arguments)? == expected);
+    ensure!(sandbox.run("find /d -type f")? == "/d/a.log\n/d/old/cache/c\n");
     Ok(())
 }
 
-fn links(world: &World<'_>) -> Result<()> {
-    world.shell(
+fn links(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
         "mkdir -p s/d w/out w/{file,directory,dangling}; echo new | tee s/f s/d/f; echo precious > w/out/f
         ln -s ../out/f w/file/f; ln -s ../out w/directory/f; ln -s ../out/none w/dangling/f; ln -s out w/d",
     )?;
-    world.ok("put -r s w /")?;
-    world.ok("cp -r /w /v")?;
+    sandbox.run("put -r s w /")?;
+    sandbox.run("cp -r /w /v")?;
     for (source, top) in [
         ("quarry:///s", "w"),
         ("s", "quarry:///w"),
@@ -230,38 +202,44 @@ fn links(world: &World<'_>) -> Result<()> {
     ] {
         for directory in ["file", "directory/", "dangling"] {
             let leg = format!("{source}/f {top}/{directory}");
-            let changes = world.sync(&leg)?;
+            let changes = sync(sandbox, &leg)?;
             ensure!(changes == "replace f", "{leg}: {changes}");
-            ensure!(world.sync(&leg)?.is_empty(), "{leg}");
+            ensure!(sync(sandbox, &leg)?.is_empty(), "{leg}");
         }
     }
     for line in ["get -r /s/d w", "put -r s/d /w", "cp -r /s/d /v"] {
-        world.fails(line, 1)?;
+        fails(sandbox, line, 1)?;
     }
-    world.shell(r#"test "$(cat w/out/* w/file/f | xargs)" = 'precious new'"#)?;
-    world.ok("check w /w")?;
-    world.ok("check w /v")?;
+    shell(
+        sandbox,
+        r#"test "$(cat w/out/* w/file/f | xargs)" = 'precious new'"#,
+    )?;
+    sandbox.run("check w /w")?;
+    sandbox.run("check w /v")?;
 
     // A link that is the destination itself is followed.
-    world.ok("sync quarry:///s/f w/d")?;
-    world.ok("get -r /s/d/. w/d")?;
-    world.ok("cp -r /s/d/. /v/d")?;
-    world.shell("cmp s/f w/out/f")?;
-    world.ok("check w /v").map(drop)
+    sandbox.run("sync quarry:///s/f w/d")?;
+    sandbox.run("get -r /s/d/. w/d")?;
+    sandbox.run("cp -r /s/d/. /v/d")?;
+    shell(sandbox, "cmp s/f w/out/f")?;
+    sandbox.run("check w /v").map(drop)
 }
 
-fn filters(world: &World<'_>) -> Result<()> {
-    world.shell("mkdir -p s/sub s/old/deep; touch s/{a.c,a.o,sub/b.c,sub/b.o,old/deep/x}")?;
+fn filters(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
+        "mkdir -p s/sub s/old/deep; touch s/{a.c,a.o,sub/b.c,sub/b.o,old/deep/x}",
+    )?;
     let only_c = "--exclude old --include */ --include *.c --exclude *";
-    let changes = world.sync(&format!("{only_c} s quarry:///s"))?;
+    let changes = sync(sandbox, &format!("{only_c} s quarry:///s"))?;
     ensure!(
         changes == "create ./, create a.c, create sub/, create sub/b.c",
         "{changes}"
     );
-    world.ok("sync s quarry:///s")?;
+    sandbox.run("sync s quarry:///s")?;
     for leg in ["quarry:///s copy", "s quarry:///t"] {
-        world.sync(leg)?;
-        ensure!(world.sync(&format!("--delete {only_c} {leg}"))?.is_empty());
+        sync(sandbox, leg)?;
+        ensure!(sync(sandbox, &format!("--delete {only_c} {leg}"))?.is_empty());
         for (limit, code, deleted, kept) in [
             ("0", 25, 0, 5),
             ("2 -n", 25, 2, 3),
@@ -269,7 +247,7 @@ fn filters(world: &World<'_>) -> Result<()> {
             ("3", 0, 3, 0),
         ] {
             let line = format!("sync --json --delete-excluded --max-delete {limit} {only_c} {leg}");
-            let output = world.command(&line).output()?;
+            let output = sandbox.command(&line).output()?;
             ensure!(output.status.code() == Some(code), "{line}: {output:?}");
             let json: Value = serde_json::from_slice(&output.stdout)?;
             ensure!(
@@ -278,19 +256,22 @@ fn filters(world: &World<'_>) -> Result<()> {
             );
         }
     }
-    ensure!(world.ok("find /t")? == "/t\n/t/a.c\n/t/sub\n/t/sub/b.c\n");
-    world.shell("rm -r s/sub; touch s/sub")?;
-    let refusal = world.fails("sync --delete --max-delete 0 s quarry:///t", 1)?;
+    ensure!(sandbox.run("find /t")? == "/t\n/t/a.c\n/t/sub\n/t/sub/b.c\n");
+    shell(sandbox, "rm -r s/sub; touch s/sub")?;
+    let refusal = fails(sandbox, "sync --delete --max-delete 0 s quarry:///t", 1)?;
     ensure!(refusal.contains("cannot replace /t/sub"), "{refusal}");
-    world.ok("stat /t/sub/b.c").map(drop)
+    sandbox.run("stat /t/sub/b.c").map(drop)
 }
 
-fn two_clients(world: &World<'_>) -> Result<()> {
+fn two_clients(sandbox: &Sandbox) -> Result<()> {
     let other = Sandbox::start(1)?;
-    world.shell("mkdir -m 755 s closed; mkdir -m 777 open; echo x > s/f; chmod 644 s/f")?;
-    world.ok("put -r s closed open /")?;
+    shell(
+        sandbox,
+        "mkdir -m 755 s closed; mkdir -m 777 open; echo x > s/f; chmod 644 s/f",
+    )?;
+    sandbox.run("put -r s closed open /")?;
     tokio::runtime::Runtime::new()?.block_on(async {
-        let admin = Client::connect(ClientFile::load(&world.dev.client_file())?).await?;
+        let admin = Client::connect(ClientFile::load(&sandbox.dev.client_file())?).await?;
         let foreign = Client::connect(ClientFile::load(&other.dev.client_file())?).await?;
         let user = admin.act_as(Caller {
             uid: Uid(2000),
@@ -319,16 +300,16 @@ fn two_clients(world: &World<'_>) -> Result<()> {
         foreign.close().await?;
         anyhow::Ok(admin.close().await?)
     })?;
-    ensure!(world.ok("find / -type f")? == "/open/f\n/s/f\n");
-    ensure!(World::of(&other).ok("cat /a/b/f")? == "x\n");
+    ensure!(sandbox.run("find / -type f")? == "/open/f\n/s/f\n");
+    ensure!(other.run("cat /a/b/f")? == "x\n");
     other.end()
 }
 
-fn overlaps(world: &World<'_>) -> Result<()> {
-    world.ok("mkdir -p /o/sub")?;
-    world.ok("ln -s /o /alias")?;
-    world.shell("mkdir outer")?;
-    let mount = Mount::new(world.dev.quarry(["mount"]), &world.dir.join("outer/mount"))?;
+fn overlaps(sandbox: &Sandbox) -> Result<()> {
+    sandbox.run("mkdir -p /o/sub")?;
+    sandbox.run("ln -s /o /alias")?;
+    shell(sandbox, "mkdir outer")?;
+    let mount = Mount::new(sandbox.dev.quarry(["mount"]), &sandbox.path("outer/mount"))?;
     for (operands, part) in [
         ("quarry:///o quarry:///o/", "into itself"),
         ("quarry:///o quarry:///alias/sub/new/deeper", "into itself"),
@@ -339,25 +320,28 @@ fn overlaps(world: &World<'_>) -> Result<()> {
         ("outer quarry:///o/sub", "into itself"),
         ("quarry:///o/sub outer", "contains it"),
     ] {
-        let refusal = world.fails(&format!("sync --delete {operands}"), 1)?;
+        let refusal = fails(sandbox, &format!("sync --delete {operands}"), 1)?;
         ensure!(refusal.contains(part), "{operands}: {refusal}");
     }
-    ensure!(world.ok("find /o -maxdepth 3 ! -name mount")? == "/o\n/o/sub\n");
+    ensure!(sandbox.run("find /o -maxdepth 3 ! -name mount")? == "/o\n/o/sub\n");
     mount.end()
 }
 
 /// The rate limit makes the second file take a minute, so the kill arrives in the middle of it.
-fn resumption(world: &World<'_>) -> Result<()> {
-    world.shell("mkdir r; head -c 100000 /dev/urandom > r/a; head -c 32M /dev/urandom > r/b")?;
-    let has_two_names = || fs::read_dir(world.dir.join("r2")).is_ok_and(|names| names.count() == 2);
-    let is_uploaded = || world.ok("stat /r/a").is_ok();
-    let is_downloaded = || world.dir.join("r2/a").exists() && has_two_names();
+fn resumption(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
+        "mkdir r; head -c 100000 /dev/urandom > r/a; head -c 32M /dev/urandom > r/b",
+    )?;
+    let has_two_names = || fs::read_dir(sandbox.path("r2")).is_ok_and(|names| names.count() == 2);
+    let is_uploaded = || sandbox.run("stat /r/a").is_ok();
+    let is_downloaded = || sandbox.path("r2/a").exists() && has_two_names();
     let legs: [(&str, &dyn Fn() -> bool); 2] = [
         ("r quarry:///r", &is_uploaded),
         ("quarry:///r r2", &is_downloaded),
     ];
     for (leg, is_halfway) in legs {
-        let mut child = world
+        let mut child = sandbox
             .command(&format!("sync -j 1 --bwlimit 512K {leg}"))
             .stderr(Stdio::null())
             .spawn()?;
@@ -367,17 +351,18 @@ fn resumption(world: &World<'_>) -> Result<()> {
         }
         child.kill()?;
         child.wait()?;
-        let changes = world.sync(leg)?;
+        let changes = sync(sandbox, leg)?;
         ensure!(
             changes.trim_end_matches(", update ./") == "create b",
             "{leg}: {changes}"
         );
     }
-    assert_same(&world.dir.join("r"), &world.dir.join("r2"))
+    assert_same(&sandbox.path("r"), &sandbox.path("r2"))
 }
 
-fn ordinary_user(world: &World<'_>) -> Result<()> {
-    world.shell(
+fn ordinary_user(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
         r#"
         chmod 755 .; mkdir user; cp "$QUARRY" user/quarry; cp "$QUARRY_CLUSTER" user/client.toml; chown -R 1234 user; cd user
         QUARRY_CLUSTER=client.toml setpriv --reuid 1234 --regid 1234 --clear-groups bash -exc '
@@ -397,12 +382,13 @@ fn ordinary_user(world: &World<'_>) -> Result<()> {
           ./quarry sync --delete s quarry:///u; ./quarry sync --delete quarry:///u copy'
         "#,
     )?;
-    assert_same(&world.dir.join("user/s"), &world.dir.join("user/copy"))
+    assert_same(&sandbox.path("user/s"), &sandbox.path("user/copy"))
 }
 
 /// exFAT ignores case, rounds times, and has no modes or hard links.
-fn exfat(world: &World<'_>) -> Result<()> {
-    world.shell(
+fn exfat(sandbox: &Sandbox) -> Result<()> {
+    shell(
+        sandbox,
         r#"
         mkdir stick e; truncate -s 16M image; mkfs.exfat image; loop=$(losetup -f --show image)
         trap 'umount stick; losetup -d $loop' EXIT

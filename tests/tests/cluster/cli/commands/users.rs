@@ -45,7 +45,7 @@ pub(super) fn what_is_allowed(dev: &Dev, scratch: &Path) -> Result<()> {
     let (_, failed) = told(&["chmod", "-R", "go-r", "/mixed/bobs"])?;
     ensure!(failed.contains("/mixed/bobs/closed"), "{failed}");
     for path in ["/mixed/bobs/a/file", "/mixed/bobs/c"] {
-        let stat = json(dev, &["stat", "--json", path])?;
+        let stat = dev.parsed(&["stat", "--json", path])?;
         ensure!(stat[0]["mode"] == "0600", "{stat}");
     }
     let (_, failed) = told(&["cp", "-r", "/mixed/bobs", "/mixed/copy"])?;
@@ -53,14 +53,14 @@ pub(super) fn what_is_allowed(dev: &Dev, scratch: &Path) -> Result<()> {
         ensure!(failed.contains(path), "{failed}");
     }
     for path in ["/mixed/copy/a/file", "/mixed/copy/c"] {
-        ensure!(said(dev, &["cat", path])? == "bob's", "{path}");
+        ensure!(dev.stdout(&["cat", path])? == "bob's", "{path}");
     }
     let (_, failed) = told(&["rm", "-r", "/mixed/bobs"])?;
     for path in ["/mixed/bobs/closed: ", "/mixed/bobs/names/inner: "] {
         ensure!(failed.contains(path), "{failed}");
     }
     ensure!(failed.lines().count() == 2, "{failed}");
-    ensure!(said(dev, &["ls", "/mixed/bobs"])? == "closed\nnames\n");
+    ensure!(dev.stdout(&["ls", "/mixed/bobs"])? == "closed\nnames\n");
     dev.ok(["rm", "-r", "/mixed"])?;
     Ok(())
 }
@@ -76,7 +76,7 @@ pub(super) fn lost_client_files(dev: &Dev, scratch: &Path) -> Result<()> {
     fs::write(&lost, "a file")?;
     let failed = told(&["user", "add", "carol"], &lost.join("carol.toml"))?;
     ensure!(failed.contains("cannot write"), "{failed}");
-    ensure!(!said(dev, &["user", "list"])?.contains("carol"));
+    ensure!(!dev.stdout(&["user", "list"])?.contains("carol"));
     dev.ok(["user", "add", "carol", "--uid", "1300"])?;
 
     let failed = told(&["user", "add", "carol", "--uid", "1301"], &file)?;

@@ -12,7 +12,7 @@ use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
-use quarry_tests::run::{ok, wait_until};
+use quarry_tests::run::{json, ok, utf8, wait_until};
 use quarry_tests::scenarios;
 use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
@@ -23,10 +23,6 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("utf-8")
-}
-
 /// A program that `scripts/setup/backup-tools.sh` has installed.
 fn tool(name: &str) -> Result<Command> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
@@ -36,11 +32,6 @@ fn tool(name: &str) -> Result<Command> {
     let missing = "run scripts/setup/backup-tools.sh first";
     fs::metadata(&program).with_context(|| format!("{}: {missing}", program.display()))?;
     Ok(Command::new(program))
-}
-
-/// What a command that succeeds writes for programs.
-fn json(command: &mut Command) -> Result<Value> {
-    Ok(serde_json::from_slice(&ok(command)?.stdout)?)
 }
 
 /// Kills a command as soon as something is so.
@@ -89,7 +80,7 @@ impl World {
         let world = World {
             dev: Dev::start_with(&disk.path().join("cluster"), 1, &["--processes"])?,
             scratch: scratch.path().to_owned(),
-            target: text(&scratch.path().join("backups"))?.to_owned(),
+            target: utf8(&scratch.path().join("backups"))?.to_owned(),
             _disk: Some((disk, scratch)),
         };
         make(&world.scratch.join("tree"), 20_261_221, Scale::Medium)?;
@@ -103,7 +94,7 @@ impl World {
     }
 
     fn at(&self, name: &str) -> Result<String> {
-        Ok(text(&self.scratch.join(name))?.to_owned())
+        Ok(utf8(&self.scratch.join(name))?.to_owned())
     }
 
     fn backup(&self, args: &[&str]) -> Command {
@@ -328,7 +319,7 @@ fn damage(world: &World, first: &str) -> Result<()> {
     let name = pack.file_name();
     ensure!(output.status.code() == Some(1), "{found}");
     ensure!(
-        found.contains(text(name.as_ref())?) && found.contains("has lost 1 file"),
+        found.contains(utf8(name.as_ref())?) && found.contains("has lost 1 file"),
         "{found}"
     );
     // A drill finds it as well.
@@ -613,7 +604,7 @@ fn a_killed_metaserver_leaves_no_process(world: &World) -> Result<()> {
 /// A full target says so, and keeps the backups that it has.
 fn full(world: &World) -> Result<()> {
     let disk = LoopDisk::new(&world.scratch, "small", 64 << 20)?;
-    let target = text(&disk.path().join("backups"))?.to_owned();
+    let target = utf8(&disk.path().join("backups"))?.to_owned();
     ok(&mut world.backup(&["init", &target]))?;
     ok(&mut world.backup(&["create", "/tree/names", &target]))?;
     let said = world.dev.refused(["backup", "create", "/tree", &target])?;
@@ -634,7 +625,7 @@ fn a_mount_of_the_directory_is_no_place_for_its_backups() -> Result<()> {
     let world = World {
         dev: Dev::start(&disk.path().join("cluster"), 1)?,
         scratch: scratch.path().to_owned(),
-        target: text(&scratch.path().join("mount/backups"))?.to_owned(),
+        target: utf8(&scratch.path().join("mount/backups"))?.to_owned(),
         _disk: None,
     };
     world.dev.ok(["mkdir", "-p", "/home/ann/tree", "/tree"])?;

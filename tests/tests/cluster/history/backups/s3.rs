@@ -1,13 +1,13 @@
 //! Backups to an S3 server behind a proxy that injects faults.
 
 use super::proxy::{Fault, Proxy};
-use super::{json, text, tool};
+use super::tool;
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
 use quarry_tests::power::LoopDisk;
-use quarry_tests::run::ok;
+use quarry_tests::run::{json, ok, utf8};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -83,13 +83,13 @@ fn an_object_store_with_faults_keeps_backups_whole() -> Result<()> {
     for (seed, fault) in (1..).zip(faults) {
         let tree = at(&format!("{fault:?}"));
         make(&tree, seed, Scale::Small)?;
-        dev.ok(["put", "-r", text(&tree)?, "/"])?;
+        dev.ok(["put", "-r", utf8(&tree)?, "/"])?;
         proxy.set(fault);
         let directory = format!("/{fault:?}");
         let id = ok(&mut quarry(&["backup", "create", &directory, target]))?.stdout;
         let back = at(&format!("{fault:?} back"));
         let backup = format!("{target}:{}", std::str::from_utf8(&id)?.trim());
-        ok(&mut quarry(&["backup", "restore", &backup, text(&back)?]))?;
+        ok(&mut quarry(&["backup", "restore", &backup, utf8(&back)?]))?;
         let broken = proxy.set(Fault::None);
         ensure!(
             broken > 1,

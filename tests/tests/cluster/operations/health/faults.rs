@@ -14,13 +14,15 @@ use std::path::Path;
 use std::process::Command;
 
 pub fn stop_shard(site: &mut Site) -> Result<()> {
-    site.ok("shard add --on 3")?;
+    site.cluster.run("shard add --on 3")?;
     site.cluster.kill("metaserver-3")
 }
 
 /// Drops long datagrams to one dataserver, so that its heartbeats work and its writes do not.
 pub fn drop_long_datagrams(site: &mut Site) -> Result<()> {
-    let port = site.dataservers[2].parse::<std::net::SocketAddr>()?.port();
+    let port = site.cluster.dataserver_addresses()[2]
+        .parse::<std::net::SocketAddr>()?
+        .port();
     ok(Command::new("nft").arg(format!(
         "add table inet site; add chain inet site input {{ type filter hook input priority 0; }}; \
          add rule inet site input udp dport {port} udp length > 1000 drop"
@@ -53,7 +55,7 @@ pub fn fill_one_host(site: &mut Site) -> Result<()> {
 
 pub fn fill_metaserver(site: &mut Site) -> Result<()> {
     fill(&site.disk(&site.metaservers()?[0]), 0)?;
-    (0..20).try_for_each(|number| site.ok(&format!("mkdir /{number:0200}")))
+    (0..20).try_for_each(|number| site.cluster.run(&format!("mkdir /{number:0200}")).map(drop))
 }
 
 pub fn damage_metaserver(site: &mut Site) -> Result<()> {
@@ -80,19 +82,20 @@ pub fn slow_down(site: &mut Site, server: &str, millis: u64, flags: &[&str]) -> 
     site.cluster.set("LD_PRELOAD", "");
     site.wait_until_clean()?;
     syncs.set(millis)?;
-    site.ok("mkdir /a /b /c /d /e")
+    site.cluster.run("mkdir /a /b /c /d /e").map(drop)
 }
 
 pub fn stop_fragments(site: &mut Site, hosts: u32) -> Result<()> {
-    site.ok("pool create cold --erasure 2+2")?;
-    site.ok("mkdir /cold")?;
+    site.cluster.run("pool create cold --erasure 2+2")?;
+    site.cluster.run("mkdir /cold")?;
     feed(
         &mut site.cluster.quarry(["put", "-", "/cold/file"]),
         &"x".repeat(8 << 20),
     )?;
-    site.ok("policy set /cold redundancy=2+2 after=0")?;
+    site.cluster
+        .run("policy set /cold redundancy=2+2 after=0")?;
     wait_until("the pool is in use", || {
-        Ok(site.json("status")?["pools"][1]["in_use"] == true)
+        Ok(site.cluster.report("status")?["pools"][1]["in_use"] == true)
     })?;
     site.wait_until_clean()?;
     site.kill_dataservers(hosts)
@@ -105,7 +108,7 @@ pub fn corrupt(site: &mut Site, count: u32) -> Result<()> {
         let replica = stored.values().next_back().context("no replica")?;
         Damage::Flip(replica.data_at + 9, 1).apply(replica)?;
     }
-    let outcome = site.json("scrub start --wait")?;
+    let outcome = site.cluster.report("scrub start --wait")?;
     ensure!(outcome["found"].as_u64() > Some(0), "{outcome}");
     Ok(())
 }
@@ -138,17 +141,17 @@ pub fn lose_client(site: &mut Site, signal: Signal) -> Result<()> {
     let hold = ["lock", "/lock", "--", "sh", "-c", "echo ready; sleep 600"];
     let mut client = start_and_wait(&mut site.cluster.quarry(hold))?;
     kill_process(Pid::from_child(&client), signal)?;
-    let taken = site.ok("lock /lock -- true");
+    let taken = site.cluster.run("lock /lock -- true");
     client.kill()?;
     client.wait()?;
-    taken
+    taken.map(drop)
 }
 
 /// Makes the site the standby of a cluster that then stops.
 pub fn lose_primary(site: &mut Site) -> Result<()> {
     let primary = quarry_tests::cluster::Sandbox::start(1)?;
     let from = primary.dev.client_file();
-    site.ok(&format!(
+    site.cluster.run(&format!(
         "mirror run /home /copy --max-lag 1s --from {}",
         from.display()
     ))?;

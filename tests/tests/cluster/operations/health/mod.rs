@@ -123,7 +123,11 @@ mod long {
         let expected = Warning("quarry pool set main --replicas 3", "QuarryProblem");
         run(
             3,
-            |site| site.ok("pool set main --replicas 1 --wait"),
+            |site| {
+                site.cluster
+                    .run("pool set main --replicas 1 --wait")
+                    .map(drop)
+            },
             expected,
         )
     }

@@ -17,7 +17,7 @@ fn damage(site: &Site, servers: RangeInclusive<u32>) -> Result<()> {
             Damage::Flip(replica.data_at + 9, 1).apply(replica)?;
         }
     }
-    site.ok("scrub start")
+    site.cluster.run("scrub start").map(drop)
 }
 
 pub fn bad_and_down(site: &mut Site, down: u32) -> Result<()> {
@@ -26,14 +26,14 @@ pub fn bad_and_down(site: &mut Site, down: u32) -> Result<()> {
 }
 
 pub fn bad_during_maintenance(site: &mut Site) -> Result<()> {
-    site.ok("dataserver maintenance 1 --for 1h")?;
+    site.cluster.run("dataserver maintenance 1 --for 1h")?;
     bad_and_down(site, 1)
 }
 
 pub fn fragments_bad_and_down(site: &mut Site) -> Result<()> {
     faults::stop_fragments(site, 0)?;
     wait_until("the file is converted", || {
-        Ok(site.json("status")?["erasure"]["converted_bytes"].as_u64() > Some(0))
+        Ok(site.cluster.report("status")?["erasure"]["converted_bytes"].as_u64() > Some(0))
     })?;
     site.kill_dataservers(1)?;
     for server in ["dataserver-2", "dataserver-3"] {
@@ -41,12 +41,12 @@ pub fn fragments_bad_and_down(site: &mut Site) -> Result<()> {
         let chunks = site.disk(server).join("chunks");
         ok(find.arg(chunks).args(["-name", "*-f??", "-delete"]))?;
     }
-    site.ok("scrub start")
+    site.cluster.run("scrub start").map(drop)
 }
 
 pub fn stop_sources(site: &mut Site) -> Result<()> {
     site.kill_dataservers(3)?;
     wait_until("the rebuild is stalled", || {
-        Ok(site.json("status")?["rebuild"]["stalled"].is_string())
+        Ok(site.cluster.report("status")?["rebuild"]["stalled"].is_string())
     })
 }

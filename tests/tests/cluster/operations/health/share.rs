@@ -10,13 +10,13 @@ use std::path::PathBuf;
 pub fn lose(site: &Site) -> Result<PathBuf> {
     let point = site.scratch.path().join("share");
     let share = Tmpfs::mount(point.clone())?;
-    site.ok(&format!(
+    site.cluster.run(&format!(
         "metaserver checkpoint {}/quarry --every 2s",
         point.display()
     ))?;
     drop(share);
     wait_until("another metaserver leads", || {
-        Ok(site.ok("metaserver transfer-leader").is_ok())
+        Ok(site.cluster.run("metaserver transfer-leader").is_ok())
     })?;
     Ok(point)
 }
@@ -27,7 +27,7 @@ fn a_missing_share_gets_no_writes_until_it_returns() -> Result<()> {
     let point = lose(&site)?;
     let wait_for = |what: &str, holds: fn(Option<&str>) -> bool| {
         wait_until(what, || {
-            let status = site.json("status")?;
+            let status = site.cluster.report("status")?;
             let archive = status["checkpoints"]["archive"]["failure"].as_str();
             let problems = status["problems"].as_array().into_iter().flatten();
             let mut problems = problems.filter_map(|one| one.as_str());

@@ -1,7 +1,7 @@
 //! A healthy cluster with metrics and dashboards, whose servers each have a file system of their own.
 
 use anyhow::{Context, Result};
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, ok, wait_until};
 use serde_json::Value;
 use std::fs;
@@ -33,8 +33,6 @@ pub struct Site {
     pub cluster: Processes<'static>,
     /// The ports of the metrics.
     pub ports: Vec<u16>,
-    /// The addresses of the dataservers.
-    pub dataservers: Vec<String>,
     disks: Vec<Tmpfs>,
     pub scratch: tempfile::TempDir,
 }
@@ -43,14 +41,11 @@ impl Site {
     /// Starts three metaservers and the dataservers, and stores `/file`.
     pub fn start(dataservers: u16) -> Result<Site> {
         let scratch = tempfile::tempdir()?;
-        let addresses = Processes::free_addresses(usize::from(dataservers) + 3)?;
-        let (meta, data) = addresses.split_at(3);
         let dir = scratch.path().join("cluster");
-        let cluster = Processes::init_several(&dir, meta, data, Net::Here, &[])?;
+        let cluster = Processes::on_free_ports(&dir, 3, dataservers.into(), &[])?;
         let mut site = Site {
             cluster,
             ports: Vec::new(),
-            dataservers: data.to_vec(),
             disks: Vec::new(),
             scratch,
         };
@@ -83,7 +78,7 @@ impl Site {
         let mut status = Value::Null;
         wait_until("the cluster is healthy and clean", || {
             std::thread::sleep(Duration::from_millis(200));
-            status = self.json("status")?;
+            status = self.cluster.report("status")?;
             let mut pools = status["pools"].as_array().into_iter().flatten();
             Ok(status["severity"] == "ok" && pools.all(|pool| pool["unclean"] == 0))
         })
@@ -105,23 +100,9 @@ impl Site {
         self.cluster.folder(server).join(name)
     }
 
-    pub fn ok(&self, command: &str) -> Result<()> {
-        self.cluster.ok(command.split(' ')).map(drop)
-    }
-
-    /// The JSON output of a command, whatever its exit code.
-    pub fn json(&self, command: &str) -> Result<Value> {
-        let output = self
-            .cluster
-            .quarry(command.split(' '))
-            .arg("--json")
-            .output()?;
-        serde_json::from_slice(&output.stdout).with_context(|| format!("{command}: {output:?}"))
-    }
-
     /// The names of the metaservers, with the leader first.
     pub fn metaservers(&self) -> Result<[String; 3]> {
-        let leader = self.json("status")?["leader"]
+        let leader = self.cluster.report("status")?["leader"]
             .as_u64()
             .context("no leader")?;
         Ok([2, 3, 4].map(|step| format!("metaserver-{}", (leader + step) % 3 + 1)))

@@ -51,7 +51,7 @@ pub fn expect(site: &Site, before: &Scrape, expected: Expected) -> Result<()> {
 }
 
 fn round(site: &Site, before: &Scrape, expected: Expected) -> Result<()> {
-    let status = site.json("status")?;
+    let status = site.cluster.report("status")?;
     expected.check("status", &status["severity"], &status["problems"])?;
     ensure!(status["healthy"] == matches!(expected, Expected::Healthy));
     // The health metrics lag by one scrape.
@@ -69,7 +69,7 @@ fn round(site: &Site, before: &Scrape, expected: Expected) -> Result<()> {
         ensure!(health["sentence"] == status["verdict"]);
     }
 
-    let doctor = site.json("doctor")?;
+    let doctor = site.cluster.report("doctor")?;
     let finding = &doctor["findings"][0];
     ensure!(
         doctor["cluster_severity"] == status["severity"],
@@ -84,7 +84,7 @@ fn round(site: &Site, before: &Scrape, expected: Expected) -> Result<()> {
 }
 
 fn overview(site: &Site) -> Result<Value> {
-    let link = site.json("dashboard")?;
+    let link = site.cluster.report("dashboard")?;
     let link = link["url"]
         .as_str()
         .and_then(|url| url.split_once("#login="));

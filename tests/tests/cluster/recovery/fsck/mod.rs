@@ -47,11 +47,6 @@ fn start(scratch: &Path, dataservers: u32) -> Result<Processes<'static>> {
     Ok(cluster)
 }
 
-fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
-    let output = cluster.ok(args.iter().chain(&["--json"]))?;
-    Ok(serde_json::from_slice(&output.stdout)?)
-}
-
 /// The number of an inode or a chunk, which is printed as a letter and hexadecimal digits.
 fn number(id: &Value) -> Result<u64> {
     let id = id.as_str().context("no id")?;
@@ -88,7 +83,7 @@ impl Stored {
         let local = scratch.join("upload");
         fs::write(&local, &contents)?;
         cluster.ok(["put", local.to_str().context("not UTF-8")?, path])?;
-        let extent = &json(cluster, &["locate", path])?["extents"][0];
+        let extent = &cluster.json(&["locate", path])?["extents"][0];
         let replicas = extent["replicas"].as_array().context("no replicas")?.iter();
         let disks = replicas.map(|replica| serde_json::from_value(replica["disk"].clone()));
         Ok(Stored {
@@ -254,7 +249,7 @@ fn every_kind_of_problem_is_found_named_and_repaired() -> Result<()> {
     ensure!(fsck(&cluster, &["--deep"])?.is_clean);
 
     let inode = |path| -> Result<InodeId> {
-        let stat = json(&cluster, &["stat", path])?;
+        let stat = cluster.json(&["stat", path])?;
         let stat = stat.get(0).unwrap_or(&stat);
         Ok(InodeId(number(&stat["inode"])?))
     };

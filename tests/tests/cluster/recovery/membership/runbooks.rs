@@ -2,16 +2,14 @@
 
 use anyhow::{Result, ensure};
 use quarry_tests::packaged::Machine;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use quarry_tests::run::{feed, ok, wait_until};
 use quarry_tests::runbook::Runbook;
 
 /// Machines with a metaserver and a dataserver each, and one file.
 struct Site {
     machines: Vec<Machine>,
-    addresses: Vec<String>,
     cluster: Processes<'static>,
-    scratch: tempfile::TempDir,
 }
 
 fn contents() -> String {
@@ -26,22 +24,12 @@ fn listed(addresses: &[String]) -> String {
 
 impl Site {
     fn start(count: usize) -> Result<Site> {
-        let (scratch, addresses) = (tempfile::tempdir()?, Processes::free_addresses(2 * count)?);
-        let (dir, (meta, data)) = (scratch.path().join("cluster"), addresses.split_at(count));
-        let mut cluster = Processes::init_several(
-            &dir,
-            meta,
-            data,
-            Net::Here,
-            &["--disk", "/srv/quarry/disk-1"],
-        )?;
-        cluster.set(
-            "XDG_STATE_HOME",
-            dir.join("xdg").display().to_string().leak(),
-        );
+        let mut cluster = Processes::temporary(count, count, &["--disk", "/srv/quarry/disk-1"])?;
+        let state = cluster.path("xdg");
+        cluster.set("XDG_STATE_HOME", state.leak());
         let mut machines = Vec::new();
         for id in 1..=count {
-            let machine = Machine::install(scratch.path().join(format!("node{id}")), 900)?;
+            let machine = Machine::install(cluster.scratch().join(format!("node{id}")), 900)?;
             machine.deploy("metaserver", &cluster.folder(&format!("metaserver-{id}")))?;
             machines.push(machine);
         }
@@ -50,12 +38,7 @@ impl Site {
         }
         cluster.wait_until_all_vote()?;
         feed(&mut cluster.quarry(["put", "-", "/file"]), &contents())?;
-        Ok(Site {
-            machines,
-            addresses,
-            cluster,
-            scratch,
-        })
+        Ok(Site { machines, cluster })
     }
 
     fn book(&self, name: &str) -> Result<Runbook> {
@@ -78,7 +61,8 @@ fn all_servers_are_renumbered() -> Result<()> {
     let mut book = site
         .book("renumbering")?
         .set("METASERVERS", listed(&new[..3]));
-    for ((machine, old), new) in site.machines.iter().zip(&site.addresses).zip(&new) {
+    let addresses = site.cluster.metaserver_addresses();
+    for ((machine, old), new) in site.machines.iter().zip(addresses).zip(&new) {
         book = book.set("ADDRESS", new).set("OLD", old).set("NEW", new);
         book.run_on(machine, &["Metaservers", "Clients"])?;
     }
@@ -97,21 +81,27 @@ fn a_machine_returns_with_a_new_system_and_its_data_disks() -> Result<()> {
     site.machines.truncate(2);
     let book = site
         .book("lost-system-disk")?
-        .set("METASERVERS", listed(&site.addresses[..2]))
-        .set("LISTEN", &site.addresses[2])
-        .set("ADDRESS", &site.addresses[5]);
+        .set(
+            "METASERVERS",
+            listed(&site.cluster.metaserver_addresses()[..2]),
+        )
+        .set("LISTEN", &site.cluster.metaserver_addresses()[2])
+        .set("ADDRESS", &site.cluster.dataserver_addresses()[2]);
     book.run_on(
         &site.machines[0],
         &["Prevent the rebuild", "Issue a certificate"],
     )?;
-    let repaired = Machine::install(site.scratch.path().join("node3"), 950)?;
+    let repaired = Machine::install(site.cluster.scratch().join("node3"), 950)?;
     book.run_on(
         &repaired,
         &["Start the dataserver", "Replace the metaserver"],
     )?;
     site.check()?;
     let shown = book.run_section("Verify")?;
-    ensure!(shown.contains(&site.addresses[2]), "{shown}");
+    ensure!(
+        shown.contains(&site.cluster.metaserver_addresses()[2]),
+        "{shown}"
+    );
     let disks = site.cluster.ok(["disk", "list", "--json"])?.stdout;
     let disks: Vec<serde_json::Value> = serde_json::from_slice(&disks)?;
     ensure!(disks.len() == 3, "the disk has a new id: {shown}");
@@ -141,16 +131,20 @@ fn the_service_runs_a_restored_survivor() -> Result<()> {
 #[test]
 fn the_service_runs_a_restored_checkpoint() -> Result<()> {
     let site = Site::start(1)?;
-    let checkpoints = site.scratch.path().join("checkpoints");
+    let checkpoints = site.cluster.scratch().join("checkpoints");
     ok(site
         .cluster
         .quarry(["metaserver", "checkpoint"])
         .arg(&checkpoints))?;
     let book = Runbook::open("lost-metadata")?
         .set("CHECKPOINTS", &checkpoints)
-        .set("ADDRESS", &site.addresses[0]);
+        .set("ADDRESS", &site.cluster.metaserver_addresses()[0]);
     book.run_on(&site.machines[0], &["Stop the metaservers"])?;
-    std::fs::remove_dir_all(site.scratch.path().join("node1/var/lib/quarry/metaserver"))?;
+    std::fs::remove_dir_all(
+        site.cluster
+            .scratch()
+            .join("node1/var/lib/quarry/metaserver"),
+    )?;
     book.run_on(
         &site.machines[0],
         &["Restore", "Start it", "Check", "Confirm"],

@@ -23,7 +23,7 @@ fn membership_applies_to_open_connections_and_mounts() -> Result<()> {
 
     let anna = site.connect("anna")?;
     let stat = || site.runtime.block_on(anna.stat(b"/crew/plan"));
-    let place = site.scratch.path().join("mnt");
+    let place = site.cluster.scratch().join("mnt");
     let mount = Mount::new(site.command("anna", "mount"), &place)?;
     let through_mount = || std::fs::metadata(mount.at("crew/plan")).map_err(|error| error.kind());
     // Several times, so that the mount and the kernel cache the path.

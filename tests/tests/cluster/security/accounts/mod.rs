@@ -10,36 +10,28 @@ mod roles;
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile};
-use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::ok;
+use quarry_tests::processes::Processes;
+use quarry_tests::run::{json, stdout};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// A cluster of processes with its admin, and a directory for client files.
+/// A cluster, and the client files of its users.
 struct Site {
     cluster: Processes<'static>,
     runtime: tokio::runtime::Runtime,
-    scratch: tempfile::TempDir,
 }
 
 impl Site {
     fn start(metaservers: usize, dataservers: usize) -> Result<Site> {
-        let scratch = tempfile::tempdir()?;
-        let addresses = Processes::free_addresses(metaservers + dataservers)?;
-        let (meta, data) = addresses.split_at(metaservers);
-        let dir = scratch.path().join("cluster");
-        let mut cluster = Processes::init_several(&dir, meta, data, Net::Here, &[])?;
+        let mut cluster = Processes::temporary(metaservers, dataservers, &[])?;
         cluster.keep_logs();
         cluster.set("QUARRY_OUT_AFTER_SECONDS", "5");
-        for (role, count) in [("metaserver", metaservers), ("dataserver", dataservers)] {
-            let names: Vec<String> = (1..=count).map(|id| format!("{role}-{id}")).collect();
-            cluster.start_several(&names)?;
-        }
+        cluster.start_metaservers()?;
+        cluster.start_dataservers()?;
         Ok(Site {
             cluster,
             runtime: tokio::runtime::Runtime::new()?,
-            scratch,
         })
     }
 
@@ -47,7 +39,7 @@ impl Site {
     fn file(&self, label: &str) -> PathBuf {
         match label {
             "admin" => self.cluster.client_file(),
-            _ => self.scratch.path().join(format!("{label}.toml")),
+            _ => self.cluster.scratch().join(format!("{label}.toml")),
         }
     }
 
@@ -55,19 +47,16 @@ impl Site {
     fn command(&self, label: &str, line: &str) -> Command {
         let mut command = self.cluster.quarry(line.split(' '));
         command.env("QUARRY_CLUSTER", self.file(label));
-        command.current_dir(self.scratch.path());
+        command.current_dir(self.cluster.scratch());
         command
     }
 
     fn run(&self, label: &str, line: &str) -> Result<String> {
-        Ok(String::from_utf8(
-            ok(&mut self.command(label, line))?.stdout,
-        )?)
+        stdout(&mut self.command(label, line))
     }
 
     fn json(&self, label: &str, line: &str) -> Result<Value> {
-        let printed = self.run(label, &format!("{line} --json"))?;
-        Ok(serde_json::from_str(&printed)?)
+        json(self.command(label, line).arg("--json"))
     }
 
     /// Checks that a command fails with an error that contains `part`.

@@ -76,7 +76,7 @@ fn a_user_is_cut_off_from_every_server_in_the_middle_of_transfers() -> Result<()
     site.add("anna", "--uid 2001")?;
     let stored = contents(1 << 20);
     // More than one chunk, because a client on this host can keep reading a chunk file that it has open.
-    fs::write(site.scratch.path().join("stored"), stored.repeat(72))?;
+    fs::write(site.cluster.scratch().join("stored"), stored.repeat(72))?;
     site.run("anna", "put stored /home/anna/stored")?;
     let connections = site.dial_all("anna")?.into_iter();
     let connections: Vec<Connection> = connections.collect::<Result<_, _>>()?;
@@ -114,7 +114,7 @@ fn a_user_is_cut_off_from_every_server_in_the_middle_of_transfers() -> Result<()
     ensure!(site.dial_all("new")?.iter().all(Result::is_ok));
     site.run("new", "truncate -s 1M /home/anna/stored")?;
     site.run("new", "get /home/anna/stored fetched")?;
-    ensure!(fs::read(site.scratch.path().join("fetched"))? == stored);
+    ensure!(fs::read(site.cluster.scratch().join("fetched"))? == stored);
     Ok(())
 }
 
@@ -125,7 +125,7 @@ fn a_revoked_mount_fails_and_loses_its_locks() -> Result<()> {
     let mount = |label| {
         Mount::new(
             site.command(label, "mount"),
-            &site.scratch.path().join(label),
+            &site.cluster.scratch().join(label),
         )
     };
     let (annas, admins) = (mount("anna")?, mount("admin")?);
@@ -155,7 +155,7 @@ fn a_revoked_mount_fails_and_loses_its_locks() -> Result<()> {
 fn a_revoked_dataserver_stops_serving_and_is_rebuilt_elsewhere() -> Result<()> {
     let mut site = Site::start(1, 4)?;
     let stored = contents(1 << 20);
-    fs::write(site.scratch.path().join("stored"), &stored)?;
+    fs::write(site.cluster.scratch().join("stored"), &stored)?;
     site.run("admin", "put stored /stored")?;
     site.refuses("admin", "server revoke dataserver 9", "never had")?;
 
@@ -182,7 +182,7 @@ fn a_revoked_dataserver_stops_serving_and_is_rebuilt_elsewhere() -> Result<()> {
     site.run("admin", "server revoke dataserver 2")?;
     site.refuses("admin", "server revoke dataserver 1", "no replica")?;
     site.run("admin", "get /stored fetched")?;
-    ensure!(fs::read(site.scratch.path().join("fetched"))? == stored);
+    ensure!(fs::read(site.cluster.scratch().join("fetched"))? == stored);
     site.run("admin", "server revoke dataserver 1 --force")
         .map(drop)
 }

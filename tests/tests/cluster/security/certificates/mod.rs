@@ -36,13 +36,8 @@ impl Cluster {
     fn start(metaservers: usize) -> Result<Cluster> {
         let scratch = tempfile::tempdir()?;
         let clock = FalseClock::new(&scratch.path().join("clock"))?;
-        let addresses = Processes::free_addresses(metaservers + 2)?;
-        let (meta, data) = addresses.split_at(metaservers);
-        let (dir, net) = (
-            scratch.path().join("cluster"),
-            quarry_tests::processes::Net::Here,
-        );
-        let mut processes = Processes::init_several(&dir, meta, data, net, &["--admin", "root"])?;
+        let dir = scratch.path().join("cluster");
+        let mut processes = Processes::on_free_ports(&dir, metaservers, 2, &["--admin", "root"])?;
         for (variable, value) in clock.variables() {
             processes.set(variable, value.leak());
         }

@@ -11,7 +11,7 @@ use quarry_common::ids::{Gid, PoolId, ServerId, ShardId, Uid};
 use quarry_common::wire::meta::retirement::Device;
 use quarry_common::wire::meta::{SetAttr, User};
 use quarry_tests::power::LoopDisk;
-use quarry_tests::processes::{Net, Processes};
+use quarry_tests::processes::Processes;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -33,19 +33,15 @@ impl Site {
     async fn start(metaservers: usize, on: &[&str]) -> Result<Site> {
         let scratch = tempfile::tempdir()?;
         let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
-        let addresses = Processes::free_addresses(metaservers + 4)?;
-        let (meta, data) = addresses.split_at(metaservers);
         let dir = disk.path().join("cluster");
-        let mut cluster = Processes::init_several(&dir, meta, data, Net::Here, &[])?;
+        let mut cluster = Processes::on_free_ports(&dir, metaservers, 4, &[])?;
         cluster.keep_logs();
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", "1");
         cluster.set("QUARRY_SESSION_LEASE_SECONDS", "6");
         cluster.set("QUARRY_COLLECT_EVERY_SECONDS", "3");
         cluster.set("QUARRY_OUT_AFTER_SECONDS", "1");
-        for (role, count) in [("metaserver", metaservers), ("dataserver", 4)] {
-            let names: Vec<String> = (1..=count).map(|id| format!("{role}-{id}")).collect();
-            cluster.start_several(&names)?;
-        }
+        cluster.start_metaservers()?;
+        cluster.start_dataservers()?;
         cluster.wait_until_all_vote()?;
         cluster.ok(["balance", "status", "--wait"])?;
         cluster.ok(["policy", "set", "/", "undelete=0"])?;

@@ -13,10 +13,6 @@ fn number(value: &Value) -> Result<u64> {
         .with_context(|| format!("{value} is no number"))
 }
 
-fn text(dev: &Dev, args: &[&str]) -> Result<String> {
-    Ok(String::from_utf8(dev.ok(args)?.stdout)?)
-}
-
 /// Checks that each member has the fragment of its position, and returns the chunk.
 fn check_fragments(dev: &Dev) -> Result<Coded> {
     let located = dev.quarry_json(&["locate", FILE])?;
@@ -81,9 +77,9 @@ fn an_erasure_pool_is_created_inspected_split_and_drained() -> Result<()> {
     erasure::convert_files(dev, "2+2", &[("a", &bytes)])?;
     let said = dev.refused(["pool", "create", "other", "--erasure", "2+2"])?;
     ensure!(said.contains("pool 'cold'"), "{said}");
-    let listed = text(dev, &["pool", "list"])?;
+    let listed = dev.stdout(&["pool", "list"])?;
     ensure!(listed.contains("erasure 2+2"), "{listed}");
-    let located = text(dev, &["locate", FILE])?;
+    let located = dev.stdout(&["locate", FILE])?;
     ensure!(located.contains("fragment 3 of 2+2 (parity)"), "{located}");
     let chunk = check_fragments(dev)?;
     check_space(dev)?;

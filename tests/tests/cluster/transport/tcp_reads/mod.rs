@@ -7,7 +7,6 @@ use quarry_tests::network::{Cable, SERVERS};
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
 use quarry_tests::run::{ok, wait_until};
-use serde_json::Value;
 use std::fs;
 use std::process::Command;
 
@@ -111,11 +110,6 @@ impl<'a> Site<'a> {
         Ok(file)
     }
 
-    fn json(&self, args: &[&str]) -> Result<Value> {
-        let output = self.cluster.ok(args.iter().chain(&["--json"]))?;
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-
     /// Checks that reads succeed under each fault. A read is repeated until it has met the fault.
     fn falls_back_to_quic(&self, faults: &[&str]) -> Result<()> {
         for &fault in faults {
@@ -152,9 +146,9 @@ fn large_reads_use_tcp_fall_back_to_quic_and_follow_the_switch() -> Result<()> {
         .env("QUARRY_CLUSTER", site.add_user("anna")?)
         .output()?;
     ensure!(!refused.status.success());
-    ensure!(site.json(&["status"])?["read_encryption"] == true);
+    ensure!(site.cluster.json(&["status"])?["read_encryption"] == true);
     site.encrypt("off")?;
-    ensure!(site.json(&["cluster", "read-encryption"])?["read_encryption"] == false);
+    ensure!(site.cluster.json(&["cluster", "read-encryption"])?["read_encryption"] == false);
     let status = String::from_utf8(site.cluster.ok(["status"])?.stdout)?;
     ensure!(status.contains("read encryption is off"), "{status}");
     site.encrypt("on")

@@ -2,7 +2,7 @@
 
 use super::{Release, Released};
 use crate::upgrades::contents::Contents;
-use crate::upgrades::{finalize, json};
+use crate::upgrades::finalize;
 use anyhow::{Result, ensure};
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
@@ -61,7 +61,7 @@ fn old_clients_work_with_new_servers_after_finalizing(release: Release) -> Resul
 fn new_clients_work_with_old_servers(release: Release) -> Result<()> {
     let released = Released::start(release)?;
     exercise(&released, &released.client(quarry()))?;
-    let status = json(&released.cluster, &["status"])?;
+    let status = released.cluster.json(&["status"])?;
     ensure!(status["feature_level"] == release.level, "{status}");
     ensure!(
         status["metaservers"][0]["version"] == release.version,

@@ -1,7 +1,7 @@
 //! After finalizing, servers of the first release are refused with the cause and the remedy, and nothing is lost.
 
 use super::{Release, Released};
-use crate::upgrades::{LATEST, finalize, json};
+use crate::upgrades::{LATEST, finalize};
 use anyhow::{Result, ensure};
 use quarry_tests::processes::Processes;
 use quarry_tests::run::{ok, quarry, wait_until};
@@ -44,7 +44,7 @@ fn finalized() -> Result<Released> {
 }
 
 fn status_reports(cluster: &Processes<'_>, part: &str) -> Result<bool> {
-    let problems = &json(cluster, &["status"])?["problems"];
+    let problems = &cluster.json(&["status"])?["problems"];
     Ok(problems.to_string().contains(part))
 }
 
@@ -94,12 +94,12 @@ fn an_old_metaserver_cannot_join() -> Result<()> {
     cluster.start("metaserver-2")?;
     let reason = "metaserver 2 is too old: quarry 0.1.0";
     wait_until("status names it", || status_reports(cluster, reason))?;
-    ensure!(json(cluster, &["status"])?["metaservers"][1]["votes"] == false);
+    ensure!(cluster.json(&["status"])?["metaservers"][1]["votes"] == false);
 
     cluster.stop("metaserver-2")?;
     cluster.set_program(quarry());
     cluster.start("metaserver-2")?;
     wait_until("it votes", || {
-        Ok(json(cluster, &["status"])?["metaservers"][1]["votes"] == true)
+        Ok(cluster.json(&["status"])?["metaservers"][1]["votes"] == true)
     })
 }

@@ -1,7 +1,7 @@
 //! A rolling upgrade, a rollback and a second upgrade of six servers under load.
 
 use super::{Release, refusals};
-use crate::upgrades::{CURRENT, LATEST, finalize, json, refused};
+use crate::upgrades::{CURRENT, LATEST, finalize, refused};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::drill::{Disks, Drill, GAP_MAX, Setup, run_with};
 use quarry_tests::load::Plan;
@@ -32,7 +32,7 @@ fn followers_first(drill: &Drill) -> Result<Vec<String>> {
 /// Checks that `upgrade status` shows exactly these servers as old, and that finalizing is refused because of them.
 fn expect_old(drill: &Drill, release: Release, old: &BTreeSet<String>) -> Result<()> {
     wait_until(&format!("only {old:?} run {}", release.version), || {
-        let status = json(&drill.cluster, &["upgrade", "status"])?;
+        let status = drill.cluster.json(&["upgrade", "status"])?;
         ensure!(
             status["can_roll_back"] == (release.level < LATEST),
             "{status}"
@@ -49,7 +49,7 @@ fn expect_old(drill: &Drill, release: Release, old: &BTreeSet<String>) -> Result
     }
     // With only old servers no upgrade is pending. The first release does not know the request.
     if release.level > 1 && old.len() == drill.cluster.running().len() {
-        let result = json(&drill.cluster, &["upgrade", "finalize"])?;
+        let result = drill.cluster.json(&["upgrade", "finalize"])?;
         ensure!(result["changed"] == false, "{result}");
         return Ok(());
     }

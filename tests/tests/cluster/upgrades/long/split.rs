@@ -2,7 +2,7 @@
 
 use super::{Release, Released};
 use crate::storage::splitting::{add_disk, groups, siblings_apart};
-use crate::upgrades::{finalize, json, refused};
+use crate::upgrades::{finalize, refused};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::mounts::Mount;
 use quarry_tests::run::{ok, quarry, wait_until};
@@ -56,7 +56,7 @@ fn old_mounts_and_commands_work_across_splits() -> Result<()> {
     append(50)?;
 
     let cluster = &mut released.cluster;
-    let done = json(cluster, &["pg", "split", "--to", "256"])?;
+    let done = cluster.json(&["pg", "split", "--to", "256"])?;
     ensure!(done["previous_pg_count"] == 64, "{done}");
     write_files(&writer, "between")?;
     append(51)?;
@@ -65,7 +65,7 @@ fn old_mounts_and_commands_work_across_splits() -> Result<()> {
     add_disk(cluster, "dataserver-2")?;
     cluster.ok(["balance", "status", "--wait"])?;
     wait_until("the old members have deleted their replicas", || {
-        let disks = json(cluster, &["disk", "list"])?;
+        let disks = cluster.json(&["disk", "list"])?;
         let disks = disks.as_array().context("a list")?;
         let counts = disks
             .iter()

@@ -2,7 +2,7 @@
 
 use super::{Release, Released, SERVERS};
 use crate::upgrades::contents::Contents;
-use crate::upgrades::{LATEST, finalize, json};
+use crate::upgrades::{LATEST, finalize};
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::{Dev, start_and_wait};
 use quarry_tests::compare::assert_same;
@@ -94,7 +94,7 @@ fn a_dev_cluster_keeps_its_level_until_it_is_finalized(release: Release) -> Resu
     finalize(&cluster, release)?;
     dev.stop()?;
     dev.start_again()?;
-    ensure!(json(&cluster, &["status"])?["feature_level"] == LATEST);
+    ensure!(cluster.json(&["status"])?["feature_level"] == LATEST);
     old.verify()?;
     dev.stop()
 }
