@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_work_is_refused_with_the_remedy() {
+    fn invalid_settings_are_refused_with_the_remedy() {
         assert_eq!(config().check(), Ok(()));
         let mut bad = [(); 10].map(|()| config());
         bad[0].listen = "[::]:7410".parse().unwrap();
@@ -414,7 +414,7 @@ mod tests {
         bad[7].session_lease_seconds = 2;
         bad[8].down_after_seconds = 4;
         bad[9].flap_wait_seconds = u64::MAX;
-        let said = [
+        let expected = [
             "set 'advertise'",
             "advertise 'junk'",
             "metaserver 1 'junk'",
@@ -426,14 +426,14 @@ mod tests {
             "down_after_seconds = 4 is out of range: expected 5 to 3600",
             "flap_wait_seconds = 18446744073709551615 is out of range",
         ];
-        for (config, said) in bad.iter().zip(said) {
+        for (config, expected) in bad.iter().zip(expected) {
             let text = config.check().unwrap_err().text;
-            assert!(text.contains(said), "{text}");
+            assert!(text.contains(expected), "{text}");
         }
     }
 
     #[test]
-    fn a_seed_that_can_not_work_is_refused_with_the_remedy() {
+    fn an_invalid_seed_is_refused_with_the_remedy() {
         let good = ClusterSeed {
             cluster: ClusterId([1; 16]),
             replicas: 3,
@@ -454,7 +454,7 @@ mod tests {
         bad[6].min_members = 4;
         bad[7].pg_count = 100;
         bad[8].pg_count = 1 << 21;
-        let said = [
+        let expected = [
             "metaservers: metaserver 1 is named twice",
             "the list of metaservers is empty",
             "replicas = 0 is out of range: expected 1 to 8",
@@ -465,9 +465,9 @@ mod tests {
             "invalid pg_count = 100: expected a power of two",
             "invalid pg_count = 2097152: expected a power of two up to 1048576",
         ];
-        for (seed, said) in bad.iter().zip(said) {
+        for (seed, expected) in bad.iter().zip(expected) {
             let text = seed.check().unwrap_err().text;
-            assert!(text.starts_with(said), "{text}");
+            assert!(text.starts_with(expected), "{text}");
         }
     }
 

@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_directory_of_somebody_else_is_refused_and_nothing_is_made_in_it() {
+    async fn a_foreign_directory_is_refused_and_left_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("chunks")).unwrap();
         let refused = start(1, dir.path()).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Group commit: packs the waiting commands into one log entry.
+//! Group commit: batches the waiting commands into one log entry.
 //!
 //! Raft waits for every entry to be synced, so throughput is the sync rate times the commands per entry. Up to two
 //! entries are in flight, so that one is applied while the next is synced.
@@ -66,7 +66,7 @@ impl Batcher {
         let (wake, woken) = mpsc::channel(1);
         let owned = Arc::default();
         let backlog = Arc::downgrade(&owned);
-        task::spawn(pack(owned, woken, hold, log, clock));
+        task::spawn(run_batches(owned, woken, hold, log, clock));
         Batcher { backlog, wake }
     }
 
@@ -157,7 +157,7 @@ enum Next {
     Wait,
 }
 
-async fn pack(
+async fn run_batches(
     backlog: Arc<Mutex<Backlog>>,
     mut woken: mpsc::Receiver<()>,
     hold: Duration,
@@ -254,7 +254,7 @@ fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
 
 #[cfg(test)]
 mod tests {
-    use super::backlog::{ENOUGH_LEN, PACKED_LEN_MAX, SHORT_CHANGES, WAITING_LEN_MAX};
+    use super::backlog::{BATCH_LEN_MAX, ENOUGH_LEN, SHORT_CHANGES, WAITING_LEN_MAX};
     use super::*;
     use quarry_metaserver_store::entry::encode_answers;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -435,13 +435,13 @@ mod tests {
             assert!(entry.encode().len() <= quarry_common::limits::RAFT_ENTRY_LEN_MAX);
         }
         log.entries.lock().unwrap().clear();
-        let middling = Bytes::from(vec![7; PACKED_LEN_MAX / 3]);
+        let middling = Bytes::from(vec![7; BATCH_LEN_MAX / 3]);
         let proposals = (0..8).map(|_| batcher.propose(None, middling.clone()));
         for answer in futures_in_order(proposals).await {
             answer.unwrap();
         }
         for entry in log.entries.lock().unwrap().iter() {
-            assert!(entry.encode().len() <= PACKED_LEN_MAX + 1_024);
+            assert!(entry.encode().len() <= BATCH_LEN_MAX + 1_024);
         }
         let error = batcher
             .propose(None, Bytes::from(vec![0; COMMAND_LEN_MAX + 1]))

@@ -55,7 +55,7 @@ impl Raft {
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
         let lacks_it = self.eligibility.is_new() && membership.get_node(&metrics.id).is_none();
-        !self.told_of.is_empty() && (membership.nodes().next().is_none() || lacks_it)
+        !self.seed_peers.is_empty() && (membership.nodes().next().is_none() || lacks_it)
     }
 
     /// The best known membership. Until the log has caught up, that is the roster of a rebuild, or the peers configured
@@ -68,12 +68,12 @@ impl Raft {
         if !self.is_on_the_way() {
             return self.members_now();
         }
-        let told_of = self.told_of.iter().map(|(id, address)| GroupMember {
+        let seed_peers = self.seed_peers.iter().map(|(id, address)| GroupMember {
             id: *id,
             address: address.clone(),
             votes: true,
         });
-        told_of.collect()
+        seed_peers.collect()
     }
 
     /// The other known members and their addresses.
@@ -174,7 +174,7 @@ impl Raft {
     ///
     /// # Errors
     /// `Unreachable` if no leader was reached, `WrongRole` if this metaserver was removed.
-    pub(crate) async fn tell_address(&self, address: &str) -> Result<()> {
+    pub(crate) async fn announce_address(&self, address: &str) -> Result<()> {
         if !self.is_leader()
             && let Some(Leader { id, address }) = self.removed_by().await
         {

@@ -5,7 +5,7 @@
 //! leader keeps the entries that a responsive member still needs, within a budget that protects its disk.
 //!
 //! While the log is archived, every member also keeps the entries of the last minute, within the same budget. With a
-//! large state it keeps half an hour of them, so that a member that reboots needs no snapshot, whoever leads by then.
+//! large state it keeps half an hour of them, so that a member that reboots needs no snapshot, under any leader.
 
 use crate::acknowledged::Acknowledged;
 use crate::election::METRICS_PAUSE;

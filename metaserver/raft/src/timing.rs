@@ -186,14 +186,14 @@ mod tests {
 
     #[test]
     fn a_setting_out_of_range_is_named() {
-        for (heartbeat, election, said) in [
+        for (heartbeat, election, expected) in [
             (100, 699, "election_timeout_ms = 699"),
             (100, u64::MAX, "expected 700 to 60000"),
             (0, 700, "heartbeat_interval_ms = 0"),
             (234, 700, "expected 10 to 233"),
         ] {
             let error = Timing::from_millis(heartbeat, election).unwrap_err();
-            assert!(error.text.contains(said), "{error}");
+            assert!(error.text.contains(expected), "{error}");
         }
     }
 

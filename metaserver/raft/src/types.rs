@@ -37,11 +37,11 @@ pub type Fatal = Arc<dyn Fn(&Error) + Send + Sync>;
 pub fn end_process(dir: &Path) -> Fatal {
     let dir = dir.to_owned();
     Arc::new(move |error| {
-        let words = exit_message(&dir, error);
+        let message = exit_message(&dir, error);
         // Print the reason even if error logging is disabled.
         match tracing::enabled!(tracing::Level::ERROR) {
-            true => tracing::error!("{words}"),
-            false => note!("{words}"),
+            true => tracing::error!("{message}"),
+            false => note!("{message}"),
         }
         std::process::abort();
     })
@@ -73,8 +73,8 @@ pub(crate) fn server_id(node: NodeId) -> ServerId {
 
 /// Formats a log id for messages.
 pub(crate) fn named(entry: Option<LogId>) -> String {
-    let words = |entry: LogId| format!("entry {} of term {}", entry.index, entry.leader_id.term);
-    entry.map_or_else(|| "no entry".to_owned(), words)
+    let name = |entry: LogId| format!("entry {} of term {}", entry.index, entry.leader_id.term);
+    entry.map_or_else(|| "no entry".to_owned(), name)
 }
 
 /// Converts an error to openraft's type.
@@ -94,12 +94,15 @@ mod tests {
     #[test]
     fn the_exit_message_for_a_full_disk_gives_free_space_and_remedy() {
         let error = Error::new(Code::DiskFull, "the Raft log /m/log cannot be written");
-        let words = exit_message(Path::new("/"), &error);
+        let message = exit_message(Path::new("/"), &error);
         for part in ["/m/log", "MiB are free", "restart this metaserver"] {
-            assert!(words.contains(part), "{part} in {words}");
+            assert!(message.contains(part), "{part} in {message}");
         }
         let broken = Error::new(Code::Io, "a disk").with_source(std::io::Error::other("is broken"));
-        let words = exit_message(Path::new("/"), &broken);
-        assert_eq!(words, "this metaserver cannot continue: a disk: is broken");
+        let message = exit_message(Path::new("/"), &broken);
+        assert_eq!(
+            message,
+            "this metaserver cannot continue: a disk: is broken"
+        );
     }
 }

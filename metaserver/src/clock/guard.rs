@@ -65,8 +65,8 @@ impl Poll {
     /// How long a step must persist with this evidence. `None` if no server responded: a clock that is far off makes
     /// every certificate look invalid, so silence never confirms a step.
     fn wait(&self) -> Option<Duration> {
-        let told = !self.metaservers.is_empty() || !self.dataservers.is_empty();
-        match told || self.asked == 0 {
+        let has_times = !self.metaservers.is_empty() || !self.dataservers.is_empty();
+        match has_times || self.asked == 0 {
             true => Some(CONFIRMED_FOR),
             false => (self.reached > 0).then_some(UNCONFIRMED_FOR),
         }

@@ -66,7 +66,7 @@ pub struct Health {
     heard: HashMap<ServerId, LastHeartbeat>,
     /// When each dataserver that joined under this leader began to register.
     joined_at: HashMap<ServerId, Instant>,
-    lives: HashMap<DiskId, DiskHistory>,
+    histories: HashMap<DiskId, DiskHistory>,
     /// Each disk's downtime under earlier leaders, kept until it reports healthy.
     down_before: HashMap<DiskId, Duration>,
     /// The downtimes that are recorded in the replicated state.
@@ -196,7 +196,7 @@ impl Health {
             timeouts,
             heard: HashMap::new(),
             joined_at: HashMap::new(),
-            lives: HashMap::new(),
+            histories: HashMap::new(),
             down_before: HashMap::new(),
             noted: HashMap::new(),
             suspects: HashMap::new(),
@@ -337,7 +337,7 @@ impl Health {
 
     fn handle(&mut self, disk: DiskId, event: Event, now: Instant) {
         let began_at = self.began_at;
-        let history = self.lives.entry(disk);
+        let history = self.histories.entry(disk);
         let history = history.or_insert_with(|| DiskHistory::new(began_at));
         let before = history.liveness;
         if history.handle(event, self.timeouts.flap_wait, now) {
@@ -353,7 +353,7 @@ impl Health {
 
     /// The current liveness of a disk.
     pub fn liveness(&self, disk: DiskId) -> DiskLiveness {
-        self.lives
+        self.histories
             .get(&disk)
             .map_or(DiskLiveness::Unheard, |history| history.liveness)
     }
@@ -362,7 +362,7 @@ impl Health {
     pub fn states(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, DiskState)> {
         let many = LazyCell::new(|| self.many_are_down(map));
         let state = |(id, disk): (&DiskId, &Disk)| {
-            let history = self.lives.get(id)?;
+            let history = self.histories.get(id)?;
             let down_for = self.down_for(*id, now);
             let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
             let is_held = || *many || self.planned.maintenance.contains_key(&disk.server);
@@ -407,7 +407,7 @@ impl Health {
 
     /// How long a disk has been down, excluding time without a leader. `None` if it is not down.
     fn down_for(&self, disk: DiskId, now: Instant) -> Option<Duration> {
-        let history = self.lives.get(&disk)?;
+        let history = self.histories.get(&disk)?;
         let before = self.down_before.get(&disk).copied().unwrap_or_default();
         (history.liveness == DiskLiveness::Down)
             .then(|| before.saturating_add(now.saturating_duration_since(history.since)))
@@ -523,7 +523,7 @@ impl Health {
     }
 
     fn returns_in(&self, disk: DiskId, now: Instant) -> Option<Duration> {
-        let history = self.lives.get(&disk)?;
+        let history = self.histories.get(&disk)?;
         (history.liveness == DiskLiveness::Returning).then(|| {
             let waited = now.saturating_duration_since(history.since);
             history.wait(self.timeouts.flap_wait).saturating_sub(waited)

@@ -103,12 +103,12 @@ impl Planner {
 
     /// Marks the groups as stale that the changes since the last plan concern.
     fn follow(&mut self, map: &ClusterMap, liveness: &dyn Fn(DiskId) -> DiskLiveness) {
-        let lives = map
+        let livenesses = map
             .topology
             .disks
             .keys()
             .map(|disk| (*disk, liveness(*disk)));
-        let not_up = lives
+        let not_up = livenesses
             .filter(|(_, life)| *life != DiskLiveness::Up)
             .collect();
         let changes = self.tracker.follow(map, differing(&self.not_up, &not_up));

@@ -184,14 +184,14 @@ impl Reader {
         visit: &(dyn Fn(ShardId, &Block) -> Result<()> + Sync),
     ) -> Result<u64> {
         let mut blocks = BTreeMap::new();
-        for (shard, packed) in parts {
+        for (shard, compressed) in parts {
             let shard: ShardId = codec::decode("a shard of a checkpoint", shard)?;
-            if shard.0 >= count || blocks.insert(shard, packed).is_some() {
+            if shard.0 >= count || blocks.insert(shard, compressed).is_some() {
                 return Err(self.0.damaged("a block has the wrong shard"));
             }
         }
-        let counts = in_parallel(blocks, |(shard, packed)| {
-            let block = Block::unpack(packed).map_err(|error| match error.code {
+        let counts = in_parallel(blocks, |(shard, compressed)| {
+            let block = Block::unpack(compressed).map_err(|error| match error.code {
                 Code::TooNew => error,
                 _ => self.0.damaged(&error.text),
             })?;

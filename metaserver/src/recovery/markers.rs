@@ -1,4 +1,4 @@
-//! Small files that tell incarnations apart.
+//! Small files that distinguish incarnations.
 //!
 //! `restored-CLUSTER.toml` lies next to a checkpoint or in a survivor's directory, and has the number of the last
 //! incarnation that was restored from there. `superseded` lies in the directory of a metaserver that a restore replaced.

@@ -66,7 +66,7 @@ pub fn number(state: &dyn KvRead, key: SystemKey) -> Result<u64> {
 }
 
 /// Whether there is anything to purge, or an undelete period has ended.
-pub fn leftovers_wait(state: &dyn KvRead, now: Nanos) -> Result<bool> {
+pub fn has_purge_work(state: &dyn KvRead, now: Nanos) -> Result<bool> {
     let expires = undelete::first(state)?;
     Ok(expires.is_some_and(|(until, _)| until <= now) || purge::waits(state)?)
 }
@@ -92,7 +92,7 @@ mod tests {
     use crate::testing::{World, root};
 
     #[test]
-    fn orphans_that_are_held_keep_no_others_from_being_found() {
+    fn held_orphans_do_not_hide_later_ones() {
         let world = &mut World::in_memory();
         let mut removed = Vec::new();
         for number in 0..10 {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_an_orphan_is_not_passed_again_and_what_becomes_one_is_found() {
+    fn the_scan_skips_purged_orphans_and_finds_new_ones() {
         let world = &mut World::in_memory();
         let remove = |world: &mut World, name: &str| {
             let inode = world.put(InodeId::ROOT, name, b"x").inode;

@@ -73,8 +73,8 @@ pub(super) fn monitor_disk_space(
         loop {
             worker.record(Ok(()));
             match warning(&dir) {
-                Some(words) => {
-                    tracing::warn!("{words}");
+                Some(message) => {
+                    tracing::warn!("{message}");
                     tokio::time::sleep(WARN_AGAIN_AFTER).await;
                 }
                 None => worker.tick().await,

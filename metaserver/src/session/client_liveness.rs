@@ -37,18 +37,18 @@ struct Client<C> {
     connection: C,
     datagrams: u64,
     heard_at: Instant,
-    answers: Answers,
+    probe_state: ProbeState,
 }
 
 /// How a client's host responds to probes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Answers {
+enum ProbeState {
     /// The host has not been probed.
     Unknown,
     /// The host was probed, and has sent no report that is known to be false.
     Credible,
     /// The host reported a closed port. Further traffic from the client proves that report `Wrong`.
-    Nobody,
+    PortClosed,
     Wrong,
 }
 
@@ -58,13 +58,13 @@ impl<C: ClientConnection> Client<C> {
         let datagrams = self.connection.datagrams();
         if datagrams != self.datagrams {
             (self.datagrams, self.heard_at) = (datagrams, now);
-            self.handle_lives();
+            self.handle_activity();
         }
     }
 
-    fn handle_lives(&mut self) {
-        if self.answers == Answers::Nobody {
-            self.answers = Answers::Wrong;
+    fn handle_activity(&mut self) {
+        if self.probe_state == ProbeState::PortClosed {
+            self.probe_state = ProbeState::Wrong;
         }
     }
 }
@@ -86,13 +86,13 @@ impl<C: ClientConnection> ClientLiveness<C> {
             datagrams: connection.datagrams(),
             connection,
             heard_at: now,
-            answers: Answers::Unknown,
+            probe_state: ProbeState::Unknown,
         };
         let before = self.0.get(&session);
         let before = before.filter(|old| old.connection.address() == client.connection.address());
         if let Some(before) = before {
-            client.answers = before.answers;
-            client.handle_lives();
+            client.probe_state = before.probe_state;
+            client.handle_activity();
         }
         self.0.insert(session, client);
     }
@@ -101,19 +101,19 @@ impl<C: ClientConnection> ClientLiveness<C> {
     pub fn handle_refused(&mut self, session: SessionId, address: SocketAddr, now: Instant) {
         if let Some(client) = self.0.get_mut(&session)
             && client.connection.address() == address
-            && client.answers != Answers::Wrong
+            && client.probe_state != ProbeState::Wrong
         {
             client.hear(now);
-            client.answers = Answers::Nobody;
+            client.probe_state = ProbeState::PortClosed;
         }
     }
 
     /// Returns the clients that have never been probed, with their addresses, and marks them as probed.
     pub fn unknown(&mut self) -> Vec<(SessionId, SocketAddr)> {
         let clients = self.0.iter_mut();
-        let unknown = clients.filter(|(_, client)| client.answers == Answers::Unknown);
+        let unknown = clients.filter(|(_, client)| client.probe_state == ProbeState::Unknown);
         let ask = |(session, client): (&SessionId, &mut Client<C>)| {
-            client.answers = Answers::Credible;
+            client.probe_state = ProbeState::Credible;
             (*session, client.connection.address())
         };
         unknown.map(ask).collect()
@@ -145,7 +145,7 @@ impl<C: ClientConnection> ClientLiveness<C> {
         let wrong = self
             .0
             .values()
-            .filter(|client| client.answers == Answers::Wrong);
+            .filter(|client| client.probe_state == ProbeState::Wrong);
         let wrong: HashSet<IpAddr> = wrong
             .map(|client| client.connection.address().ip())
             .collect();

@@ -139,7 +139,7 @@ struct InFlight {
     here: Changes,
     /// The keys of `here`. The first reply ends these interests, except for the items that it contains again.
     left: Vec<Key>,
-    told: Option<InvalidationsAcked>,
+    acked: Option<InvalidationsAcked>,
 }
 
 impl InvalidationStream {
@@ -393,7 +393,7 @@ impl InvalidationTable {
             self.renames.order(&touched, &mut guard);
             if let Some(asked) = asked {
                 asked.ran_at = Some(self.changed);
-                asked.told = guard.map(|guard| guard.subscribe());
+                asked.acked = guard.map(|guard| guard.subscribe());
             }
         }
     }
@@ -450,7 +450,7 @@ impl InvalidationTable {
                 waiting.push(guard.clone());
                 Some(guard.subscribe())
             }
-            _ => in_flight.told.clone(),
+            _ => in_flight.acked.clone(),
         }
     }
 

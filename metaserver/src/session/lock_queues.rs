@@ -156,14 +156,14 @@ impl LockQueues {
         let since = own.map_or(now, |at| line[at].since);
         // An owner that already holds a lock on the file skips the queue, because earlier waiters may be waiting for
         // it.
-        let is_polite = now.saturating_duration_since(since) < FIFO_FOR
+        let must_yield = now.saturating_duration_since(since) < FIFO_FOR
             && held.iter().all(|lock| lock.holder != request.holder());
         let excludes = |waiter: &Waiter| {
             waiter.request.holder() != request.holder()
                 && waiter.is_there(now)
                 && waiter.request.lock.held().excludes(&request.lock.held())
         };
-        !(is_polite && line[..own.unwrap_or(line.len())].iter().any(excludes))
+        !(must_yield && line[..own.unwrap_or(line.len())].iter().any(excludes))
     }
 
     /// Whether the request's session has one of the locks in `held`, or an earlier waiter. A client sends one lock

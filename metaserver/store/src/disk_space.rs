@@ -7,10 +7,10 @@ use std::io;
 use std::path::Path;
 
 /// Less free space than this is always low. The Raft log grows to half of it before it is purged.
-const LITTLE: u64 = 1 << 30;
+const LOW_MIN: u64 = 1 << 30;
 
 /// More free space than this is never low: it holds the metadata of ten million files.
-const ENOUGH: u64 = 10 << 30;
+const LOW_MAX: u64 = 10 << 30;
 
 /// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +32,8 @@ impl DiskSpace {
     }
 
     /// Whether to warn: less than a twentieth is free.
-    fn is_little(&self) -> bool {
-        self.free < (self.total / 20).clamp(LITTLE, ENOUGH)
+    fn is_low(&self) -> bool {
+        self.free < (self.total / 20).clamp(LOW_MIN, LOW_MAX)
     }
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for DiskSpace {
 
 /// The warning for a directory whose disk is nearly full. A failure to query the disk is reported elsewhere.
 pub fn warning(dir: &Path) -> Option<String> {
-    let space = DiskSpace::of(dir).ok().filter(DiskSpace::is_little)?;
+    let space = DiskSpace::of(dir).ok().filter(DiskSpace::is_low)?;
     Some(format!(
         "the disk of the metaserver directory '{}' is nearly full ({space}): free some space, or \
          this metaserver will stop serving while the disk is full",
@@ -128,18 +128,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn little_is_a_twentieth_and_at_least_a_gibibyte() {
-        let is_little = |total: u64, free: u64| {
+    fn space_is_low_below_a_twentieth_or_a_gibibyte() {
+        let is_low = |total: u64, free: u64| {
             let [total, free] = [total, free].map(|len| len << 30);
-            DiskSpace { total, free }.is_little()
+            DiskSpace { total, free }.is_low()
         };
-        assert!(is_little(4, 0) && !is_little(4, 1));
-        assert!(is_little(100, 4) && !is_little(100, 5));
-        assert!(is_little(1000, 9) && !is_little(1000, 10));
+        assert!(is_low(4, 0) && !is_low(4, 1));
+        assert!(is_low(100, 4) && !is_low(100, 5));
+        assert!(is_low(1000, 9) && !is_low(1000, 10));
     }
 
     #[test]
-    fn a_full_disk_is_named_once_with_what_to_do() {
+    fn a_full_disk_is_named_once_with_the_remedy() {
         let error = io::Error::from(io::ErrorKind::StorageFull);
         let error = io_error(Path::new("/d"), "cannot be written", error);
         assert_eq!(error.code, Code::DiskFull);

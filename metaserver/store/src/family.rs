@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_family_stands_at_its_index_and_no_name_is_used_twice() {
+    fn every_family_is_at_its_index_and_has_a_unique_name() {
         let names: std::collections::BTreeSet<_> = Family::ALL.iter().map(|f| f.name()).collect();
         assert_eq!(names.len(), Family::COUNT);
         for (index, family) in Family::ALL.iter().enumerate() {

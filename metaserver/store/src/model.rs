@@ -374,7 +374,7 @@ fn a_power_cut_takes_memory_back_to_its_flush() {
 }
 
 #[test]
-fn the_key_after_a_prefix_is_after_all_it_begins() {
+fn the_key_after_a_prefix_follows_all_keys_with_it() {
     assert_eq!(crate::after_prefix(b"a\xff\xff"), Some(b"b".to_vec()));
     assert_eq!(crate::after_prefix(b"\xff"), None);
     assert_eq!(crate::after_prefix(b""), None);

@@ -537,8 +537,8 @@ pub fn receipt_of_len<'a>(
         len,
         crc: Crc(7),
     };
-    let words = members
+    let signatures = members
         .into_iter()
         .map(|one| durable.sign(&one.key, one.disk));
-    durable.receipt(words.collect())
+    durable.receipt(signatures.collect())
 }

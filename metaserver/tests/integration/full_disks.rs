@@ -64,7 +64,7 @@ async fn removed(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_removed_files_so_much_goes_as_full_disks_need_however_many_they_are() {
+async fn only_as_many_removed_files_are_purged_as_full_disks_need() {
     const FILES: usize = 3_000;
     let mut cluster = Cluster::start(1, 3, 600).await;
     let mut all = Vec::new();

@@ -215,7 +215,7 @@ fn a_dead_dataserver_is_replaced_soon_after_it_was_reported_and_a_live_one_stays
 
 /// Each leader continues from the downtime that its predecessor recorded.
 #[test]
-fn a_disk_that_is_down_goes_out_though_the_leader_is_another_one_by_then() {
+fn a_down_disk_goes_out_despite_a_change_of_leader() {
     simulate(async || {
         const OUT_AFTER: u64 = 8;
         let (cluster, mut all) = cluster(4, OUT_AFTER).await;
@@ -310,7 +310,7 @@ fn a_disk_goes_out_comes_back_and_its_group_is_clean_after_each_report() {
 }
 
 #[test]
-fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it() {
+fn a_dataserver_is_admitted_only_if_it_is_reachable_and_runs_once() {
     simulate(async || {
         let (cluster, mut all) = cluster(3, LONG).await;
         let at = all[0].address();
@@ -351,8 +351,8 @@ fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it() {
         }
         // The dataserver has moved.
         all[0].die().await;
-        let let_in = introduce(&second, &link, &elsewhere).await;
-        assert_eq!(let_in, Ok(MetaReply::Noted));
+        let admitted = introduce(&second, &link, &elsewhere).await;
+        assert_eq!(admitted, Ok(MetaReply::Noted));
         cluster.stop().await;
     });
 }

@@ -116,7 +116,7 @@ async fn a_failed_prune_is_reported_and_does_not_repeat_the_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_backups_that_are_due_two_are_made_at_a_time_and_in_the_end_all() {
+async fn due_backups_run_two_at_a_time_until_all_are_made() {
     let dir = tempfile::tempdir().unwrap();
     let program = program(dir.path(), PROGRAM);
     let mut cluster = Cluster::start_with(1, 3, 600, Some(program)).await;

@@ -55,7 +55,7 @@ async fn a_new_cluster_serves_5000_sessions_of_one_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_has_so_many_inodes_open() {
+async fn the_open_inodes_of_a_session_are_limited() {
     let mut cluster = Cluster::start(1, 3, 600).await;
     cluster.open_session().await;
     let renew = |count: usize| {

@@ -17,7 +17,7 @@ pub(super) const WAITING_LEN_MAX: usize = 64 << 20;
 
 /// Commands are batched into entries of up to this length, and a longer command gets its own entry. Followers must
 /// accept an entry within the timeout of an append.
-pub(super) const PACKED_LEN_MAX: usize = 1 << 20;
+pub(super) const BATCH_LEN_MAX: usize = 1 << 20;
 
 /// An entry does not wait for more commands if it has this many, or begins with one of this length.
 const ENOUGH_COMMANDS: usize = 128;
@@ -172,7 +172,7 @@ impl Backlog {
                 }
                 changes = changes.saturating_sub(next.changes());
             }
-            if count > 0 && len + next.command.len() > PACKED_LEN_MAX {
+            if count > 0 && len + next.command.len() > BATCH_LEN_MAX {
                 // It begins the next entry. Otherwise lone mutations could displace a long command forever.
                 self.ahead = self.ahead.max(count + 1);
                 break;
@@ -259,9 +259,9 @@ mod tests {
     #[test]
     fn a_long_command_is_displaced_only_once() {
         let backlog = &mut Backlog::default();
-        push(backlog, Some(1), PACKED_LEN_MAX);
+        push(backlog, Some(1), BATCH_LEN_MAX);
         flood(backlog, 100);
-        for expected in [1, PACKED_LEN_MAX] {
+        for expected in [1, BATCH_LEN_MAX] {
             push(backlog, Some(2), 1);
             assert_eq!(take(backlog, 0), [expected]);
         }

@@ -1,4 +1,4 @@
-//! Tells lone mutations from the flood around them, as FQ-CoDel tells sparse flows from bulk flows.
+//! Separates lone mutations from the flood around them, as FQ-CoDel separates sparse flows from bulk flows.
 //!
 //! A mutation is *lone* if its user, its session or its kind of operation has had a far smaller part of the recent
 //! changes than is typical. The kind matters where one user floods through many sessions, each as slow as the lone one.

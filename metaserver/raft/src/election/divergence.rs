@@ -1,4 +1,4 @@
-//! Tells a bug that every member meets from a state that has diverged.
+//! Distinguishes a bug that every member meets from a state that has diverged.
 //!
 //! The state machine rejects and counts a command that breaks an invariant. If all members have rejected it, they still
 //! agree, and go on. A member that has rejected what a majority has applied holds a different state, and stops.

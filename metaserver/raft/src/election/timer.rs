@@ -399,8 +399,8 @@ impl ElectionTimer {
     /// Warns that another member rejects this metaserver, most likely because it was removed while it was down.
     fn warn_rejected(&self, by: NodeId, error: &Error) {
         let mut contact = self.contact();
-        let is_told = |at: Instant| at.elapsed() < WARN_REJECTED_EVERY;
-        if !contact.warned_at.is_some_and(is_told) {
+        let is_recent = |at: Instant| at.elapsed() < WARN_REJECTED_EVERY;
+        if !contact.warned_at.is_some_and(is_recent) {
             contact.warned_at = Some(Instant::now());
             tracing::warn!("metaserver {by} rejects this metaserver: {error}");
         }
@@ -483,7 +483,7 @@ mod tests {
         let mut contact = silent_for(SOON);
         assert!(!would_vote(&mut contact, Some(LEADER)));
         contact.heard_at = Instant::now().checked_sub(LATER);
-        assert!(!would_vote(&mut contact, None), "it ran when that was said");
+        assert!(!would_vote(&mut contact, None), "it has been heard since");
         // The report was about another leader.
         assert!(!would_vote(&mut silent_for(LATER), Some(OTHER)));
         let mut contact = silent_for(LATER);

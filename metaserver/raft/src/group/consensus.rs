@@ -85,7 +85,7 @@ impl Consensus for Raft {
     }
 
     fn announce<'a>(&'a self, address: &'a str) -> Pending<'a, ()> {
-        Box::pin(self.tell_address(address))
+        Box::pin(self.announce_address(address))
     }
 
     fn remove_member(&self, id: ServerId) -> Pending<'_, ()> {

@@ -38,7 +38,7 @@ pub struct Raft {
     pub(crate) inner: Inner,
     pub(crate) network: Network,
     pub(crate) shard: ShardId,
-    pub(crate) told_of: BTreeMap<ServerId, String>,
+    pub(crate) seed_peers: BTreeMap<ServerId, String>,
     pub(crate) eligibility: Arc<VoteEligibility>,
     pub(crate) membership_cache: MembershipCache,
     pub(crate) term_recovery: TermRecovery,

@@ -190,7 +190,7 @@ impl Raft {
             server: options.server,
             network,
             shard: options.shard,
-            told_of: options.told_of,
+            seed_peers: options.told_of,
             eligibility,
             membership_cache: MembershipCache::default(),
             term_recovery: TermRecovery::default(),

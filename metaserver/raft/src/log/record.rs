@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_an_entry_stay_as_they_were_shipped() {
+    fn an_entry_has_its_released_bytes() {
         let golden = [
             1, // version
             0xe3, 0x60, 0xa7, 0x8b, // CRC-32 of index and body

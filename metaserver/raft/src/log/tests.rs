@@ -84,7 +84,7 @@ fn wal(dir: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn what_stands_beside_the_entries_stays_as_it_was_shipped() {
+async fn the_log_metadata_has_its_released_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
     append(&mut log, 0..6).await;
@@ -125,7 +125,7 @@ async fn a_broken_invariant_stops_the_member_before_its_log_changes() {
 }
 
 #[tokio::test]
-async fn what_was_appended_and_voted_is_there_after_a_kill() {
+async fn entries_and_votes_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let mut log = open(&path).unwrap();
@@ -222,7 +222,7 @@ async fn a_flipped_bit_anywhere_in_the_log_is_refused() {
 }
 
 #[tokio::test]
-async fn a_record_that_is_sound_for_rocksdb_and_not_for_us_is_refused() {
+async fn a_damaged_record_that_rocksdb_accepts_is_refused() {
     for (name, index, value) in [
         ("swapped", 3, record::encode(&entry(4))),
         ("short", 5, vec![1, 2]),
@@ -276,7 +276,7 @@ async fn a_record_cut_short_by_a_crash_is_dropped_since_it_was_never_acknowledge
 
 /// Only synced writes survive a power cut.
 #[tokio::test]
-async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() {
+async fn a_new_vote_is_synced_at_once_and_a_repeated_one_with_the_next_entry() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = Options::default();
     options.create_if_missing(true);
@@ -334,7 +334,7 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
 }
 
 #[tokio::test]
-async fn a_log_that_can_not_be_written_ends_the_process_and_answers_nothing_more() {
+async fn a_failed_write_ends_the_process_and_nothing_more_is_acknowledged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     drop(open(&path).unwrap());

@@ -46,7 +46,7 @@ fn entry(index: u64, payload: EntryPayload<crate::types::Types>) -> LogEntry {
 }
 
 #[tokio::test]
-async fn what_the_state_and_a_snapshot_keep_for_raft_stays_as_it_was_shipped() {
+async fn raft_metadata_in_the_state_and_in_snapshots_has_its_released_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let kv = Arc::new(Memory::new());
     let mut machine = Machine::open(

@@ -187,7 +187,7 @@ fn log_and_machine_over_rocks_keep_the_promises_of_openraft() {
 // --- acknowledged commands survive ---
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_answered_survives_a_kill_though_the_state_was_never_flushed() {
+async fn acknowledged_commands_survive_a_kill_without_a_flush_of_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let (live, killed) = (dir.path().join("live"), dir.path().join("killed"));
     let kv = rocks(&live.join("state"));
@@ -475,7 +475,7 @@ async fn a_state_that_ends_before_the_log_begins_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_can_not_be_applied_ends_the_process() {
+async fn an_entry_that_cannot_be_applied_ends_the_process() {
     let dir = tempfile::tempdir().unwrap();
     let (fatal, seen) = observed();
     let kv = Arc::new(Memory::new());
@@ -554,7 +554,7 @@ async fn a_snapshot_that_was_installed_replaces_the_state_and_its_caches() {
     let names = std::fs::read_dir(dir.path().join("receiver").join("snapshots"))
         .unwrap()
         .count();
-    assert_eq!(names, 1, "what was received is removed");
+    assert_eq!(names, 1, "the received files are removed");
 }
 
 #[test]

@@ -108,7 +108,7 @@ impl Wires {
         self.0.lock().unwrap().apart.insert((one, other));
     }
 
-    pub(super) fn mend(&self, id: ServerId) {
+    pub(super) fn heal(&self, id: ServerId) {
         let mut state = self.0.lock().unwrap();
         state
             .apart

@@ -319,7 +319,7 @@ impl Arriving {
     /// Sends the result to the sender.
     pub(crate) async fn answer(mut self, answer: &SnapshotAnswer) {
         let refused = answer.is_err();
-        let told = async {
+        let reply_sent = async {
             self.writer.write_message(answer).await?;
             self.writer.finish()?;
             if refused {
@@ -327,7 +327,7 @@ impl Arriving {
             }
             self.writer.delivered().await
         };
-        if let Err(error) = moving(told).await {
+        if let Err(error) = moving(reply_sent).await {
             tracing::debug!(%error, "cannot send the result to the sender of a snapshot");
         }
     }
@@ -340,9 +340,9 @@ fn is_file_name(name: &str) -> bool {
 }
 
 fn check_space(dir: &Path, len: u64) -> Result<()> {
-    let room = DiskSpace::of(dir)
+    let space = DiskSpace::of(dir)
         .map_err(|error| io_error(dir, "cannot be checked for free space", error))?;
-    let free = room.free;
+    let free = space.free;
     // The files are copied into the state if they cannot be hard-linked.
     let copies = if has_hard_links(dir)? { 1 } else { 2 };
     let needed = len

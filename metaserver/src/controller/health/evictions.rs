@@ -29,7 +29,7 @@ impl Health {
     /// For how long a disk has been up without a break.
     pub(crate) fn up_for(&self, disk: DiskId, now: Instant) -> Duration {
         let history = self
-            .lives
+            .histories
             .get(&disk)
             .filter(|history| history.liveness == DiskLiveness::Up);
         history.map_or(Duration::ZERO, |history| {

@@ -57,7 +57,7 @@ impl Leader {
         self.health.advance(&self.map, self.now);
     }
 
-    fn lives(&self) -> Vec<DiskLiveness> {
+    fn livenesses(&self) -> Vec<DiskLiveness> {
         let disks = self.map.topology.disks.keys();
         disks.map(|disk| self.health.liveness(*disk)).collect()
     }
@@ -73,7 +73,7 @@ use DiskLiveness::{Down, Returning, Unheard, Up};
 fn a_disk_is_up_while_its_own_server_reports_it_healthy() {
     let mut leader = Leader::new(3);
     leader.second([1]);
-    assert_eq!(leader.lives(), [Up, Unheard, Unheard]);
+    assert_eq!(leader.livenesses(), [Up, Unheard, Unheard]);
     assert_eq!(
         leader.health.servers(&leader.map, leader.now)[0].disks[0].groups,
         16
@@ -82,16 +82,16 @@ fn a_disk_is_up_while_its_own_server_reports_it_healthy() {
     leader
         .health
         .handle_heartbeat(&leader.map, ServerId(1), failed, leader.now);
-    assert_eq!(leader.lives()[0], Down);
+    assert_eq!(leader.livenesses()[0], Down);
     let other = vec![report(9, None), report(3, Some("not mine to say"))];
     leader.second([1, 2]);
     leader
         .health
         .handle_heartbeat(&leader.map, ServerId(2), other, leader.now);
     leader.health.advance(&leader.map, leader.now);
-    let lives = leader.lives();
-    assert_eq!(lives[1], Down, "its server does not name it");
-    assert_eq!(lives[2], Unheard, "another server's report is ignored");
+    let livenesses = leader.livenesses();
+    assert_eq!(livenesses[1], Down, "its server does not name it");
+    assert_eq!(livenesses[2], Unheard, "another server's report is ignored");
 }
 
 #[test]
@@ -102,11 +102,11 @@ fn a_leader_pause_does_not_count_as_missed_heartbeats() {
     leader.health.handle_standstill(secs(60), leader.now);
     // One server reports immediately, while the others have yet to reconnect.
     leader.second([1]);
-    assert_eq!(leader.lives(), [Up, Up, Unheard]);
+    assert_eq!(leader.livenesses(), [Up, Up, Unheard]);
     for _ in 0..5 {
         leader.second([1]);
     }
-    assert_eq!(leader.lives(), [Up, Down, Down]);
+    assert_eq!(leader.livenesses(), [Up, Down, Down]);
 }
 
 #[test]
@@ -115,23 +115,23 @@ fn silence_counts_from_the_leaders_own_start() {
     for _ in 0..4 {
         leader.second([1]);
     }
-    assert_eq!(leader.lives(), [Up, Unheard, Unheard]);
+    assert_eq!(leader.livenesses(), [Up, Unheard, Unheard]);
     leader.second([1, 3]);
-    assert_eq!(leader.lives(), [Up, Down, Up]);
+    assert_eq!(leader.livenesses(), [Up, Down, Up]);
     for _ in 0..4 {
         leader.second([1]);
     }
-    assert_eq!(leader.lives(), [Up, Down, Up], "4 s since 3 was heard");
+    assert_eq!(leader.livenesses(), [Up, Down, Up], "4 s since 3 was heard");
     leader.second([1]);
-    assert_eq!(leader.lives(), [Up, Down, Down]);
+    assert_eq!(leader.livenesses(), [Up, Down, Down]);
     leader.health.reset([], leader.now);
     assert_eq!(
-        leader.lives(),
+        leader.livenesses(),
         [Unheard; 3],
         "a new leader has received no heartbeats"
     );
     leader.second([2]);
-    assert_eq!(leader.lives(), [Unheard, Up, Unheard]);
+    assert_eq!(leader.livenesses(), [Unheard, Up, Unheard]);
 }
 
 #[test]
@@ -146,14 +146,14 @@ fn the_down_and_flap_timeouts_are_configurable() {
     for _ in 0..2 {
         leader.second([1]);
         (0..7).for_each(|_| leader.second([]));
-        assert_eq!(leader.lives(), [Up]);
+        assert_eq!(leader.livenesses(), [Up]);
         leader.second([]);
-        assert_eq!(leader.lives(), [Down]);
+        assert_eq!(leader.livenesses(), [Down]);
     }
     (0..2).for_each(|_| leader.second([1]));
-    assert_eq!(leader.lives(), [Returning]);
+    assert_eq!(leader.livenesses(), [Returning]);
     leader.second([1]);
-    assert_eq!(leader.lives(), [Up]);
+    assert_eq!(leader.livenesses(), [Up]);
 }
 
 #[test]
@@ -163,9 +163,13 @@ fn a_shutdown_notice_marks_disks_down_immediately() {
     leader
         .health
         .handle_goodbye(&leader.map, ServerId(2), leader.now);
-    assert_eq!(leader.lives(), [Up, Down, Up]);
+    assert_eq!(leader.livenesses(), [Up, Down, Up]);
     leader.second([1, 2, 3]);
-    assert_eq!(leader.lives(), [Up; 3], "the first time it need not wait");
+    assert_eq!(
+        leader.livenesses(),
+        [Up; 3],
+        "the first time it need not wait"
+    );
 }
 
 #[test]
@@ -180,12 +184,12 @@ fn a_suspect_is_pinged_after_a_second_and_stays_up_on_a_reply_or_heartbeat() {
     assert_eq!(leader.health.due_pings(leader.now), [], "ping in flight");
     let (map, now) = (leader.map.clone(), leader.now);
     leader.health.handle_ping(&map, ServerId(2), true, now);
-    assert_eq!(leader.lives(), [Up; 3]);
+    assert_eq!(leader.livenesses(), [Up; 3]);
     // A second report and a failed ping mark it down well before 5 s.
     leader.health.handle_suspect(&leader.map, ServerId(2));
     assert_eq!(leader.health.due_pings(leader.now), [ServerId(2)]);
     leader.health.handle_ping(&map, ServerId(2), false, now);
-    assert_eq!(leader.lives(), [Up, Down, Up]);
+    assert_eq!(leader.livenesses(), [Up, Down, Up]);
     // The ping fails, but a heartbeat arrives meanwhile.
     leader.health.handle_suspect(&leader.map, ServerId(3));
     leader.second([1]);
@@ -194,7 +198,7 @@ fn a_suspect_is_pinged_after_a_second_and_stays_up_on_a_reply_or_heartbeat() {
     leader
         .health
         .handle_ping(&map, ServerId(3), false, leader.now);
-    assert_eq!(leader.lives(), [Up, Down, Up]);
+    assert_eq!(leader.livenesses(), [Up, Down, Up]);
 }
 
 /// The liveness that the status reports for each server and its disk.
@@ -274,8 +278,8 @@ fn the_wait_of_a_flapping_disk_grows_and_resets_once_it_is_stable() {
             .handle_goodbye(&leader.map, ServerId(2), leader.now);
         let mut waited = 0;
         leader.second([1, 2, 3]);
-        while leader.lives()[1] != Up {
-            assert_eq!(leader.lives()[1], Returning);
+        while leader.livenesses()[1] != Up {
+            assert_eq!(leader.livenesses()[1], Returning);
             leader.second([1, 2, 3]);
             waited += 1;
         }
@@ -289,7 +293,7 @@ fn the_wait_of_a_flapping_disk_grows_and_resets_once_it_is_stable() {
         .health
         .handle_goodbye(&leader.map, ServerId(2), leader.now);
     leader.second([1, 2, 3]);
-    assert_eq!(leader.lives()[1], Up);
+    assert_eq!(leader.livenesses()[1], Up);
 }
 
 #[test]
@@ -299,7 +303,7 @@ fn a_disk_goes_out_after_the_timeout_and_back_in_when_it_is_up() {
     for _ in 0..5 {
         leader.second([1, 3]);
     }
-    assert_eq!(leader.lives()[1], Down);
+    assert_eq!(leader.livenesses()[1], Down);
     for _ in 0..599 {
         leader.second([1, 3]);
         assert_eq!(leader.states(), []);
@@ -579,9 +583,9 @@ fn the_timeout_of_a_new_server_starts_with_its_registration() {
     leader.map = cluster(4);
     leader.map.topology.changed_at.0 += 1;
     leader.second(1..=3);
-    assert_eq!(leader.lives(), [Up, Up, Up, Unheard]);
+    assert_eq!(leader.livenesses(), [Up, Up, Up, Unheard]);
     (0..6).for_each(|_| leader.second(1..=3));
-    assert_eq!(leader.lives(), [Up, Up, Up, Down]);
+    assert_eq!(leader.livenesses(), [Up, Up, Up, Down]);
 }
 
 #[test]
@@ -594,8 +598,8 @@ fn late_heartbeats_of_several_servers_prolong_the_timeout_for_a_while() {
             leader.health.time_heartbeat(ServerId(server), leader.now);
         }
         (0..6).for_each(|_| leader.second(1..=2));
-        assert_eq!(leader.lives(), [Up, Up, expected]);
+        assert_eq!(leader.livenesses(), [Up, Up, expected]);
         (0..8).for_each(|_| leader.second(1..=2));
-        assert_eq!(leader.lives(), [Up, Up, Down]);
+        assert_eq!(leader.livenesses(), [Up, Up, Down]);
     }
 }

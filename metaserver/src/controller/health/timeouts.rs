@@ -34,7 +34,7 @@ impl Health {
         {
             return false;
         }
-        self.lives
+        self.histories
             .retain(|disk, _| topology.disks.contains_key(disk));
         let mut quiet_for = self.timeouts.down_after;
         for (id, disk) in &topology.disks {

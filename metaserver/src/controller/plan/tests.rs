@@ -126,7 +126,7 @@ fn without_disks_there_is_nothing_to_plan() {
     let mut unheard = Pooled::new(3);
     unheard.map.rows.clear();
     unheard.unheard = (1..=3).collect();
-    assert_eq!(unheard.plan(), None, "nobody was heard yet");
+    assert_eq!(unheard.plan(), None, "no disk has reported yet");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_disk_that_is_down_is_replaced_in_its_position_and_takes_it_back() {
                 concerned += 1;
                 assert!(*is != 2 && *is != 0 && !old.contains(is), "{old:?} {new:?}");
             } else {
-                assert_eq!(was, is, "nobody shifts");
+                assert_eq!(was, is, "no member changes its position");
             }
         }
     }

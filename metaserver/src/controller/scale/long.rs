@@ -12,7 +12,7 @@ fn report(site: &mut Site, event: &str) -> [usize; 3] {
     let [planner, balancer, summary] = std::mem::take(&mut site.cpu).map(|time| time.as_millis());
     println!(
         "{} disks, {event}: planner {planner} ms, balancer {balancer} ms, counts {summary} ms",
-        site.lives.len()
+        site.livenesses.len()
     );
     work
 }
@@ -70,7 +70,7 @@ fn a_large_site_is_even_and_its_events_are_cheap() {
         site.complete(usize::MAX);
         report(site, "rack back");
 
-        site.lives.fill(Down);
+        site.livenesses.fill(Down);
         for rack in 0..25 {
             site.set_rack(rack, Up);
             site.settle();

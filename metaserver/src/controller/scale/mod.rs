@@ -110,7 +110,7 @@ fn cached_plans_and_counts_equal_fresh_ones() {
             disturb(&mut site, &mut random);
             for _ in 0..random.random_range(0..5) {
                 let mut fresh = Planner::default();
-                let expected = fresh.plan(&site.map, &|disk| site.lives[disk.0 as usize]);
+                let expected = fresh.plan(&site.map, &|disk| site.livenesses[disk.0 as usize]);
                 let found = (site.plan(), site.planner.delay());
                 assert_eq!(found, (expected, fresh.delay()), "seed {seed}, step {step}");
                 // A command can be refused.
@@ -121,7 +121,7 @@ fn cached_plans_and_counts_equal_fresh_ones() {
             site.work();
             let (map, summary, space) = (&site.map, &site.summary, Space::default());
             for (id, _, counts) in summary.pools(map) {
-                let up = |disk: DiskId| site.lives[disk.0 as usize] != Down;
+                let up = |disk: DiskId| site.livenesses[disk.0 as usize] != Down;
                 assert_eq!(
                     counts,
                     count(map, id, &map.topology.pools[&id], up),

@@ -22,7 +22,7 @@ const COLD: PoolId = PoolId(2);
 pub(super) struct Site {
     pub map: ClusterMap,
     /// The liveness of each disk, by id.
-    pub lives: Vec<DiskLiveness>,
+    pub livenesses: Vec<DiskLiveness>,
     pub planner: Planner,
     pub summary: MapSummary,
     /// The CPU time of the planner, the balancer and the summary.
@@ -56,7 +56,7 @@ impl Site {
         }
         let mut site = Site {
             map,
-            lives: Vec::new(),
+            livenesses: Vec::new(),
             planner: Planner::default(),
             summary: MapSummary::default(),
             cpu: Default::default(),
@@ -116,7 +116,7 @@ impl Site {
                 open_number: OpenNumber(1),
             };
             let ids = self.disks_of(host);
-            self.lives.extend(ids.iter().map(|_| DiskLiveness::Up));
+            self.livenesses.extend(ids.iter().map(|_| DiskLiveness::Up));
             self.change_topology(|topology| {
                 topology.servers.insert(ServerId(host), server);
                 topology
@@ -128,7 +128,7 @@ impl Site {
 
     pub fn set(&mut self, disks: &[DiskId], liveness: DiskLiveness) {
         for disk in disks {
-            self.lives[disk.0 as usize] = liveness;
+            self.livenesses[disk.0 as usize] = liveness;
         }
     }
 
@@ -163,7 +163,7 @@ impl Site {
     pub fn plan(&mut self) -> Option<Placement> {
         timed(&mut self.cpu[0], || {
             self.planner
-                .plan(&self.map, &|disk| self.lives[disk.0 as usize])
+                .plan(&self.map, &|disk| self.livenesses[disk.0 as usize])
         })
     }
 
@@ -225,7 +225,7 @@ impl Site {
     pub fn work(&mut self) -> [usize; 3] {
         let disks = self.map.topology.disks.keys().copied();
         let down = disks
-            .filter(|disk| self.lives[disk.0 as usize] == DiskLiveness::Down)
+            .filter(|disk| self.livenesses[disk.0 as usize] == DiskLiveness::Down)
             .collect();
         let counted = timed(&mut self.cpu[2], || self.summary.update(&self.map, down));
         let (planned, searches) = std::mem::take(&mut self.planner.work);

@@ -27,7 +27,7 @@ impl Group {
         let chunks = self.bounds.chunks;
         let found = &mut self.disks[source];
         if fences && found.known < row.epoch {
-            (found.known, found.licence) = (row.epoch, None);
+            (found.known, found.delete_permit) = (row.epoch, None);
         }
         let lens = found.durable.clone();
         let listing = self.disks[disk].listing.take();

@@ -11,7 +11,7 @@ impl Group {
                 continue;
             }
             if !self.disks.iter().any(|disk| disk.durable[number] >= len) {
-                return Some(format!("durable: nobody has x{number}[0,{len})"));
+                return Some(format!("durable: no disk has x{number}[0,{len})"));
             }
             let lacks = |(disk, found): &(usize, &Disk)| {
                 !found.lost && found.durable[number] < len && self.is_complete(*disk)

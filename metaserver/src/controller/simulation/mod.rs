@@ -106,7 +106,7 @@ struct Disk {
     /// The epoch of a completion report in flight.
     report: Option<Epoch>,
     /// It may delete, as long as this is the newest epoch that it knows.
-    licence: Option<Epoch>,
+    delete_permit: Option<Epoch>,
 }
 
 #[derive(Clone, Debug)]
@@ -136,7 +136,7 @@ struct Group {
     bounds: Bounds,
     world: World,
     planner: Planner,
-    lives: BTreeMap<DiskId, DiskLiveness>,
+    livenesses: BTreeMap<DiskId, DiskLiveness>,
     disks: Vec<Disk>,
     chunks: Vec<Chunk>,
     crashes: u32,
@@ -187,7 +187,7 @@ impl Group {
             bounds,
             world,
             planner: Planner::default(),
-            lives: (0..bounds.disks)
+            livenesses: (0..bounds.disks)
                 .map(|disk| (id(disk), DiskLiveness::Up))
                 .collect(),
             disks: vec![blank; bounds.disks],
@@ -276,8 +276,8 @@ impl Group {
     fn control(&mut self) {
         loop {
             let map = self.map();
-            let lives = &self.lives;
-            let liveness = |disk: DiskId| lives[&disk];
+            let livenesses = &self.livenesses;
+            let liveness = |disk: DiskId| livenesses[&disk];
             let Some(Placement { epoch, pool, rows }) = self.planner.plan(&map, &liveness) else {
                 return;
             };
@@ -290,14 +290,14 @@ impl Group {
         let found = &mut self.disks[disk];
         if row.epoch >= found.known {
             if row.epoch > found.known {
-                found.licence = None;
+                found.delete_permit = None;
             }
             found.known = row.epoch;
             let member = row.chain().any(|member| member == id(disk));
             let mut members = row.members.iter().flatten();
             let clean = row.holders.is_empty() && members.all(|m| m.state == MemberState::Complete);
             if clean && !member {
-                found.licence = Some(row.epoch);
+                found.delete_permit = Some(row.epoch);
             }
             found.row = row;
         }

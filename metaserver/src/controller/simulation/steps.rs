@@ -89,18 +89,18 @@ impl Group {
             }
             Step::Down(disk) => {
                 let reached = self.disks[disk].up && !self.disks[disk].cut;
-                let may = !reached && self.lives[&id(disk)] == DiskLiveness::Up;
+                let may = !reached && self.livenesses[&id(disk)] == DiskLiveness::Up;
                 if may {
-                    self.lives.insert(id(disk), DiskLiveness::Down);
+                    self.livenesses.insert(id(disk), DiskLiveness::Down);
                     self.control();
                 }
                 may
             }
             Step::Up(disk) => {
                 let reached = self.disks[disk].up && !self.disks[disk].cut;
-                let may = reached && self.lives[&id(disk)] == DiskLiveness::Down;
+                let may = reached && self.livenesses[&id(disk)] == DiskLiveness::Down;
                 if may {
-                    self.lives.insert(id(disk), DiskLiveness::Up);
+                    self.livenesses.insert(id(disk), DiskLiveness::Up);
                     self.world
                         .act(Action::SetDisks(vec![(id(disk), DiskState::In)]))
                         .unwrap();
@@ -110,7 +110,8 @@ impl Group {
             }
             Step::Out(disk) => {
                 let state = self.map().topology.disks[&id(disk)].state;
-                let may = self.lives[&id(disk)] == DiskLiveness::Down && state == DiskState::In;
+                let may =
+                    self.livenesses[&id(disk)] == DiskLiveness::Down && state == DiskState::In;
                 if may {
                     self.world
                         .act(Action::SetDisks(vec![(id(disk), DiskState::Out)]))
@@ -145,8 +146,10 @@ impl Group {
             }
             Step::Delete(disk) => {
                 let found = &mut self.disks[disk];
-                let licensed = found.licence.is_some_and(|epoch| epoch == found.known);
-                let may = found.up && licensed && found.durable.iter().any(|len| *len > 0);
+                let is_permitted = found
+                    .delete_permit
+                    .is_some_and(|epoch| epoch == found.known);
+                let may = found.up && is_permitted && found.durable.iter().any(|len| *len > 0);
                 if may {
                     found.durable.fill(0);
                     found.received.fill(0);
@@ -165,6 +168,6 @@ impl Group {
             *broken |= joined;
         }
         (found.known, found.row) = (Epoch::ZERO, Row::default());
-        (found.listing, found.licence) = (None, None);
+        (found.listing, found.delete_permit) = (None, None);
     }
 }

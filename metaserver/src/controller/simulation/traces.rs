@@ -124,7 +124,7 @@ fn trace_two_late() {
     group.all(&[TakeReport(2)]);
     assert!(
         !group.is_complete(2),
-        "it does not have what was sealed meanwhile"
+        "it lacks the chunk that was sealed meanwhile"
     );
     group.settle();
 }
@@ -206,7 +206,7 @@ fn trace_r_leaver() {
     group.all(&[Out(0), Out(3)]);
     assert!(group.is_clean());
     group.all(&[Heartbeat(0)]);
-    assert!(group.disks[0].licence.is_some());
+    assert!(group.disks[0].delete_permit.is_some());
     group.all(&[Up(0)]);
     assert_eq!(group.present(), [0, 1, 2]);
     group.all(&[Heartbeat(0)]);

@@ -69,7 +69,7 @@ fn any(random: &mut Random, group: &mut Group) -> Option<Step> {
 
 /// Coverage counters, which reveal walks that test nothing.
 #[derive(Debug, Default)]
-struct Did {
+struct Coverage {
     steps: u32,
     committed: u32,
     /// The commits with a receipt of former members.
@@ -79,55 +79,55 @@ struct Did {
 }
 
 /// `QUARRY_SEED` replays one walk, `QUARRY_WALKS` says how many there are.
-fn walk(name: &str, bounds: Bounds) -> Did {
+fn walk(name: &str, bounds: Bounds) -> Coverage {
     let number = |key: &str| std::env::var(key).ok()?.parse::<u64>().ok();
     let seeds = match number("QUARRY_SEED") {
         Some(seed) => seed..seed + 1,
         None => 0..number("QUARRY_WALKS").unwrap_or(300),
     };
-    let mut did = Did::default();
+    let mut coverage = Coverage::default();
     for seed in seeds {
         let run = || {
             let mut random = Random((seed + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
             let mut group = Group::new(bounds);
-            let mut did = Did::default();
+            let mut coverage = Coverage::default();
             for _ in 0..150 {
                 let before = group.row();
                 let Some(step) = any(&mut random, &mut group) else {
                     break;
                 };
-                did.steps += 1;
+                coverage.steps += 1;
                 match step {
                     Step::Commit(chunk) => {
-                        did.committed += 1;
+                        coverage.committed += 1;
                         let old = group.chunks[chunk].row.epoch < before.epoch;
-                        did.confirmed += u32::from(old);
+                        coverage.confirmed += u32::from(old);
                     }
                     Step::TakeReport(_) => {
-                        did.completed += u32::from(before != group.row());
+                        coverage.completed += u32::from(before != group.row());
                     }
-                    Step::Delete(_) => did.deleted += 1,
+                    Step::Delete(_) => coverage.deleted += 1,
                     _ => {}
                 }
             }
             group.settle();
-            did
+            coverage
         };
         match std::panic::catch_unwind(run) {
             Ok(one) => {
-                did.steps += one.steps;
-                did.committed += one.committed;
-                did.confirmed += one.confirmed;
-                did.completed += one.completed;
-                did.deleted += one.deleted;
+                coverage.steps += one.steps;
+                coverage.committed += one.committed;
+                coverage.confirmed += one.confirmed;
+                coverage.completed += one.completed;
+                coverage.deleted += one.deleted;
             }
             Err(_) => panic!(
                 "replay: QUARRY_SEED={seed} cargo test -p quarry-metaserver {name} -- --nocapture"
             ),
         }
     }
-    println!("{name}: {did:?}");
-    did
+    println!("{name}: {coverage:?}");
+    coverage
 }
 
 const DEEP: Bounds = Bounds {
@@ -142,20 +142,23 @@ const DEEP: Bounds = Bounds {
     cuts: 4,
 };
 
-fn did_something(did: &Did) {
+fn check_coverage(coverage: &Coverage) {
     let replayed = std::env::var("QUARRY_SEED").is_ok();
     let all = [
-        did.committed / 4,
-        did.confirmed,
-        did.completed,
-        did.deleted * 10,
+        coverage.committed / 4,
+        coverage.confirmed,
+        coverage.completed,
+        coverage.deleted * 10,
     ];
-    assert!(replayed || all.iter().all(|count| *count > 30), "{did:?}");
+    assert!(
+        replayed || all.iter().all(|count| *count > 30),
+        "{coverage:?}"
+    );
 }
 
 #[test]
 fn walk_with_all_rules_and_one_loss() {
-    did_something(&walk("walk_with_all_rules_and_one_loss", DEEP));
+    check_coverage(&walk("walk_with_all_rules_and_one_loss", DEEP));
 }
 
 #[test]
@@ -166,7 +169,7 @@ fn walk_with_all_rules_and_two_losses() {
         prewritten: 1,
         ..DEEP
     };
-    did_something(&walk("walk_with_all_rules_and_two_losses", bounds));
+    check_coverage(&walk("walk_with_all_rules_and_two_losses", bounds));
 }
 
 /// The receipt check alone preserves committed chunks, whatever dataservers with old maps do.
@@ -178,7 +181,7 @@ fn walk_confirm() {
         min_members: 3,
         ..DEEP
     };
-    did_something(&walk("walk_confirm", bounds));
+    check_coverage(&walk("walk_confirm", bounds));
 }
 
 #[test]
@@ -189,5 +192,5 @@ fn walk_two_confirm() {
         replicas: 2,
         ..DEEP
     };
-    did_something(&walk("walk_two_confirm", bounds));
+    check_coverage(&walk("walk_two_confirm", bounds));
 }

@@ -79,7 +79,7 @@ impl Group {
     }
 
     /// A receipt in which these disks sign that a chunk is durable.
-    fn words(&self, chunk: usize, epoch: Epoch, len: u32, disks: &[DiskId]) -> Receipt {
+    fn signed_receipt(&self, chunk: usize, epoch: Epoch, len: u32, disks: &[DiskId]) -> Receipt {
         let id = self.chunks[chunk].id;
         let durable = Durable {
             pool: POOL,
@@ -89,12 +89,12 @@ impl Group {
             crc: Crc(id.0 as u32 ^ len),
         };
         let map = self.map();
-        let word = |disk: &DiskId| {
+        let sign = |disk: &DiskId| {
             let server = map.topology.disks[disk].server;
             let keys = keys_of(&*self.world.kv, server).unwrap();
             durable.sign(&keys.receipt.unwrap(), *disk)
         };
-        durable.receipt(disks.iter().map(word).collect())
+        durable.receipt(disks.iter().map(sign).collect())
     }
 
     /// Models the leader's part of the receipt check in `serve/requests/publishing.rs`. The real state machine decides.
@@ -105,7 +105,7 @@ impl Group {
             return false;
         }
         let disks: Vec<DiskId> = found.row.chain().collect();
-        let receipt = self.words(chunk, found.row.epoch, len, &disks);
+        let receipt = self.signed_receipt(chunk, found.row.epoch, len, &disks);
         let op = commit(found.inode, 0, len.into(), receipt);
         let plain = self.world.mutation(&root(), op.clone());
         let row = self.row();
@@ -164,6 +164,6 @@ impl Group {
             found.durable[chunk] = found.durable[chunk].max(len);
         }
         let disks: Vec<DiskId> = row.chain().collect();
-        Some(self.words(chunk, row.epoch, len, &disks))
+        Some(self.signed_receipt(chunk, row.epoch, len, &disks))
     }
 }

@@ -1,5 +1,5 @@
 //! Applies the archive to a checkpoint. A first pass finds the last cut that can be reached, and a second applies the
-//! entries before it. Segments may overlap, because a committed entry is the same whoever wrote it.
+//! entries before it. Segments may overlap, because a committed entry is the same under every leader.
 
 use super::segment::{KIND, Record, Segment};
 use super::{Anchor, Cut, History, Position};

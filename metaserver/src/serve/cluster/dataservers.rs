@@ -92,15 +92,15 @@ impl ClusterService {
         let server = peer.dataserver()?;
         let _one = Introducing::begin(&self.state.introducing, server)?;
         self.consensus.read_barrier().await?;
-        let let_in = self.find_out(peer, server, &address, process).await;
-        let refused = let_in.as_ref().err().map(|error| error.text.clone());
+        let admitted = self.verify_address(peer, server, &address, process).await;
+        let refused = admitted.as_ref().err().map(|error| error.text.clone());
         self.health()
             .handle_introduced(server, refused, Instant::now());
-        let_in.map(|()| MetaReply::Noted)
+        admitted.map(|()| MetaReply::Noted)
     }
 
     /// Connects back to the advertised and the former address, and checks which process answers at each.
-    async fn find_out(
+    async fn verify_address(
         &self,
         peer: &Peer,
         server: ServerId,
@@ -113,8 +113,8 @@ impl ClusterService {
         let known = map.topology.servers.get(&server);
         let former = known.map(|known| known.address.as_str());
         let former = former.filter(|former| *former != address);
-        let (here, there) = tokio::join!(self.who_is_at(peer, address), async {
-            self.who_is_at(peer, former?).await.ok()
+        let (here, there) = tokio::join!(self.process_at(peer, address), async {
+            self.process_at(peer, former?).await.ok()
         });
         let own = self.identity.name().server_id()?;
         let is_other = |found: Option<ProcessNumber>| found.is_some_and(|found| found != process);
@@ -142,7 +142,7 @@ impl ClusterService {
     }
 
     /// The process with the peer's certificate that answers at `address`.
-    async fn who_is_at(&self, peer: &Peer, address: &str) -> Result<Option<ProcessNumber>> {
+    async fn process_at(&self, peer: &Peer, address: &str) -> Result<Option<ProcessNumber>> {
         let dialling = tokio::time::timeout(DIAL_BACK_WITHIN, self.dial.anew(&peer.name, address));
         let late = |_| {
             let wait = DIAL_BACK_WITHIN.as_secs();

@@ -216,7 +216,7 @@ impl ClusterService {
         let _alone = self.shards.exports.beginning.lock().await;
         let number = rand::random();
         // Before the view is opened, so that nothing waits for a shard that is down.
-        let count = self.tell_all(Call::Ping, LONG_CALL).await? + 1;
+        let count = self.broadcast(Call::Ping, LONG_CALL).await? + 1;
         self.open_view(number, limit)?;
         let begun = self.open_other_views(number, count, may_compress).await;
         self.shards.hold.end(number, None);
@@ -233,9 +233,9 @@ impl ClusterService {
         may_compress: bool,
     ) -> Result<(Bytes, ExportCursor)> {
         let (open, release) = (ExportCall::Open(number), ExportCall::Release(number));
-        self.tell_all(Call::Export(open), SHORT_CALL).await?;
+        self.broadcast(Call::Export(open), SHORT_CALL).await?;
         let has_held = self.shards.hold.end(number, self.leading_term());
-        self.tell_all(Call::Export(release), SHORT_CALL).await?;
+        self.broadcast(Call::Export(release), SHORT_CALL).await?;
         // The hold counts only if no other leader has sent messages meanwhile.
         self.consensus.read_barrier().await?;
         let (view, own) = (
@@ -273,7 +273,7 @@ impl ClusterService {
         self.shards.exports.get(at.export)?;
         if self.shards.exports.is_keep_due(at.export) {
             let keep = Call::Export(ExportCall::Keep(at.export));
-            self.tell_all(keep, LONG_CALL).await?;
+            self.broadcast(keep, LONG_CALL).await?;
         }
         if at.shard == ShardId::FIRST {
             return self.own_frame(&at);
@@ -318,13 +318,13 @@ impl ClusterService {
     pub(in crate::serve) async fn end_export(&self, number: u64) {
         let was_open = self.shards.exports.lock().remove(&number).is_some();
         let close = Call::Export(ExportCall::Close(number));
-        if was_open && let Err(error) = self.tell_all(close, SHORT_CALL).await {
+        if was_open && let Err(error) = self.broadcast(close, SHORT_CALL).await {
             tracing::debug!(%error, "cannot close the view of a checkpoint");
         }
     }
 
     /// Sends a call to all other shards, and returns their number. Fails if any of them does.
-    async fn tell_all(&self, call: Call, limit: Duration) -> Result<usize> {
+    async fn broadcast(&self, call: Call, limit: Duration) -> Result<usize> {
         let replies = self.ask_other_shards::<()>(call, limit).await?;
         let count = replies.len();
         for (_, reply) in replies {

@@ -33,13 +33,13 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 const AT_ONCE: usize = 2;
 
 /// The hard limit on running backups, including those that are no longer waited for.
-const IN_ALL: usize = 8;
+const RUNNING_MAX: usize = 8;
 
 /// After this long a backup stops delaying backups to other targets, because its target may be hung.
 const WAITED_FOR: Duration = Duration::from_secs(3_600);
 
 /// A target that takes longer to try counts as unusable.
-const TRY_MAX: Duration = Duration::from_secs(60);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The running jobs, and the last attempt of each schedule.
 #[derive(Default)]
@@ -107,14 +107,14 @@ impl Backups {
     }
 
     /// Whether another job may begin now. Trials of targets are counted apart, because a command waits for them.
-    fn has_room(&self, storage: &Address, is_trial: bool, now: Instant) -> bool {
+    fn may_start(&self, storage: &Address, is_trial: bool, now: Instant) -> bool {
         let jobs = self
             .in_flight
             .iter()
             .filter(|(key, job)| (job.at == key.1) == is_trial);
         let jobs = jobs.map(|(_, job)| job);
         let is_new = |job: &&InFlight| now.saturating_duration_since(job.begun) <= WAITED_FOR;
-        jobs.clone().count() < IN_ALL
+        jobs.clone().count() < RUNNING_MAX
             && jobs.clone().filter(is_new).count() < AT_ONCE
             && jobs.filter(|job| job.storage == *storage).count() < AT_ONCE
     }
@@ -143,7 +143,7 @@ impl Backups {
         let storage = Address::parse(target).storage();
         if attempt.is_some_and(|(_, retry)| retry.is_none_or(|retry| now < retry))
             || self.in_flight.contains_key(&key)
-            || !self.has_room(&storage, snapshot.is_none(), now)
+            || !self.may_start(&storage, snapshot.is_none(), now)
         {
             return Ok(());
         }
@@ -183,7 +183,7 @@ impl Backups {
             if at != number {
                 return (key, work.await);
             }
-            let tried = tokio::time::timeout(TRY_MAX, work).await;
+            let tried = tokio::time::timeout(TRIAL_TIMEOUT, work).await;
             let tried =
                 tried.unwrap_or_else(|_| Err(Error::new(Code::Unreachable, "it does not respond")));
             (
@@ -232,12 +232,12 @@ mod tests {
         let (mut backups, start) = (Backups::default(), Instant::now());
         let [hangs, good] = ["/hangs", "/good"].map(Address::parse);
         begun(&mut backups, 1, "/hangs", start);
-        assert!(backups.has_room(&hangs, false, start));
+        assert!(backups.may_start(&hangs, false, start));
         begun(&mut backups, 2, "/hangs", start);
-        assert!(!backups.has_room(&good, false, start), "two at a time");
-        assert!(backups.has_room(&good, true, start));
+        assert!(!backups.may_start(&good, false, start), "two at a time");
+        assert!(backups.may_start(&good, true, start));
         let later = start + WAITED_FOR + Duration::from_secs(1);
-        assert!(backups.has_room(&good, false, later));
-        assert!(!backups.has_room(&hangs, false, later));
+        assert!(backups.may_start(&good, false, later));
+        assert!(!backups.may_start(&hangs, false, later));
     }
 }

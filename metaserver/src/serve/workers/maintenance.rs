@@ -75,7 +75,7 @@ async fn pass(
     while begun.elapsed() < PURGE_WITHIN {
         let orphans = purgeable(service, first_orphan)?;
         let now = service.clock.entry_time();
-        if orphans.is_empty() && !lookup::leftovers_wait(&*service.kv, now)? {
+        if orphans.is_empty() && !lookup::has_purge_work(&*service.kv, now)? {
             break;
         }
         let (purged, more, _) = service.purge(orphans, RECORDS_PER_COMMAND, 0).await?;

@@ -35,8 +35,8 @@ impl Ids {
         service: &ShardService,
         pool: PoolId,
     ) -> Result<(SessionId, ChunkId)> {
-        let lives = |session: &SessionId| service.renew_own(*session).is_ok();
-        let session = match self.session.filter(lives) {
+        let is_alive = |session: &SessionId| service.renew_own(*session).is_ok();
+        let session = match self.session.filter(is_alive) {
             Some(session) => session,
             None => {
                 // An earlier session may have expired during a scan of long files, and its ids with it.
@@ -62,7 +62,7 @@ impl Ids {
     }
 
     /// Ends the session. Its uncommitted chunks become garbage.
-    pub(super) async fn give_back(self, service: &ShardService) -> Result<()> {
+    pub(super) async fn end_session(self, service: &ShardService) -> Result<()> {
         let Some(session) = self.session else {
             return Ok(());
         };
@@ -96,7 +96,7 @@ pub(super) async fn mutate(service: &Arc<ShardService>, op: Op) -> Result<()> {
         session: Some(session),
         ..Ids::default()
     };
-    done.and(ids.give_back(service).await)
+    done.and(ids.end_session(service).await)
 }
 
 async fn open_session(service: &ShardService) -> Result<SessionId> {

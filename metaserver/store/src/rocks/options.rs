@@ -162,8 +162,10 @@ pub(super) fn open_db(path: &Path, resources: &Resources, purpose: Use) -> Resul
     };
     opened.map_err(|error| {
         // RocksDB has no error kind for a lock that another process, or this one, holds.
-        let said = error.to_string();
-        if said.contains("While lock file") || said.contains("lock hold by current process") {
+        let error_text = error.to_string();
+        if error_text.contains("While lock file")
+            || error_text.contains("lock hold by current process")
+        {
             let text = format!(
                 "the state database {} is in use by another metaserver: stop that one, or give \
                  this one its own directory",

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_state_that_is_in_use_says_so() {
+fn a_state_that_is_in_use_is_reported_as_such() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Rocks::open(&dir.path().join("state"), RocksOptions::default());
     let first = open().unwrap();
@@ -55,7 +55,7 @@ fn writes_wait_for_the_end_of_a_stall() {
 }
 
 #[test]
-fn what_came_and_went_in_a_queue_is_not_passed_for_ever() {
+fn scans_of_a_queue_clear_its_tombstones() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(&dir.path().join("state"), RocksOptions::default()).unwrap();
     let key = |number: u32| number.to_be_bytes().to_vec();

@@ -70,7 +70,7 @@ fn a_founder_that_is_restarted_while_its_log_is_new_leads_and_succeeds_others_la
         group.wires.cut_off(founder);
         let next = group.leader_of(&others).await;
         assert_eq!(propose(&group.raft(next), "x").await, 2);
-        group.wires.mend(founder);
+        group.wires.heal(founder);
         group.wait_for(founder, "x", 2).await;
         for id in &others {
             group.raft(*id).timer.allow(false);

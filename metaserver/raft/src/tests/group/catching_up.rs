@@ -36,7 +36,7 @@ async fn catches_up_with_one_snapshot(with: fn(RaftOptions) -> RaftOptions) -> b
     group.start(NEW, told_of).await.unwrap();
     let new = group.raft(NEW);
     let turn = new.arrivals.begin().await;
-    group.wires.mend(NEW);
+    group.wires.heal(NEW);
     group.until(|| turn.is_replaced()).await;
     for _ in 0..3 {
         write_and_snapshot(&leader, "meanwhile").await;

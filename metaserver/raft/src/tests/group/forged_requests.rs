@@ -184,7 +184,7 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
             snapshot: good.snapshot.clone(),
         };
         // Files with correct checksums that do not form a state.
-        let spoilt = group.raft(other).machine().unwrap().receive().unwrap();
+        let corrupt = group.raft(other).machine().unwrap().receive().unwrap();
         for file in std::fs::read_dir(good.snapshot.copy_dir()).unwrap() {
             let file = file.unwrap();
             let mut bytes = std::fs::read(file.path()).unwrap();
@@ -192,11 +192,11 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
                 let middle = bytes.len() / 4;
                 bytes[middle] ^= 0xff;
             }
-            std::fs::write(spoilt.copy_dir().join(file.file_name()), bytes).unwrap();
+            std::fs::write(corrupt.copy_dir().join(file.file_name()), bytes).unwrap();
         }
         let damaged = openraft::Snapshot {
             meta: ahead(&good.meta),
-            snapshot: Box::new(spoilt),
+            snapshot: Box::new(corrupt),
         };
         let empty = openraft::Snapshot {
             meta: ahead(&good.meta),
@@ -225,14 +225,14 @@ fn a_bad_snapshot_is_refused_and_harms_nothing() {
         let left = std::fs::read_dir(group.dir(target).join("snapshots"))
             .unwrap()
             .count();
-        assert_eq!(left, 0, "what was received is removed");
+        assert_eq!(left, 0, "the received files are removed");
         group.stop().await;
     });
 }
 
 /// The sender of a stalled snapshot may be partitioned, and would block other senders until its timeout.
 #[test]
-fn a_snapshot_that_stands_still_gives_way_to_the_next_one() {
+fn a_stalled_snapshot_is_replaced_by_the_next_one() {
     simulate(async || {
         use openraft::RaftSnapshotBuilder;
         let group = Group::of_three(steady).await;

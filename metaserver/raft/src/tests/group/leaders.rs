@@ -12,7 +12,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 const FAILOVER: Duration = Duration::from_secs(3);
 
 #[test]
-fn a_leaders_death_is_overcome_within_three_seconds_and_loses_nothing_that_was_answered() {
+fn a_failover_takes_under_three_seconds_and_loses_no_acknowledged_command() {
     simulate(async || {
         let mut group = Group::of_three(|options| options).await;
         let (mut answered, mut failovers) = (Vec::new(), Vec::new());
@@ -53,7 +53,7 @@ fn a_leaders_death_is_overcome_within_three_seconds_and_loses_nothing_that_was_a
 
 /// Silence alone starts no election within 700 ms of the leader's last message, which came up to 100 ms before.
 #[test]
-fn a_leader_whose_machine_says_that_it_does_not_run_is_followed_sooner() {
+fn a_leader_whose_port_is_closed_is_replaced_sooner() {
     simulate(async || {
         let mut failovers = Vec::new();
         for _ in 0..4 {
@@ -80,7 +80,7 @@ fn a_leader_whose_machine_says_that_it_does_not_run_is_followed_sooner() {
 }
 
 #[test]
-fn the_one_with_the_longer_log_succeeds() {
+fn the_member_with_the_longer_log_is_elected() {
     simulate(async || {
         let mut group = Group::of_three(|options| options).await;
         let leader = group.leader().await;
@@ -90,7 +90,7 @@ fn the_one_with_the_longer_log_succeeds() {
         group.wires.cut_off(behind);
         assert_eq!(propose(&group.raft(leader), "x").await, 1);
         group.kill(leader).await;
-        group.wires.mend(behind);
+        group.wires.heal(behind);
         assert_eq!(group.leader().await, ahead);
         assert_eq!(propose(&group.raft(ahead), "x").await, 2);
         group.stop().await;
@@ -98,7 +98,7 @@ fn the_one_with_the_longer_log_succeeds() {
 }
 
 #[test]
-fn one_that_was_cut_off_and_comes_back_deposes_nobody() {
+fn a_member_that_returns_from_a_partition_does_not_depose_the_leader() {
     simulate(async || {
         let group = Group::of_three(|options| options).await;
         let leader = group.leader().await;
@@ -107,7 +107,7 @@ fn one_that_was_cut_off_and_comes_back_deposes_nobody() {
         group.wires.cut_off(away);
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(group.raft(away).metrics().term, term, "it asked for votes");
-        group.wires.mend(away);
+        group.wires.heal(away);
         propose(&group.raft(leader), "x").await;
         group.wait_for(away, "x", 1).await;
         assert_eq!(group.raft(leader).metrics().term, term);
@@ -117,7 +117,7 @@ fn one_that_was_cut_off_and_comes_back_deposes_nobody() {
 }
 
 #[test]
-fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() {
+fn a_member_that_leads_hears_a_leader_or_has_the_longer_log_refuses_pre_votes() {
     simulate(async || {
         let group = Group::of_three(|options| options).await;
         let leader = group.leader().await;
@@ -218,7 +218,7 @@ fn a_leader_that_is_cut_off_answers_no_read_and_confirms_no_command() {
         let error = asked.await.unwrap().unwrap_err();
         assert_eq!(error.code, Code::Disconnected, "{error}");
 
-        group.wires.mend(old);
+        group.wires.heal(old);
         group.wait_for(old, "x", 2).await;
         let error = cut_off.propose(Bytes::from("x")).await.unwrap_err();
         assert_eq!(error.code, Code::NotLeader, "{error}");
@@ -233,7 +233,7 @@ fn a_leader_that_is_cut_off_answers_no_read_and_confirms_no_command() {
 
 /// Its heartbeats still arrive and suppress elections, so it must close its connections before they time out.
 #[test]
-fn a_leader_that_hears_nobody_is_replaced_soon() {
+fn a_leader_that_cannot_receive_is_replaced_soon() {
     simulate(async || {
         let group = Group::of_three(|options| options).await;
         let old = group.leader().await;
@@ -244,7 +244,7 @@ fn a_leader_that_hears_nobody_is_replaced_soon() {
         let took = begun.elapsed();
         assert!(took < FAILOVER * 2, "another one leads after {took:?}");
         assert_eq!(propose(&group.raft(next), "x").await, 2);
-        group.wires.mend(old);
+        group.wires.heal(old);
         group.wait_for(old, "x", 2).await;
         group.stop().await;
     });

@@ -52,7 +52,7 @@ enum Left {
     Part,
 }
 
-async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
+async fn check_that_committed_entries_survive(left: Left) {
     let mut group = Group::of_three(|options| options).await;
     let leader = group.leader().await;
     let [witness, lagging] = group.followers(leader)[..] else {
@@ -89,10 +89,10 @@ async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
         std::fs::rename(&part, group.dir(witness)).unwrap();
     }
     let term = group.raft(lagging).metrics().term;
-    group.wires.mend(lagging);
+    group.wires.heal(lagging);
     group.restart(witness).await;
     // The two are a majority, but would lose the entry if they elected a leader.
-    group.nobody_leads().await;
+    group.assert_no_leader().await;
     let after = group.raft(lagging).metrics().term;
     assert_eq!(after, term, "it asked for votes though it was to get none");
     group.restart(leader).await;
@@ -120,16 +120,16 @@ pub(super) fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_member_that_lost_its_directory_does_not_vote_what_was_agreed_with_it_away() {
+fn a_member_that_lost_its_directory_elects_no_leader_that_lacks_an_entry() {
     simulate(async || {
-        a_member_does_not_vote_what_was_agreed_with_it_away(Left::Nothing).await;
+        check_that_committed_entries_survive(Left::Nothing).await;
     });
 }
 
 #[test]
-fn a_member_that_has_caught_up_in_part_does_not_stand_without_what_was_agreed_with_it() {
+fn a_member_that_has_caught_up_in_part_does_not_campaign() {
     simulate(async || {
-        a_member_does_not_vote_what_was_agreed_with_it_away(Left::Part).await;
+        check_that_committed_entries_survive(Left::Part).await;
     });
 }
 
@@ -140,7 +140,7 @@ enum Sends {
     Snapshot,
 }
 
-async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
+async fn check_that_a_deposed_leader_is_refused(sends: Sends) {
     let mut group = Group::of_three(|options| RaftOptions {
         kept_entries: 0,
         ..options
@@ -182,7 +182,7 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
     // The first member resumes its term, and the third has forgotten that it is over.
     group.restart(first).await;
     group.restart(third).await;
-    group.nobody_leads().await;
+    group.assert_no_leader().await;
     group.restart(second).await;
     let leader = group.leader().await;
     assert_eq!(propose(&group.raft(leader), "y").await, 1);
@@ -199,16 +199,16 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
 }
 
 #[test]
-fn a_member_that_lost_its_directory_does_not_follow_a_leader_of_the_past() {
+fn a_member_that_lost_its_directory_does_not_follow_a_deposed_leader() {
     simulate(async || {
-        a_member_does_not_follow_a_leader_of_the_past(Sends::Entries).await;
+        check_that_a_deposed_leader_is_refused(Sends::Entries).await;
     });
 }
 
 #[test]
-fn a_member_that_lost_its_directory_takes_no_snapshot_of_a_leader_of_the_past() {
+fn a_member_that_lost_its_directory_takes_no_snapshot_from_a_deposed_leader() {
     simulate(async || {
-        a_member_does_not_follow_a_leader_of_the_past(Sends::Snapshot).await;
+        check_that_a_deposed_leader_is_refused(Sends::Snapshot).await;
     });
 }
 
@@ -234,20 +234,20 @@ async fn second_leader_lost() -> (Group, [ServerId; 3]) {
 }
 
 #[test]
-fn what_those_say_who_lost_their_directories_too_does_not_count() {
+fn terms_of_members_that_also_lost_their_directories_do_not_count() {
     simulate(async || {
         let (mut group, [first, second, third]) = second_leader_lost().await;
         std::fs::remove_dir_all(group.dir(third)).unwrap();
         for id in [first, second, third] {
             group.restart(id).await;
         }
-        group.nobody_leads().await;
+        group.assert_no_leader().await;
         group.stop().await;
     });
 }
 
 #[test]
-fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
+fn a_member_that_lost_its_directory_learns_a_later_term_from_the_others() {
     simulate(async || {
         let (mut group, [first, second, third]) = second_leader_lost().await;
         // Otherwise the first member would learn the later term too.
@@ -255,8 +255,8 @@ fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
         for id in [first, second, third] {
             group.restart(id).await;
         }
-        group.nobody_leads().await;
-        group.wires.mend(first);
+        group.assert_no_leader().await;
+        group.wires.heal(first);
         let leader = group.leader().await;
         assert_eq!(propose(&group.raft(leader), "x").await, 2);
         group.wait_for(second, "x", 2).await;
@@ -265,7 +265,7 @@ fn a_member_that_lost_its_directory_believes_those_who_know_a_later_leader() {
 }
 
 #[test]
-fn a_member_that_lost_its_directory_while_somebody_leads_catches_up() {
+fn a_member_that_lost_its_directory_catches_up_with_the_current_leader() {
     simulate(async || {
         let mut group = Group::of_three(|options| options).await;
         let leader = group.leader().await;

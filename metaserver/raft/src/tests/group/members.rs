@@ -133,7 +133,7 @@ fn a_new_member_joins_after_all_those_of_the_snapshot_were_replaced() {
 }
 
 #[test]
-fn one_that_was_removed_knows_it_and_names_another_one() {
+fn a_removed_member_knows_it_and_redirects_to_another() {
     simulate(async || {
         let mut group = Group::of_three(|options| options).await;
         let removed = group.leader().await;
@@ -190,15 +190,18 @@ fn a_leader_whose_removal_was_interrupted_leads_and_finishes_it() {
         }
         // Interrupts the removal before its second step.
         step.abort();
-        rest.iter().for_each(|id| group.wires.mend(*id));
+        rest.iter().for_each(|id| group.wires.heal(*id));
         while group.leader().await == leaving {
             assert!(begun.elapsed() < LONG, "{}", group.report());
             if raft.is_leader() {
-                let said = raft.announce("there:1").await;
-                let is_told = said
+                let announced = raft.announce("there:1").await;
+                let is_refused = announced
                     .as_ref()
                     .is_err_and(|error| error.code == Code::WrongRole);
-                assert!(!is_told, "a leader is told to go: {said:?}");
+                assert!(
+                    !is_refused,
+                    "a leader counts itself as removed: {announced:?}"
+                );
                 // It may step down meanwhile, as intended.
                 let _ended = raft.settle().await;
             }
@@ -235,7 +238,7 @@ fn a_member_whose_absence_would_stop_the_group_is_not_removed() {
 }
 
 #[test]
-fn one_that_was_away_hears_a_leader_that_became_a_member_meanwhile() {
+fn a_returning_member_follows_a_leader_that_joined_meanwhile() {
     simulate(async || {
         let mut group = Group::of_three(|options| options).await;
         let away = group.followers(group.leader().await)[0];
@@ -252,7 +255,7 @@ fn one_that_was_away_hears_a_leader_that_became_a_member_meanwhile() {
         group.wires.cut_off(old);
         let new = group.leader_of(&group.followers(old)).await;
         assert!(!earlier.contains(&new));
-        group.wires.mend(old);
+        group.wires.heal(old);
         propose(&group.raft(new), "x").await;
         group.restart(away).await;
         group.wait_for(away, "x", 1).await;

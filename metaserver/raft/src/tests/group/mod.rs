@@ -177,7 +177,7 @@ impl Group {
         node.stop.stop().await;
         node.endpoint.close("killed").await;
         node.raft.stop().await.unwrap();
-        self.wires.mend(id);
+        self.wires.heal(id);
     }
 
     fn raft(&self, id: ServerId) -> Arc<Raft> {
@@ -204,7 +204,7 @@ impl Group {
                     return *id;
                 }
             }
-            assert!(begun.elapsed() < LONG, "nobody leads: {}", self.report());
+            assert!(begun.elapsed() < LONG, "no member leads: {}", self.report());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
@@ -254,7 +254,7 @@ impl Group {
     }
 
     /// Fails if a running member becomes the leader within a few seconds.
-    async fn nobody_leads(&self) {
+    async fn assert_no_leader(&self) {
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(4) {
             let leads = self.nodes.iter().find(|(_, node)| node.raft.is_leader());

@@ -75,13 +75,13 @@ async fn a_rolled_back_member_does_not_vote_an_entry_away(evidence: Evidence) {
     group.restart(victim).await;
     // As `Raft::rejoin` does.
     group.raft(victim).eligibility.await_check();
-    group.wires.mend(lagging);
+    group.wires.heal(lagging);
     let raft = group.raft(victim);
     group.check_peers_until(|| raft.eligibility.is_new()).await;
     raft.check_peers().await.unwrap();
     assert_eq!(raft.warnings().len(), 1);
     // The two are a majority, and neither has the entry.
-    group.nobody_leads().await;
+    group.assert_no_leader().await;
     group.restart(leader).await;
     group.wait_for(victim, &agreed, 1).await;
     group.settle().await;

@@ -1,4 +1,4 @@
-//! What the leader keeps in memory for gateways: which of them run, and when each lease holder was last heard of.
+//! The leader's soft state about gateways: which are running, and when each lease holder was last heard from.
 //!
 //! A new leader knows neither. Gateways announce themselves again within seconds, and holders count as heard from at
 //! the start of the term.

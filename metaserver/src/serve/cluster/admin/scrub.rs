@@ -1,4 +1,4 @@
-//! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists what is referenced, and
+//! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists referenced chunks, and
 //! keeps each disk's latest report in memory.
 
 use crate::controller::damage::Damage;

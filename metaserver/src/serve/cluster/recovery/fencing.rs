@@ -63,7 +63,7 @@ async fn round(service: &ClusterService, dial: &Dial) -> Result<Incarnation> {
     for (id, address) in restore.former {
         if members.iter().all(|member| member.address != address) {
             let name = PeerName::metaserver(map.topology.cluster, id);
-            calls.spawn(tell(dial.clone(), (id, name), address, call.clone()));
+            calls.spawn(fence(dial.clone(), (id, name), address, call.clone()));
         }
     }
     calls.join_all().await;
@@ -71,7 +71,7 @@ async fn round(service: &ClusterService, dial: &Dial) -> Result<Incarnation> {
 }
 
 /// The former metaserver exits without a reply, and usually none is running.
-async fn tell(dial: Dial, (id, name): (ServerId, PeerName), address: String, call: MetaCall) {
+async fn fence(dial: Dial, (id, name): (ServerId, PeerName), address: String, call: MetaCall) {
     if let Ok(peer) = dial.get(&name, &address).await {
         tracing::warn!("telling the former metaserver {id} at {address} to stop");
         call.send(&peer, EVERY).await.ok();

@@ -95,8 +95,8 @@ impl ShardService {
 
 /// The error of a failed process: the last non-empty line of its stderr.
 fn complaint(ended: &Output) -> Error {
-    let said = String::from_utf8_lossy(&ended.stderr);
-    let last = said.lines().rfind(|line| !line.trim().is_empty());
+    let stderr_text = String::from_utf8_lossy(&ended.stderr);
+    let last = stderr_text.lines().rfind(|line| !line.trim().is_empty());
     let silent = format!("the backup process ended with {}", ended.status);
     let last = last.unwrap_or(&silent);
     let why = last.trim_start_matches("quarry: ");

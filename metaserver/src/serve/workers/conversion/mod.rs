@@ -57,7 +57,7 @@ impl ShardService {
         &self,
         selector: &Selector<'_>,
         from: Position,
-        packed_until: Option<Position>,
+        combined_until: Option<Position>,
         is_full: &dyn Fn(&Survey) -> bool,
     ) -> Result<Survey> {
         let map = self.map();
@@ -65,7 +65,7 @@ impl ShardService {
             topology: &map.topology,
             version_before: &|age| self.clock.version_before(age),
             is_full,
-            packed_until,
+            combined_until,
         };
         blocking(|| selector.survey(&*self.kv.view(), from, &options))
     }

@@ -66,7 +66,7 @@ struct SharedSession {
     /// The new chunks of the jobs that failed.
     garbage: Vec<Chunk>,
     /// The jobs that have finished combining, and the chunks that they have replaced.
-    packs: Vec<(Ticket, Overwritten)>,
+    combined: Vec<(Ticket, Overwritten)>,
 }
 
 /// The bookkeeping of a running job.
@@ -91,7 +91,7 @@ pub(super) struct Run {
     scan_from: Option<Position>,
     scan_at: Instant,
     /// The latest combined window. Each window gets one attempt, so that neither failures nor writers stall the cursor.
-    packed_until: Option<Position>,
+    combined_until: Option<Position>,
     queue: Queue<(Ticket, Work)>,
     tickets: u64,
     /// The jobs that hold the cursor back. A conversion comes with its source and length.
@@ -121,7 +121,7 @@ impl Run {
             pass,
             orders: watch::Sender::new(orders),
             scan_at: Instant::now(),
-            packed_until: None,
+            combined_until: None,
             queue: Queue::default(),
             tickets: 0,
             unfinished: BTreeMap::new(),
@@ -226,11 +226,11 @@ impl Run {
         let is_full = |found: &Survey| found.page.candidates.len() + found.packs.len() >= PAGE_JOBS;
         let found = self
             .service
-            .scan_due(&selector, from, self.packed_until, &is_full)?;
+            .scan_due(&selector, from, self.combined_until, &is_full)?;
         self.scan_from = found.page.next;
         self.scan_at = Instant::now() + begun.elapsed() * SCAN_PAUSE;
         for pack in found.packs {
-            self.packed_until = Some(pack.at);
+            self.combined_until = Some(pack.at);
             self.enqueue(Work::Pack(pack));
         }
         for candidate in found.page.candidates {
@@ -240,7 +240,7 @@ impl Run {
     }
 
     /// Queues the chunks of a window that has been combined.
-    fn scan_packed(&mut self, from: Position) -> Result<()> {
+    fn scan_combined(&mut self, from: Position) -> Result<()> {
         let window_of = |at: Position| (at.inode, window_start(at.offset));
         let is_inside = |at: Position| window_of(at) == window_of(from);
         let is_past = |found: &Survey| {
@@ -430,7 +430,7 @@ impl Run {
         match started.replaced {
             Some(mut replaced) => {
                 replaced.chunks.push(started.new);
-                shared.packs.push((started.ticket, replaced));
+                shared.combined.push((started.ticket, replaced));
             }
             None => self.retire(started.ticket),
         }
@@ -462,7 +462,7 @@ impl Run {
         let idle: Vec<(Instant, SharedSession)> = idle.collect();
         let has_any = !idle.is_empty();
         for (_, shared) in idle {
-            let mut tidied = shared.ids.give_back(&self.service).await;
+            let mut tidied = shared.ids.end_session(&self.service).await;
             if !shared.garbage.is_empty() && tidied.is_ok() {
                 tidied = self
                     .service
@@ -473,9 +473,9 @@ impl Run {
             if let Err(error) = tidied {
                 tracing::debug!(%error, "leaving unused chunks to the disks' next garbage scan");
             }
-            for (ticket, replaced) in shared.packs {
+            for (ticket, replaced) in shared.combined {
                 self.service.note_merged(replaced);
-                if let Err(error) = self.scan_packed(ticket.position()) {
+                if let Err(error) = self.scan_combined(ticket.position()) {
                     self.note_failure(error);
                 }
                 self.retire(ticket);

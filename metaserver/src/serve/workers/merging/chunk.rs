@@ -59,20 +59,20 @@ impl ShardService {
         let mut ids = Ids::default();
         let (session, chunk) = match ids.take(self, pool).await {
             Ok(taken) => taken,
-            Err(error) => return ids.give_back(self).await.and(Err(error)),
+            Err(error) => return ids.end_session(self).await.and(Err(error)),
         };
         if urgency == Urgency::Background {
             let admitting = Box::pin(self.admit_merge(inode, &job, (pool, chunk)));
             let admitted = self.renewing(session, admitting).await;
             if !matches!(admitted, Ok(true)) {
-                return ids.give_back(self).await.and(admitted.map(drop));
+                return ids.end_session(self).await.and(admitted.map(drop));
             }
         }
         let merged = match self.prepare_merge(session, (pool, chunk), inode, job).await {
             Ok(action) => self.propose(Version::default(), action).await.map(drop),
             Err(error) => Err(error),
         };
-        ids.give_back(self).await?;
+        ids.end_session(self).await?;
         if merged.is_err() {
             // The state machine ignores this if the merge was applied after all.
             self.doom(vec![(pool, chunk)]).await?;
@@ -167,12 +167,12 @@ impl ShardService {
             let (service, map) = (Arc::clone(self), Arc::clone(map));
             copying.spawn(async move { service.confirm_copy(&map, disk, durable).await });
         }
-        let mut words = vec![word];
-        while let Some(word) = copying.join_next().await {
-            let word = word.map_err(|error| Error::bug(format!("a task failed: {error}")))?;
-            words.push(word?);
+        let mut signatures = vec![word];
+        while let Some(task) = copying.join_next().await {
+            let signature = task.map_err(|error| Error::bug(format!("a task failed: {error}")))?;
+            signatures.push(signature?);
         }
-        Ok(durable.receipt(words))
+        Ok(durable.receipt(signatures))
     }
 
     /// Waits for a member's signature for its copy of a chunk, which may take longer than one request.
@@ -194,7 +194,7 @@ impl ShardService {
                     tracing::debug!(%disk, %error, "a merged chunk is still being copied");
                     tokio::time::sleep(CONFIRM_EVERY).await;
                 }
-                word => return word,
+                signature => return signature,
             }
         }
     }

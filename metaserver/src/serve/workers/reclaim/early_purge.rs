@@ -24,9 +24,9 @@ const PAGE: usize = RECORDS_PER_COMMAND as usize;
 /// The expiry times and sizes of the deleted entries that expire first in a shard, in that order.
 type Expiries = Vec<(Nanos, u64)>;
 
-/// Returns the latest expiry time to purge in order to free `room` bytes, limited to the listed entries. Returns `None`
+/// Returns the latest expiry time to purge in order to free `len` bytes, limited to the listed entries. Returns `None`
 /// if purging would free nothing.
-fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
+fn cutoff(pages: &[(ShardId, Expiries)], mut len: u64) -> Option<Nanos> {
     let pages = pages.iter().map(|(_, page)| page);
     // A shard with a full page may have more entries.
     let known_through = pages
@@ -37,8 +37,8 @@ fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
     entries.retain(|(until, _)| known_through.is_none_or(|end| *until <= end));
     entries.sort_unstable();
     for (until, bytes) in &entries {
-        room = room.saturating_sub(*bytes);
-        if room == 0 {
+        len = len.saturating_sub(*bytes);
+        if len == 0 {
             return Some(*until);
         }
     }
@@ -46,18 +46,18 @@ fn cutoff(pages: &[(ShardId, Expiries)], mut room: u64) -> Option<Nanos> {
 }
 
 impl ShardService {
-    /// Purges up to `room` bytes in the reachable shards. Returns `false` if there was nothing to purge.
+    /// Purges up to `len` bytes in the reachable shards. Returns `false` if there was nothing to purge.
     pub(super) async fn purge_oldest(
         &self,
-        room: u64,
+        len: u64,
         reclaim: &mut PendingReclaim,
     ) -> Result<bool> {
         if self.level()? < FeatureLevel::V3 {
             let Some(shard) = self.first_to_expire().await? else {
                 return Ok(false);
             };
-            let freed = map_copy::call(self, shard, Request::MakeRoom(room)).await;
-            return self.record_purge(freed, room, reclaim).map(|()| true);
+            let freed = map_copy::call(self, shard, Request::MakeRoom(len)).await;
+            return self.record_purge(freed, len, reclaim).map(|()| true);
         }
         let mut pages = vec![(ShardId::FIRST, self.expiries()?)];
         let others = self.ask_other_shards(Call::Expiries, ANSWER_WITHIN).await?;
@@ -66,16 +66,16 @@ impl ShardService {
                 .into_iter()
                 .filter_map(|(shard, page)| Some((shard, page.ok()?))),
         );
-        let Some(through) = cutoff(&pages, room) else {
+        let Some(through) = cutoff(&pages, len) else {
             return Ok(false);
         };
         pages.retain(|(_, page)| page.first().is_some_and(|(until, _)| *until <= through));
         pages.sort_by_key(|(_, page)| page.first().copied());
         for (shard, _) in pages {
             let freed = self
-                .ask_shard(shard, Call::Purge { through, room }, LONG_CALL)
+                .ask_shard(shard, Call::Purge { through, room: len }, LONG_CALL)
                 .await;
-            self.record_purge(freed, room, reclaim)?;
+            self.record_purge(freed, len, reclaim)?;
         }
         Ok(true)
     }
@@ -83,13 +83,13 @@ impl ShardService {
     pub(super) fn record_purge(
         &self,
         freed: Result<u64>,
-        room: u64,
+        len: u64,
         reclaim: &mut PendingReclaim,
     ) -> Result<()> {
         let freed = freed.inspect_err(|error| {
             // The shard may have purged them. Purging too little is the lesser harm.
             if error.code == Code::Unreachable {
-                reclaim.handle_freed(room, Instant::now());
+                reclaim.handle_freed(len, Instant::now());
             }
         })?;
         if freed > 0 {
@@ -136,13 +136,13 @@ impl ShardService {
         Ok(())
     }
 
-    /// Purges up to `room` bytes of this shard's entries that expire by `through`, and returns the bytes freed.
-    pub(in crate::serve) async fn purge_early(&self, through: Nanos, room: u64) -> Result<u64> {
+    /// Purges up to `len` bytes of this shard's entries that expire by `through`, and returns the bytes freed.
+    pub(in crate::serve) async fn purge_early(&self, through: Nanos, len: u64) -> Result<u64> {
         self.check_may_purge()?;
         let count = self
             .expiries()?
             .partition_point(|(until, _)| *until <= through);
-        let (_, _, freed) = self.purge(Vec::new(), count as u32, room).await?;
+        let (_, _, freed) = self.purge(Vec::new(), count as u32, len).await?;
         Ok(freed)
     }
 }
@@ -151,16 +151,16 @@ impl ShardService {
 mod tests {
     use super::*;
 
-    fn cutoff_of(pages: [&[(i64, u64)]; 2], room: u64) -> Option<i64> {
+    fn cutoff_of(pages: [&[(i64, u64)]; 2], len: u64) -> Option<i64> {
         let entry = |(until, bytes): &(i64, u64)| (Nanos(*until), *bytes);
         let pages = pages.map(|page| (ShardId::FIRST, page.iter().map(entry).collect()));
-        cutoff(&pages, room).map(|until| until.0)
+        cutoff(&pages, len).map(|until| until.0)
     }
 
     #[test]
     fn the_cutoff_covers_the_shortage_and_spares_empty_entries() {
         let pages = [&[(1, 0), (4, 10), (5, 0)][..], &[(2, 10), (3, 10)]];
-        let found = [10, 11, 30, 99].map(|room| cutoff_of(pages, room));
+        let found = [10, 11, 30, 99].map(|len| cutoff_of(pages, len));
         assert_eq!(found, [2, 3, 4, 4].map(Some));
         assert_eq!(cutoff_of([&[(1, 0)], &[]], 1), None);
     }
@@ -168,9 +168,6 @@ mod tests {
     #[test]
     fn the_cutoff_does_not_pass_a_full_page() {
         let pages = [&vec![(2, 0); PAGE][..], &[(1, 10), (3, 10)]];
-        assert_eq!(
-            [10, 20].map(|room| cutoff_of(pages, room)),
-            [1, 2].map(Some)
-        );
+        assert_eq!([10, 20].map(|len| cutoff_of(pages, len)), [1, 2].map(Some));
     }
 }

@@ -82,8 +82,8 @@ impl ShardService {
             return Box::pin(self.relieve(&shortage, coming, purging)).await;
         }
         while begun.elapsed() < PURGE_WITHIN {
-            let room = purging.purged.missing(uncovered, within, Instant::now());
-            if room == 0 || !self.purge_oldest(room, &mut purging.purged).await? {
+            let missing = purging.purged.missing(uncovered, within, Instant::now());
+            if missing == 0 || !self.purge_oldest(missing, &mut purging.purged).await? {
                 break;
             }
         }
