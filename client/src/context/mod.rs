@@ -86,8 +86,8 @@ impl RequestContext {
         }
     }
 
-    /// Makes all requests fail after the next restore of the metadata. A restore takes back changes, and whoever builds
-    /// on them would produce a state that never existed.
+    /// Makes all requests fail after the next restore of the metadata. A restore rolls back changes, and a caller that
+    /// builds on them would produce a state that never existed.
     pub fn until_restore(mut self) -> RequestContext {
         self.incarnation
             .get_or_insert(self.shared.meta.incarnation());

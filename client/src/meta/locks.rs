@@ -74,7 +74,7 @@ struct Attempts {
 }
 
 impl State {
-    fn is_of_use(&self) -> bool {
+    fn is_needed(&self) -> bool {
         !self.owners.is_empty() || !self.attempts.is_empty() || self.lost.is_some()
     }
 }
@@ -126,7 +126,7 @@ impl Drop for InUse {
             }
         }
         // Only the map and this reference remain, and none can be added while the map is locked.
-        if !state.is_of_use() && Arc::strong_count(&self.locked) == 2 {
+        if !state.is_needed() && Arc::strong_count(&self.locked) == 2 {
             files.remove(&self.inode);
         }
     }
@@ -399,7 +399,7 @@ mod tests {
     use quarry_common::wire::meta::SetAttr;
 
     #[test]
-    fn bytes_that_are_committed_with_other_things_are_written_under_the_locks_as_well() {
+    fn a_write_inside_a_list_is_covered_by_the_locks() {
         let inode = InodeId(7);
         let bytes = Op::CommitExtents {
             inode,

@@ -1,4 +1,4 @@
-//! Keeps the lock of a closed file from refusing another client.
+//! Keeps the lock of a closed file from blocking another client.
 //!
 //! Linux tells a mount of the last close of a file only after close(2) has returned. So before the leader refuses a lock,
 //! it has the holder's mount finish the closes that its kernel has queued. Only holders that poll for this are asked.
@@ -54,7 +54,7 @@ impl ShardService {
         Ok(MetaReply::Contended(first))
     }
 
-    /// Waits until no lock is in the way of `wanted`, or one is whose file is still open.
+    /// Waits until no lock blocks `wanted`, or until the file of a blocking lock proves to be still open.
     pub(super) async fn await_closes(&self, wanted: LockRequest) -> Result<()> {
         let LockRequest {
             session,

@@ -76,7 +76,7 @@ impl Recounts {
         let mut job = match jobs.remove(&number) {
             Some(job) => job,
             None => {
-                make_room(&mut jobs)?;
+                make_space(&mut jobs)?;
                 self.drop_when_abandoned(number);
                 Job {
                     stage: Stage::Running(view(), Box::new(Recount::new(Limits::default()))),
@@ -117,7 +117,7 @@ impl Recounts {
 }
 
 /// Drops the oldest result if too many are kept. Fails with `Busy` if too many recounts are running.
-fn make_room(jobs: &mut BTreeMap<u64, Job>) -> Result<()> {
+fn make_space(jobs: &mut BTreeMap<u64, Job>) -> Result<()> {
     let running = jobs.values().filter(|job| job.is_running()).count();
     if running >= RECOUNTS_MAX {
         let text = format!(

@@ -1,4 +1,4 @@
-//! Tracks which client holds each session, and names it to those who wait for its locks.
+//! Tracks which client holds each session, and reports it to the clients that wait for its locks.
 //!
 //! A session belongs to the process that renewed it last, because a mount can hand its sessions to a successor.
 
@@ -88,7 +88,7 @@ impl ShardService {
         Ok(format!("{machine} (user '{user}', client {id})"))
     }
 
-    /// Says who holds a lock in the way of `wanted`, if anybody does.
+    /// Describes the holder of a lock that blocks `wanted`, if there is one.
     ///
     /// # Errors
     /// `AccessDenied` unless the caller may lock the file.

@@ -170,8 +170,8 @@ impl ShardService {
     ) -> Ending {
         let revoked = |why| Ending::Revoked(ended(why));
         let mut writer = BulkWriter::new(send);
-        let (asks, asked) = watch::channel(0);
-        let asked = tokio::sync::Mutex::new(asked);
+        let (ping_sender, ping_receiver) = watch::channel(0);
+        let ping_receiver = tokio::sync::Mutex::new(ping_receiver);
         let reading = async {
             loop {
                 let next = reader.read_message::<PushReply>("an invalidation stream message");
@@ -187,7 +187,7 @@ impl ShardService {
                 }
                 if let PushReply::Ping(number) = reply {
                     *cached_until = now + CACHE_DROPPED_AFTER;
-                    asks.send_replace(number);
+                    ping_sender.send_replace(number);
                 }
             }
         };
@@ -195,10 +195,10 @@ impl ShardService {
         let answering = || async {
             loop {
                 let number = {
-                    let mut asked = asked.lock().await;
-                    // This cannot fail, because `asks` outlives it.
-                    asked.changed().await.ok();
-                    *asked.borrow_and_update()
+                    let mut ping_receiver = ping_receiver.lock().await;
+                    // This cannot fail, because `ping_sender` outlives it.
+                    ping_receiver.changed().await.ok();
+                    *ping_receiver.borrow_and_update()
                 };
                 // A request may be waiting for the first answer.
                 if number > 0 {

@@ -73,7 +73,7 @@ impl ShardService {
     }
 
     /// Returns whether a lock is free or about to be released, after waiting up to [`HOLD_MAX`] for that. A request that
-    /// has waited in vain keeps its place in the queue.
+    /// times out keeps its place in the queue.
     async fn hold_for_turn(&self, peer: &Peer, wanted: LockRequest) -> Result<bool> {
         let read = |(inode, kind): LockQueueId| held(&*self.kv, inode, kind);
         let is_turn = || -> Result<bool> {

@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The interval between liveness checks of clients that hold locks.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a silent client's host is probed. Hosts report a closed port at once, but limit the rate of those reports,
 /// so the probe is repeated.
-const ASK_FOR: Duration = Duration::from_millis(1_500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The lock queues that an operation affects if it succeeds, each with the request that it grants.
 pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
@@ -83,7 +83,7 @@ impl ShardService {
             inode: *inode,
             lock: *lock,
         };
-        let look = || -> Result<Option<Error>> {
+        let find_conflict = || -> Result<Option<Error>> {
             let held = held(&*self.kv, *inode, lock.kind)?;
             if let Some(blocker) = blocker(&held, (session, lock.owner), &lock.held()) {
                 return Ok(Some(refused(*inode, blocker)));
@@ -95,7 +95,7 @@ impl ShardService {
                 format!("inode {inode}: earlier requests are waiting for a conflicting lock");
             Ok(Some(Error::new(Code::Locked, text)))
         };
-        if look()?.is_none() {
+        if find_conflict()?.is_none() {
             return Ok(());
         }
         if !*waits {
@@ -103,7 +103,7 @@ impl ShardService {
         }
         // A partitioned leader may have missed an unlock, so check again after a barrier.
         self.consensus.read_barrier().await?;
-        let refused = look()?;
+        let refused = find_conflict()?;
         // An earlier attempt of this request may still be in the log, and acquire the lock after an unlock. The client
         // sees only this attempt's reply, so a refusal could leave it holding the lock unawares. Going through the log
         // gives both attempts the same result.
@@ -241,7 +241,7 @@ impl ShardService {
 pub async fn expire_dead_clients(service: Arc<ShardService>) {
     let worker = service
         .workers
-        .register("dead clients", Pace::Every(LOOK_EVERY));
+        .register("dead clients", Pace::Every(LIVENESS_INTERVAL));
     loop {
         worker.tick().await;
         let mut outcome = Ok(());
@@ -252,14 +252,14 @@ pub async fn expire_dead_clients(service: Arc<ShardService>) {
             let silent = client_liveness.silent(now);
             [silent, client_liveness.unknown()].concat()
         };
-        let mut asked = JoinSet::new();
+        let mut probes = JoinSet::new();
         for (session, address) in all {
-            asked.spawn(async move {
-                let gone = tokio::time::timeout(ASK_FOR, nobody_there(address)).await;
+            probes.spawn(async move {
+                let gone = tokio::time::timeout(PROBE_TIMEOUT, nobody_there(address)).await;
                 (session, address, gone)
             });
         }
-        while let Some(answer) = asked.join_next().await {
+        while let Some(answer) = probes.join_next().await {
             // A panic ends the process.
             let Ok((session, address, Ok(gone))) = answer else {
                 continue;

@@ -20,13 +20,13 @@ pub(super) fn caller(
     act_as: Option<Caller>,
     opened: Vec<(InodeId, u8)>,
 ) -> Caller {
-    let asked = act_as.unwrap_or_else(|| Caller::ordinary((Uid(0), Gid(0))));
-    let is_any_user = asked.has_claim(Claim::AnyUser);
-    let is_root = asked.superuser || asked.uid == Uid(0);
+    let requested = act_as.unwrap_or_else(|| Caller::ordinary((Uid(0), Gid(0))));
+    let is_any_user = requested.has_claim(Claim::AnyUser);
+    let is_root = requested.superuser || requested.uid == Uid(0);
     let mut caller = Caller {
         superuser: false,
         opened,
-        ..asked
+        ..requested
     };
     if grant.root && is_root {
         for dir in &grant.dirs {

@@ -192,13 +192,13 @@ impl ShardService {
             {
                 let (service, map) = (Arc::clone(self), Arc::clone(map));
                 in_flight.spawn(async move {
-                    let word = service.ask_member(&map, disk, durable).await;
-                    (at, disk, word)
+                    let signature = service.ask_member(&map, disk, durable).await;
+                    (at, disk, signature)
                 });
             }
             match in_flight.join_next().await {
                 None => break,
-                Some(Ok((at, _, Ok(word)))) => confirmed[at].macs.push(word),
+                Some(Ok((at, _, Ok(signature)))) => confirmed[at].macs.push(signature),
                 // Let the other members continue, so that a retry need not fetch their chunks again.
                 Some(Ok((at, disk, Err(error)))) => {
                     let error = refused(&confirmed[at], disk, error);
@@ -233,12 +233,12 @@ impl ShardService {
         let DataReply::Written { macs } = reply else {
             return Err(Error::malformed("a dataserver sent an unexpected reply"));
         };
-        let word = macs.into_iter().find(|word| word.disk == disk);
-        let word = word.ok_or_else(|| {
+        let signature = macs.into_iter().find(|signature| signature.disk == disk);
+        let signature = signature.ok_or_else(|| {
             Error::malformed("the reply lacks the signature of the requested disk")
         })?;
-        self.check_signature(map, disk, durable, &word)?;
-        Ok(word)
+        self.check_signature(map, disk, durable, &signature)?;
+        Ok(signature)
     }
 
     /// Sends a request to a disk's dataserver, and reports the server as a suspect if it is unreachable.
@@ -279,7 +279,7 @@ impl ShardService {
         })
     }
 
-    /// Checks that `word` is the signature of `disk` over `durable`.
+    /// Checks that `signature` is the signature of `disk` over `durable`.
     ///
     /// # Errors
     /// `Malformed`.
@@ -288,9 +288,9 @@ impl ShardService {
         map: &ClusterMap,
         disk: DiskId,
         durable: Durable,
-        word: &MemberMac,
+        signature: &MemberMac,
     ) -> Result<()> {
-        let receipt = durable.receipt(vec![word.clone()]);
+        let receipt = durable.receipt(vec![signature.clone()]);
         receipts::check_signatures(&*self.kv.view(), &map.topology, &receipt, &[disk])?
             .map_err(|error| Error::malformed(error.text))
     }
@@ -299,7 +299,7 @@ impl ShardService {
     ///
     /// One signature proves that. `min_members` may have been raised since the write, and applies to the confirmation.
     fn check_own_signatures(&self, map: &ClusterMap, receipt: &Receipt) -> Result<()> {
-        let disks: BTreeSet<DiskId> = receipt.macs.iter().map(|word| word.disk).collect();
+        let disks: BTreeSet<DiskId> = receipt.macs.iter().map(|mac| mac.disk).collect();
         let disks: Vec<DiskId> = disks.into_iter().collect();
         if disks.is_empty() {
             let text = format!(

@@ -1,5 +1,5 @@
 //! A leader's path from a mutation to its answer: it tries its own shard first, then a transaction, and retries either
-//! while others are in the way.
+//! on conflicts.
 
 use super::ids::Pool;
 use super::message::{self, Request, unexpected};
@@ -59,7 +59,7 @@ pub struct Mutation<'a> {
     pub number: RequestNumber,
     /// Answers below this number may be forgotten.
     pub answered_below: RequestNumber,
-    /// As whom permissions are checked.
+    /// The identity for permission checks.
     pub caller: &'a Caller,
     /// The change.
     pub op: &'a Op,
@@ -253,7 +253,7 @@ impl Leader<'_> {
         self.run_job(Job::Schedule(dir, number, &run)).await
     }
 
-    /// Commits a transaction that no client has requested, and retries while others are in the way.
+    /// Commits a transaction that no client has requested, and retries on conflicts.
     pub(super) async fn run_job(self, job: Job<'_>) -> Result<()> {
         let mut retries = Retries::new(self.host);
         loop {
@@ -344,7 +344,7 @@ impl Leader<'_> {
         match self.driver.coordinate(self.host, plan).await {
             Ok(Completion::Committed { .. }) => Ok(retries.again(contended)),
             Ok(Completion::Vetoed(_)) => Ok(Attempt::Blocked(contended)),
-            // Whatever has become of the division, the command has not run.
+            // Whether or not the division committed, the command has not run.
             Ok(Completion::Aborted(error)) | Err(error) => not_started(error),
         }
     }

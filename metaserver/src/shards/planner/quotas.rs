@@ -30,7 +30,7 @@ pub(crate) fn forecast(state: &dyn KvRead, part: &Part) -> Result<Vec<Demand>> {
         txn.load_level()?;
         txn.load_shard()?;
         txn.begin(Version(last_version(state)?.0.saturating_add(1)));
-        // Only a vote may refuse a part for good.
+        // Only a vote may refuse a part permanently.
         let demands = prepared::demands(&mut txn, part);
         demands.map_err(|error| Error::new(Code::Changed, Error::from(error).text))
     })

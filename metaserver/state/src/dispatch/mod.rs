@@ -122,7 +122,7 @@ pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpRep
         Op::Clone(range) => clone::clone(txn, actor, range),
         Op::GrantRange { pool, count } => grant_range::grant_range(txn, actor, *pool, *count),
         Op::List { expectations, ops } => list::list(txn, actor, expectations, ops),
-        // Who waits is the leader's to know.
+        // The leader queues waiters, so the state machine ignores `waits`.
         Op::Lock { inode, lock, .. } => lock::lock(txn, actor, *inode, lock),
         Op::Unlock {
             inode,

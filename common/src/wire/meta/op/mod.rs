@@ -35,9 +35,9 @@ pub const PLACEMENT_SPREAD: &[u8] = b"spread";
 /// The credentials against which permissions are checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Caller {
-    /// The owner of what is created.
+    /// The owner of new inodes.
     pub uid: Uid,
-    /// The first is the group of what is created.
+    /// The caller's groups. The first is the group of new inodes.
     pub gids: Vec<Gid>,
     /// Passes every permission check, as root does on a local disk.
     pub superuser: bool,
@@ -135,8 +135,8 @@ pub enum Op {
         size: Option<u64>,
         mtime: Option<Nanos>,
     },
-    /// Writes at the end of a file, wherever that is by then; the offsets of the extents count
-    /// from there. → `Appended`
+    /// Appends to a file. The offsets of the extents are relative to its end when the command is
+    /// applied. → `Appended`
     Append {
         inode: InodeId,
         #[serde(deserialize_with = "bounds::at_most::<_, _, EXTENTS_PER_COMMAND_MAX>")]
@@ -254,38 +254,38 @@ pub enum Op {
     },
 }
 
-/// What `MakeNode` makes.
+/// The type of special file that `MakeNode` creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeKind {
     /// A named pipe.
     Fifo,
     /// A Unix socket.
     Socket,
-    /// A character device with its numbers as Linux packs them.
+    /// A character device with its numbers in Linux's encoding.
     CharDevice(u64),
-    /// A block device with its numbers as Linux packs them.
+    /// A block device with its numbers in Linux's encoding.
     BlockDevice(u64),
 }
 
-/// What a rename does with an existing target.
+/// How a rename treats an existing target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RenameMode {
     /// Replaces it, as POSIX says.
     Replace,
     /// Fails with `Exists`.
     NoReplace,
-    /// Both names must exist, and change places.
+    /// Swaps the names, which must both exist.
     Exchange,
 }
 
-/// What `SetXattr` does with an existing value.
+/// How `SetXattr` treats an existing value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum XattrMode {
     /// Creates or replaces the value.
     Set,
-    /// Fails with `Exists` if it is there.
+    /// Fails with `Exists` if the attribute exists.
     Create,
-    /// Fails with `NoAttribute` if it is not.
+    /// Fails with `NoAttribute` if the attribute is missing.
     Replace,
 }
 
@@ -309,7 +309,7 @@ pub struct Publish {
     pub contents: Contents,
 }
 
-/// What a published file contains.
+/// The contents of a published file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Contents {
     /// These extents.
@@ -320,9 +320,9 @@ pub enum Contents {
         #[serde(deserialize_with = "bounds::at_most::<_, _, EXTENTS_PER_COMMAND_MAX>")]
         receipts: Vec<Receipt>,
     },
-    /// What the session assembled in an unnamed inode.
+    /// The contents of an unnamed inode of the session.
     Unnamed(InodeId),
-    /// What another file contains. `TooBig` if that has more extents than one command may.
+    /// The contents of another file. `TooBig` if its extents exceed the limit of one command.
     Shared(super::files::SharedContents),
 }
 
@@ -353,17 +353,17 @@ pub enum Source {
 /// Makes a range of one file share the chunks of a range of another.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CloneRange {
-    /// What is read from.
+    /// The view of the source file.
     pub view: View,
-    /// The file read.
+    /// The source file.
     pub from: InodeId,
-    /// Where in it.
+    /// The offset in the source.
     pub from_offset: FileOffset,
-    /// Bytes; cut at the end of the file read.
+    /// The length in bytes, clamped to the end of the source.
     pub len: u64,
-    /// The file written: a named one, or an unnamed one of the session.
+    /// The destination: a named file, or an unnamed one of the session.
     pub to: InodeId,
-    /// Where in it.
+    /// The offset in the destination.
     pub to_offset: FileOffset,
 }
 
@@ -402,7 +402,7 @@ pub struct Range {
     pub pool: PoolId,
     /// The first id.
     pub first: ChunkId,
-    /// Ids from there on, all of one slot.
+    /// The number of consecutive ids, all in one slot.
     pub count: u32,
 }
 
@@ -422,9 +422,9 @@ pub enum OpReply {
     Nothing,
     /// The inode afterwards.
     Attr(Attr),
-    /// Where an append went.
+    /// The offset at which the data was appended.
     Appended { offset: FileOffset, attr: Attr },
-    /// Chunk ids. The capability is added to the answer by the leader and not stored.
+    /// Chunk ids. The leader adds the capability to the reply. It is not stored.
     Range(RangeGrant),
     /// One reply per operation of a list.
     List(#[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")] Vec<OpReply>),
@@ -432,7 +432,7 @@ pub enum OpReply {
     Made { attr: Attr, opening: OpenFileToken },
     /// A snapshot that was taken.
     Snapshot(Snapshot),
-    /// A schedule that was made.
+    /// The new or changed schedule.
     Schedule(Schedule),
     /// Whether a transaction was committed.
     Transacted(Outcome),

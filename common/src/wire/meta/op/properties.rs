@@ -376,7 +376,7 @@ impl Op {
     }
 }
 
-/// The directories that an operation takes a name from.
+/// The directories in which an operation removes or moves a name.
 pub fn left_by_op(op: &Op) -> Vec<InodeId> {
     match op {
         Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().flat_map(left_by_op).collect(),
@@ -385,7 +385,7 @@ pub fn left_by_op(op: &Op) -> Vec<InodeId> {
 }
 
 impl Expectation {
-    /// The inode or directory that it is about.
+    /// The inode or directory that the expectation checks.
     #[doc(hidden)]
     pub fn inode(&self) -> InodeId {
         match self {

@@ -18,7 +18,7 @@ pub enum ClientsOp {
     Connections(u64),
     /// Ends a session, unless it has ended. Only for admins. → `Evicted`
     Evict(SessionId),
-    /// Who holds a lock that conflicts with this one. For those who may lock the file. → `Holder`
+    /// The holder of a conflicting lock. The caller must be allowed to lock the file. → `Holder`
     Holder(InodeId, Lock),
     /// Whether that holder may be dead, in which case the lock ends with its lease. → `IsHolderSilent`
     IsHolderSilent(InodeId, Lock),

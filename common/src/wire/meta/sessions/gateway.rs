@@ -1,4 +1,4 @@
-//! What lets several gateways serve one client without state of their own: write leases, calls that happen once,
+//! Messages that let several stateless gateways serve one client: write leases, idempotent calls,
 //! file layouts, shared secrets and the list of live gateways.
 #![expect(
     missing_docs,
@@ -102,7 +102,7 @@ pub enum LeaseOp {
     },
     /// Ends the lease for its holder. → `Attr`
     Release { inode: InodeId, generation: Version },
-    /// Ends the lease for anybody who may write the file, if there is one of this generation, or of any. → `Attr`
+    /// Ends the lease of this generation, or any lease for `None`. Needs write permission on the file. → `Attr`
     Revoke {
         inode: InodeId,
         generation: Option<Version>,
@@ -191,7 +191,7 @@ pub struct PathEntry {
     pub mover: Mover,
 }
 
-/// Who has moved, linked or undeleted an inode to one of its names.
+/// The user who gave an inode one of its names by a move, a link or an undelete.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mover {

@@ -32,12 +32,12 @@ pub const ALL_NAMES: &[u8] = b"/";
 pub struct Changes {
     /// Inodes: their attributes, extended attributes, contents.
     pub inodes: Vec<InodeId>,
-    /// Names in directories: what they lead to, if to anything.
+    /// Directory entries, including negative ones.
     pub names: Vec<(InodeId, Vec<u8>)>,
 }
 
 impl Changes {
-    /// Inodes and names.
+    /// The number of inodes and names.
     pub fn len(&self) -> usize {
         self.inodes.len() + self.names.len()
     }
@@ -105,36 +105,36 @@ pub enum PushReply {
     Evicted,
 }
 
-/// What an answer says to a client that has a watch.
+/// The invalidations in a reply to a client that has an invalidation stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watched {
-    /// What the request itself changed, of what the client was shown before: nobody has changed that in between.
+    /// The cached items that this request changed. No other client has changed them since they were cached.
     pub here: Changes,
-    /// What others have changed of what the answer shows, after the state that it shows.
+    /// The items in the reply that other clients have changed since they were read.
     pub since: Changes,
-    /// The inodes in `here` as they are afterwards, but for those without a name: whoever changes one looks at it next.
+    /// The new attributes of the inodes in `here`, except unlinked ones. The client usually needs them next.
     pub after: Vec<Attr>,
 }
 
-/// Something of the namespace that an answer shows.
+/// An item of the namespace that a reply exposes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shown<'a> {
-    /// An inode; its attributes if they are in the answer.
+    /// An inode, with its attributes if the reply has them.
     Inode(InodeId, Option<&'a Attr>),
-    /// A name in a directory, and what it leads to: nothing if `None`.
+    /// A name in a directory, and its inode. `None` is a negative entry.
     Name(InodeId, &'a [u8], Option<InodeId>),
-    /// A name that leads now to what another one led to.
+    /// A rename: `to` now refers to the inode that `from` referred to.
     Moved {
-        /// The one before.
+        /// The old name.
         from: (InodeId, &'a [u8]),
-        /// The one now.
+        /// The new name.
         to: (InodeId, &'a [u8]),
     },
-    /// A name that leads to nothing now if the request has changed it: a file that is moved to another name of its own stays.
+    /// The source of a rename, gone if the request changed it. A rename between two links of one file keeps both.
     Left(InodeId, &'a [u8]),
 }
 
-/// What the answer to a read shows of the tree as it is: a snapshot never changes, and has the same inodes.
+/// The live items that the reply to a read exposes. Snapshots expose none: they are immutable, and share inode ids.
 pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -> Vec<Shown<'a>> {
     if read.view() != View::Live {
         return Vec::new();
@@ -164,7 +164,7 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
         {
             vec![Shown::Name(*inode, SEARCH_RIGHT, None), of_attr(attr)]
         }
-        // Names alone are read anew each time.
+        // Entries without attributes are not cached.
         (Read::List { dir, .. }, Ok(ReadReply::Page(page)))
         | (
             Read::Files {
@@ -214,7 +214,7 @@ fn shown_at_border<'a>(read: &'a Read, border: &'a Border) -> Vec<Shown<'a>> {
     }
 }
 
-/// What the answer to an operation shows.
+/// The items that the reply to an operation exposes.
 pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
     match (op, reply) {
         (Op::List { ops, .. } | Op::Once { ops, .. }, OpReply::List(replies)) => {
@@ -290,7 +290,7 @@ mod tests {
     use crate::limits::NAME_LEN_MAX;
 
     #[test]
-    fn what_is_pushed_at_once_fits_a_message_and_nothing_is_left_out() {
+    fn invalidations_are_split_into_messages_without_loss() {
         let names = (0..500).map(|inode| (InodeId(inode), vec![7; NAME_LEN_MAX]));
         let mut changes = Changes {
             inodes: (0..500).map(|inode| InodeId(u64::MAX - inode)).collect(),

@@ -114,7 +114,7 @@ impl Run<'_, '_> {
         self.op(Op::Publish(file)).map(drop)
     }
 
-    /// Gives a staged file the group of a new file in `parent`. It was created elsewhere if `parent` did not exist yet.
+    /// Gives a pending file the group of a new file in `parent`. It was created elsewhere if `parent` did not exist yet.
     pub(super) fn inherit_group(&mut self, inode: InodeId, parent: InodeId) -> OpResult<()> {
         let holder = recorder::holder(self.txn, self.actor, inode);
         if !session::holds(self.txn, holder, inode)? {

@@ -189,7 +189,7 @@ fn every_step_and_condition_is_subject_to_permissions() {
 }
 
 #[test]
-fn a_staged_file_gets_the_group_of_its_final_directory() {
+fn a_pending_file_gets_the_group_of_its_final_directory() {
     let mut world = world();
     let shared = world.mkdir(&root(), ROOT, "shared", 0o777).unwrap().inode;
     let set = SetAttr {
@@ -201,10 +201,10 @@ fn a_staged_file_gets_the_group_of_its_final_directory() {
         .op(&root(), Op::SetAttr { inode: shared, set })
         .unwrap();
     let (parent, mode) = (ROOT, 0o600.into());
-    let staged = world.attr_of(&root(), Op::CreateUnnamed { parent, mode });
+    let pending = world.attr_of(&root(), Op::CreateUnnamed { parent, mode });
     let put = Step::Put {
         to: to("/shared/f"),
-        contents: Staged::Unnamed(staged.unwrap().inode),
+        contents: Staged::Unnamed(pending.unwrap().inode),
         mode,
         mtime: None,
     };

@@ -87,7 +87,7 @@ pub struct Txn<'a> {
     pub(crate) shortages: Vec<Demand>,
     usage: UsageChanges,
     /// The remaining extent scan budget of the current command.
-    looks: ScanBudget,
+    budget: ScanBudget,
     /// The number of hard links and ancestor directories that the current command has examined.
     names_seen: u64,
     /// Cached directory depths, including the changes so far: see [`crate::namespace::depth`].
@@ -173,7 +173,7 @@ impl<'a> Txn<'a> {
             crosses_border: Cell::new(false),
             shortages: Vec::new(),
             usage: UsageChanges::default(),
-            looks: ScanBudget::OF_A_COMMAND,
+            budget: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
             depths: BTreeMap::new(),
             last_range: Cell::new(None),
@@ -263,7 +263,7 @@ impl<'a> Txn<'a> {
 
     /// Starts the next command. Its time follows from its version.
     pub fn begin(&mut self, version: Version) {
-        self.looks = ScanBudget::OF_A_COMMAND;
+        self.budget = ScanBudget::OF_A_COMMAND;
         self.names_seen = 0;
         self.shortages.clear();
         self.touched.clear();
@@ -433,28 +433,28 @@ impl<'a> Txn<'a> {
         span: Span,
         limit: usize,
     ) -> OpResult<(Vec<(u64, ExtentRecord)>, bool)> {
-        let looks = &mut self.looks;
-        let looked = match view {
-            View::Live => visible(&self.state, inode, file, span, limit, looks),
+        let budget = &mut self.budget;
+        let result = match view {
+            View::Live => visible(&self.state, inode, file, span, limit, budget),
             View::Snapshot { at, .. } => {
                 // A command's first scan is unlimited if it stays within one window, however much history there is,
                 // because a smaller request would not help.
                 let last = span.end.saturating_sub(1);
-                let is_least = *looks == ScanBudget::OF_A_COMMAND
+                let is_least = *budget == ScanBudget::OF_A_COMMAND
                     && window_start(span.start) == window_start(last);
-                let most = if is_least { usize::MAX } else { looks.left() };
+                let most = if is_least { usize::MAX } else { budget.left() };
                 // The view does the counting, because most of the records that it scans are not visible in it.
                 let then = AtSnapshot::within(&self.state, at, most);
-                let looked = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
-                let found = looked.iter().flatten().flat_map(|(found, _)| found);
+                let result = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
+                let found = result.iter().flatten().flat_map(|(found, _)| found);
                 let staged: usize = found.map(|(_, extent)| weight(extent) - 1).sum();
-                match looks.take(then.looked().saturating_add(staged)) || is_least {
-                    true => looked,
+                match budget.take(then.looked().saturating_add(staged)) || is_least {
+                    true => result,
                     false => Ok(Err(TooMany)),
                 }
             }
         };
-        Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
+        Ok(result.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
     /// Like [`unchanged_since`], within the command's scan budget. Fails with `TooBig` if that is exceeded.
@@ -465,8 +465,9 @@ impl<'a> Txn<'a> {
         span: Span,
         version: Version,
     ) -> OpResult<bool> {
-        let looked = unchanged_since(&self.state, inode, file, span, version, &mut self.looks);
-        Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
+        let budget = &mut self.budget;
+        let result = unchanged_since(&self.state, inode, file, span, version, budget);
+        Ok(result.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
     /// Counts hard links or ancestor directories that were examined to find an inode's snapshots or depth, or to check

@@ -306,7 +306,8 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
     let is_purge = matches!(action, Action::Purge { .. } | Action::PurgeDeleted(_));
     // A restore must not wait. It ends only sessions that no transaction uses, and snapshots show nothing of theirs.
     let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
-    let apply = |txn: &mut Txn<'_>| txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)));
+    let apply =
+        |txn: &mut Txn<'_>| txn.unless_crossing(|txn| atomically(txn, |txn| act(txn, action)));
     let outcome = match ignores_locks {
         true => apply(txn)?,
         false => footprint::unless_locked(txn, apply)?,
@@ -334,7 +335,7 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
 
 /// Runs `change` atomically. A refusal is rolled back and returned as the inner error. The outer error means that the
 /// state is broken.
-fn whole<T>(
+fn atomically<T>(
     txn: &mut Txn<'_>,
     change: impl FnOnce(&mut Txn<'_>) -> OpResult<T>,
 ) -> Result<Result<T>> {

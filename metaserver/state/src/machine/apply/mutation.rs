@@ -1,6 +1,6 @@
 //! Applies a client's mutation exactly once, unless it has to wait or needs other shards.
 
-use super::{encode_answer, whole};
+use super::{atomically, encode_answer};
 use crate::dispatch::{self, delegation};
 use crate::engine::sharding::footprint;
 use crate::engine::txn::{Actor, AppliedCommand, RunOutcome, Txn};
@@ -75,7 +75,7 @@ fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
         Ok(reply)
     };
     let result = delegation::unless_delegated(txn, actor.session, op, |txn| {
-        footprint::unless_locked(txn, |txn| txn.unless_crossing(|txn| whole(txn, run)))
+        footprint::unless_locked(txn, |txn| txn.unless_crossing(|txn| atomically(txn, run)))
     });
     Ok(match result? {
         RunOutcome::Recall(roots) => Attempt::Deferred(Reply::Recall(roots)),

@@ -36,7 +36,7 @@ impl Rejections {
         self.errors.get(&index).cloned()
     }
 
-    /// Counts the rejections in the state. What follows sums up all commands, so a failure there rejects all.
+    /// Counts the rejections in the state. The remaining work covers all commands, so its failure rejects all.
     pub(super) fn end_entry(&mut self, txn: &mut Txn<'_>) -> Result<()> {
         self.suspects.start = 0;
         if !self.errors.is_empty() {

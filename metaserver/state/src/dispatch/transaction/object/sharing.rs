@@ -59,7 +59,7 @@ fn keep_owner(entries: &mut Vec<Entry>, above: &InodeRecord, creator: Uid) {
     }
 }
 
-/// Builds a list, with `mask` if it names anybody.
+/// Builds an ACL, with `mask` if it has a named user or group.
 fn with_mask(mut entries: Vec<Entry>, mask: u16) -> Result<Acl> {
     if entries
         .iter()
