@@ -28,21 +28,10 @@ const LAG_MAX: u64 = 64;
 type Metrics = RaftMetrics<NodeId, BasicNode>;
 
 impl Raft {
-    /// The members as this metaserver knows them.
-    pub(crate) fn members_now(&self) -> Vec<GroupMember> {
-        members_of(&self.metrics_now().membership_config)
-    }
-
-    /// The log index of the current membership entry.
-    pub(crate) fn members_at_now(&self) -> Option<u64> {
-        let metrics = self.metrics_now();
-        metrics.membership_config.log_id().map(|id| id.index)
-    }
-
     /// The members at the start of a rebuild, until the log has reached them.
     fn members_ahead(&self) -> Option<Vec<GroupMember>> {
         let roster = self.eligibility.rebuild()?.roster;
-        (roster.at > self.members_at_now()).then_some(roster.members)
+        (roster.at > self.members_at()).then_some(roster.members)
     }
 
     /// Whether the members in the log are outdated, because it has not reached the entry that added this metaserver or
@@ -66,7 +55,7 @@ impl Raft {
             return members;
         }
         if !self.is_on_the_way() {
-            return self.members_now();
+            return self.members();
         }
         let seed_peers = self.seed_peers.iter().map(|(id, address)| GroupMember {
             id: *id,
@@ -121,7 +110,7 @@ impl Raft {
     /// A remaining voter that confirms this metaserver's removal, if any. A removed member receives no more log
     /// entries, so it has to ask.
     async fn removed_by(&self) -> Option<Leader> {
-        let ours = self.members_at_now();
+        let ours = self.members_at();
         for other in self.left_to() {
             let call = RaftCall::Members;
             let asked = self
@@ -185,7 +174,7 @@ impl Raft {
             return Err(Error::new(Code::WrongRole, text));
         }
         let own = self
-            .members_now()
+            .members()
             .into_iter()
             .find(|member| member.id == self.server);
         if own.is_none_or(|own| own.address == address) && self.is_known_at(address) {
@@ -246,10 +235,7 @@ impl Raft {
 
     /// Changes a member's address.
     pub(crate) async fn move_member(&self, id: ServerId, address: String) -> Result<()> {
-        let known = self
-            .members_now()
-            .into_iter()
-            .find(|member| member.id == id);
+        let known = self.members().into_iter().find(|member| member.id == id);
         match known {
             Some(member) if member.address == address => return Ok(()),
             Some(_) => {}
@@ -268,7 +254,7 @@ impl Raft {
 
     /// Removes a member.
     pub(crate) async fn remove(&self, id: ServerId) -> Result<()> {
-        let members = self.members_now();
+        let members = self.members();
         let Some(member) = members.iter().find(|member| member.id == id) else {
             return Err(unknown(id));
         };

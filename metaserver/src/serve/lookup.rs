@@ -9,25 +9,13 @@ use quarry_metaserver_state::format::records::NumberRecord;
 use quarry_metaserver_state::namespace::undelete;
 use quarry_metaserver_state::ops::purge;
 use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
-use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-/// The oldest orphans, from the key `from` on, that lost their last name before `until` and are not `held`.
+/// The oldest orphans, from the key `from` on, that lost their last name before `until` and are not held.
 ///
 /// Advances `from` to the first orphan, since new ones have greater versions. Scanning from the first key would skip
 /// every tombstone again, which took a tenth of all time while files were being removed.
 pub fn orphans(
-    state: &dyn KvRead,
-    from: &mut Vec<u8>,
-    until: Version,
-    held: &HashSet<InodeId>,
-    max: usize,
-) -> Result<Vec<InodeId>> {
-    orphans_except(state, from, until, &|inode| held.contains(&inode), max)
-}
-
-/// Like [`orphans`], for a caller that has no copy of the held inodes.
-pub fn orphans_except(
     state: &dyn KvRead,
     from: &mut Vec<u8>,
     until: Version,
@@ -102,12 +90,12 @@ mod tests {
         }
         let until = Version(u64::MAX);
         let first = &mut keys::orphans();
-        let all = orphans(&*world.kv, first, until, &HashSet::new(), 100).unwrap();
+        let all = orphans(&*world.kv, first, until, &|_| false, 100).unwrap();
         assert_eq!(all, removed);
-        let held = removed[..6].iter().copied().collect();
+        let held = |inode: InodeId| removed[..6].contains(&inode);
         let found = orphans(&*world.kv, first, until, &held, 3).unwrap();
         assert_eq!(found, removed[6..9]);
-        let none = orphans(&*world.kv, first, Version(1), &HashSet::new(), 100).unwrap();
+        let none = orphans(&*world.kv, first, Version(1), &|_| false, 100).unwrap();
         assert_eq!(none, []);
     }
 
@@ -122,7 +110,7 @@ mod tests {
         let (a, b) = (remove(world, "a"), remove(world, "b"));
         let first = &mut keys::orphans();
         let find = |world: &World, first: &mut Vec<u8>, held: &[InodeId]| {
-            let held = held.iter().copied().collect();
+            let held = |inode: InodeId| held.contains(&inode);
             orphans(&*world.kv, first, Version(u64::MAX), &held, 100).unwrap()
         };
         assert_eq!(

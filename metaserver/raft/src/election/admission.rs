@@ -6,10 +6,10 @@
 //! before it reaches the log.
 
 use super::eligibility::Appended;
-use crate::Raft;
 use crate::transport::transfer::Arriving;
 use crate::transport::wire::{RaftCall, RaftReply, RaftRequest, SnapshotAnswer};
 use crate::types::{LogId, NodeId, SnapshotMeta, Types, named, node_id, server_id};
+use crate::{Consensus, Raft};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use openraft::{Snapshot, Vote};
@@ -320,7 +320,7 @@ impl Raft {
 
     /// Asks the known members whether `peer` joined while this metaserver was down.
     async fn query_membership(&self, peer: ServerId) -> bool {
-        let ours = self.members_at_now();
+        let ours = self.members_at();
         let mut asked = tokio::task::JoinSet::new();
         for (known, address) in self.others() {
             let network = self.network.clone();

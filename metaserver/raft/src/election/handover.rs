@@ -60,7 +60,7 @@ impl Raft {
 
     /// Checks that `to` can lead at once, and returns its address.
     async fn check_successor(&self, to: ServerId) -> Result<String> {
-        let mut members = self.members_now().into_iter();
+        let mut members = self.members().into_iter();
         let member = members.find(|member| member.id == to);
         let member = member.ok_or_else(|| unknown(to))?;
         let last = self.metrics_now().last_log_index.unwrap_or(0);

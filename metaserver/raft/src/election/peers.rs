@@ -184,7 +184,7 @@ impl Raft {
                 self.acknowledged
                     .note_held(node_id(*id), report.progress.applied);
                 outcome = outcome.and(self.check_rollback(*id, report));
-                if report.roster.at > self.members_at_now() {
+                if report.roster.at > self.members_at() {
                     self.suggest_addresses(&report.roster.members);
                 }
             }

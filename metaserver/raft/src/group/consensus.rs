@@ -2,6 +2,7 @@
 
 use super::{Raft, stopping};
 use crate::election::is_serving_leader;
+use crate::members::members_of;
 use crate::types::{Pending, server_id};
 use crate::{Consensus, GroupMember, Leader, Metrics, Origin};
 use bytes::Bytes;
@@ -73,11 +74,12 @@ impl Consensus for Raft {
     }
 
     fn members(&self) -> Vec<GroupMember> {
-        self.members_now()
+        members_of(&self.metrics_now().membership_config)
     }
 
     fn members_at(&self) -> Option<u64> {
-        self.members_at_now()
+        let metrics = self.metrics_now();
+        metrics.membership_config.log_id().map(|id| id.index)
     }
 
     fn add_member(&self, id: ServerId, address: String) -> Pending<'_, ()> {

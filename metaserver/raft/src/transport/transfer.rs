@@ -222,7 +222,6 @@ impl Turn<'_> {
 pub(crate) struct Arriving {
     writer: BulkWriter,
     reader: BulkReader,
-    /// The snapshot's header.
     pub(crate) head: SnapshotHead,
 }
 

@@ -19,9 +19,7 @@ use serde::{Deserialize, Serialize};
 /// A request to another member of a group.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RaftRequest {
-    /// The group.
     pub(crate) shard: ShardId,
-    /// The request.
     pub(crate) call: RaftCall,
 }
 
@@ -98,7 +96,6 @@ pub(crate) enum RaftReply {
 /// The header that precedes the files of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
-    /// The group.
     pub(crate) shard: ShardId,
     /// The leader's vote.
     pub(crate) vote: Vote<NodeId>,
@@ -113,7 +110,6 @@ pub(crate) struct SnapshotHead {
 /// The header that precedes the bytes of a file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileHead {
-    /// Its name.
     pub(crate) name: String,
     /// Its length in bytes.
     pub(crate) len: u64,
@@ -122,7 +118,6 @@ pub(crate) struct FileHead {
 /// The trailer that follows the bytes of a file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileEnd {
-    /// The CRC of the file.
     pub(crate) crc: Crc,
 }
 

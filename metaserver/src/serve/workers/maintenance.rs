@@ -159,5 +159,5 @@ fn purgeable(service: &ShardService, first: &mut Vec<u8>) -> Result<Vec<InodeId>
         let leases = service.leases();
         !leases.has_led_for(age, now) || leases.is_open(inode)
     };
-    lookup::orphans_except(&*service.kv, first, until, &is_held, ORPHANS_PER_COMMAND)
+    lookup::orphans(&*service.kv, first, until, &is_held, ORPHANS_PER_COMMAND)
 }

@@ -2,6 +2,7 @@
 
 use super::{BoxFuture, Host, timeout};
 use crate::shards::commit;
+use crate::shards::map_copy::reply;
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
 use quarry_common::{Code, Error, Result, codec};
@@ -42,10 +43,6 @@ fn dispatch(host: &dyn Host, request: Request) -> BoxFuture<'_, Result<Bytes>> {
             Request::Plane(request) => host.answer_plane(request).await,
         }
     })
-}
-
-fn reply<R: Serialize>(result: Result<R>) -> Result<Bytes> {
-    result.map(|reply| codec::encode(&reply).into())
 }
 
 /// Sends a request to the leader of `to`, or handles it here if that is this shard.

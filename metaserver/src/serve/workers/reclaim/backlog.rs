@@ -34,13 +34,9 @@ pub(super) fn measure(
     wanted: u64,
     with_retained: bool,
 ) -> Result<u64> {
-    let orphans = lookup::orphans(
-        state,
-        &mut keys::orphans(),
-        Version(u64::MAX),
-        open,
-        RECORDS_MAX,
-    )?;
+    let is_open = |inode: InodeId| open.contains(&inode);
+    let first = &mut keys::orphans();
+    let orphans = lookup::orphans(state, first, Version(u64::MAX), &is_open, RECORDS_MAX)?;
     let (mut chunks, mut scanned) = (Vec::new(), 0);
     try_scan(state, Family::Doomed, &[], None, |key, value| {
         // A chunk that some disk has deleted may wait for ever for another one.
