@@ -13,7 +13,7 @@ use quarry_metaserver_store::{Family, KvRead};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// `system`: what is scrubbed and when.
+/// `system`: the scrub interval and requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubRecord {
     /// The time within which every chunk is verified, in seconds.

@@ -12,16 +12,16 @@ use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_metaserver_store::Family;
 
-/// What the state knows of a chunk, if it was ever committed.
+/// The record of a chunk, if it was ever committed.
 pub fn find(txn: &Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<Option<ChunkRecord>> {
     txn.get(Family::Chunks, &keys::chunk(pool, chunk))
 }
 
-/// Takes over that so many bytes of a chunk are durable. A chunk that is known may have grown since; a
-/// shorter length is an older word of the same bytes.
+/// Records that `len` bytes of a chunk are durable. A known chunk may have grown. A shorter length comes from an older
+/// receipt, and is ignored.
 ///
 /// # Errors
-/// `BadReceipt` if the same length had another CRC: then they are not the bytes that were committed.
+/// `BadReceipt` if the same length was committed with another CRC.
 pub fn commit(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId, len: u32, crc: Crc) -> OpResult<()> {
     let record = match find(txn, pool, chunk)? {
         None => ChunkRecord {
@@ -49,7 +49,7 @@ pub fn commit(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId, len: u32, crc: Cr
     Ok(())
 }
 
-/// Extents came and went: so many more references (fewer, if negative), so many more bytes referred to.
+/// Adds signed changes to a chunk's counts of references and of referenced bytes.
 pub fn refer(
     txn: &mut Txn<'_>,
     pool: PoolId,
@@ -124,8 +124,8 @@ fn list(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     Ok(())
 }
 
-/// Takes a chunk off the list of those that lost their last reference, if it is on it. A chunk that was never
-/// referred to is not: it costs no write, and the disks that have it ask.
+/// Removes a chunk from the list of those that lost their last reference. A chunk that was never referenced is not
+/// listed, which saves a write: the disks that store it report it.
 pub fn unlist(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     let key = keys::system(SystemKey::Unreferenced(pool, chunk));
     if txn.get_bytes(Family::System, &key)?.is_some() {
@@ -139,7 +139,7 @@ pub fn unlist(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
 /// it goes.
 ///
 /// # Errors
-/// `Bug` if something needs its replicas: it is left as it is.
+/// `Bug` if its replicas are still referenced.
 pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     match find(txn, pool, chunk)? {
         None => {}
@@ -161,7 +161,6 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     unlist(txn, pool, chunk)
 }
 
-/// Counts those on the list.
 fn count_listed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
     let count = txn.number(SystemKey::UnreferencedChunks)?;
     let wrong = || OpError::Broken(Error::bug("the count of unreferenced chunks is negative"));
@@ -170,7 +169,7 @@ fn count_listed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
     Ok(())
 }
 
-/// What is wrong with the counts, from a recount of all extents and those that snapshots show: for tests.
+/// Recounts all live and snapshot extents, and lists the counts that differ. For tests.
 #[cfg(test)]
 pub(crate) fn miscounts(state: &dyn quarry_metaserver_store::KvRead) -> Vec<String> {
     use crate::format::history_records::HistoryRecord;

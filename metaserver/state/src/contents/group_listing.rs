@@ -16,7 +16,7 @@ const GROUP_PAGE: usize = 8_192;
 /// The referenced chunks of one page in the order of the state, and the chunk at which the next page begins.
 pub type GroupPage = (Vec<CodedChunk>, Option<ChunkId>);
 
-/// One page of the chunks that one state refers to in a group, from `from` on.
+/// One page of a group's referenced chunks in one shard, starting at `from`.
 ///
 /// # Errors
 /// `Invalid` for a chunk of another group.
@@ -38,7 +38,7 @@ pub fn chunks_to_repair(
     group: (PgId, u32),
     from: Option<ChunkId>,
 ) -> Result<GroupPage> {
-    // The lost history may have deleted what was rewritten before a restore.
+    // The lost history may have deleted chunks that were rewritten before a restore.
     let restored_at = recovery::last_restore(state)?.map(|restore| restore.incarnation.restored_at);
     page(state, pool, group, from, |chunk, record| {
         let is_coded = !record.fragment_crcs().is_empty();

@@ -19,7 +19,7 @@ use quarry_metaserver_store::{Family, KvRead, after_prefix};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-/// Whether something of deleted snapshots is kept still.
+/// Whether any deleted snapshot has yet to be released.
 pub fn waits(state: &dyn KvRead) -> Result<bool> {
     Ok(!released(state, 1)?.is_empty())
 }
@@ -45,15 +45,15 @@ fn released(state: &dyn KvRead, max: usize) -> Result<Vec<Version>> {
     failed.map_or(Ok(found), Err)
 }
 
-/// Frees what deleted snapshots alone showed, until `left` records were touched.
+/// Frees the records that only deleted snapshots needed, within a budget of `left` records.
 pub fn release(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
-    let waiting = released(txn.state(), usize::MAX).map_err(OpError::Broken)?;
-    // It may go.
+    let deleted = released(txn.state(), usize::MAX).map_err(OpError::Broken)?;
+    // The cached cover may be deleted below.
     txn.cover = None;
-    let mut there: BTreeSet<Version> = waiting.iter().copied().collect();
-    for at in waiting {
-        there.remove(&at);
-        if !release_one(txn, at, &there, left)? {
+    let mut waiting: BTreeSet<Version> = deleted.iter().copied().collect();
+    for at in deleted {
+        waiting.remove(&at);
+        if !release_one(txn, at, &waiting, left)? {
             return Ok(());
         }
         txn.delete(Family::System, keys::system(SystemKey::Released(at)));
@@ -61,28 +61,28 @@ pub fn release(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
     Ok(())
 }
 
-/// Whether all of it is done. `there` are other deleted ones, which count as if they were there.
+/// Releases one snapshot, and returns whether it finished. The deleted snapshots in `waiting` count as live.
 fn release_one(
     txn: &mut Txn<'_>,
     at: Version,
-    there: &BTreeSet<Version>,
+    waiting: &BTreeSet<Version>,
     left: &mut usize,
 ) -> OpResult<bool> {
     let table = txn.snapshots()?;
-    let is_there = |one: &Version| table.has(*one) || there.contains(one);
+    let is_live = |one: &Version| table.has(*one) || waiting.contains(one);
     while *left > 0 {
         let Some(CoverKey::Newest(_, id)) = first_cover(txn, &keys::covers_of_newest(at))? else {
             break;
         };
         let mut snapshots = cover(txn, id)?.snapshots;
-        snapshots.retain(is_there);
+        snapshots.retain(is_live);
         let next = snapshots.last().copied();
         if !free_newer(txn, (id, at), next, left)? {
             return Ok(false);
         }
         *left = left.saturating_sub(1);
         txn.delete(Family::Covers, keys::cover(CoverKey::Newest(at, id)));
-        let rest = first_dead(txn, id)?;
+        let rest = has_records(txn, id)?;
         match next.filter(|_| rest) {
             Some(next) => {
                 let key = keys::cover(CoverKey::Newest(next, id));
@@ -91,7 +91,7 @@ fn release_one(
             None => txn.delete(Family::Covers, keys::cover(CoverKey::Record(id))),
         }
     }
-    // What this one was the oldest to show, and others show too.
+    // Pass its byte counts to the next oldest snapshot that shows those bytes.
     while *left > 0 {
         let Some(CoverKey::Bytes(_, id)) = first_cover(txn, &keys::bytes_of_oldest(at))? else {
             return Ok(true);
@@ -99,7 +99,7 @@ fn release_one(
         let key = keys::cover(CoverKey::Bytes(at, id));
         let bytes: Option<NumberRecord> = txn.get(Family::Covers, &key)?;
         let mut snapshots = cover(txn, id)?.snapshots;
-        snapshots.retain(|one| *one > at && is_there(one));
+        snapshots.retain(|one| *one > at && is_live(one));
         let next = snapshots.first().copied().ok_or_else(miscounted)?;
         let bytes = i64::try_from(bytes.unwrap_or_default().0).map_err(|_| miscounted())?;
         txn.delete(Family::Covers, key);
@@ -124,7 +124,8 @@ fn cover(txn: &Txn<'_>, id: CoverId) -> OpResult<CoverRecord> {
     covers::find(txn, id)?.ok_or_else(missing)
 }
 
-/// Frees what snapshots of a cover show that are newer than `next`: only the one that was deleted. Whether all of it.
+/// Frees a cover's records that are newer than `next`, which only the deleted snapshot shows. Returns whether it
+/// finished.
 fn free_newer(
     txn: &mut Txn<'_>,
     (id, at): (CoverId, Version),
@@ -158,7 +159,7 @@ fn free_newer(
     Ok(!more)
 }
 
-/// Removes an older value, if it is one; the bytes of files that it had.
+/// Deletes the history record of an index entry, if there is one. Returns the file bytes that it held.
 fn free(txn: &mut Txn<'_>, history: &[u8]) -> OpResult<i64> {
     let new_name = keys::parse_new_name(history).map_err(OpError::Broken)?;
     if new_name.is_some() {
@@ -185,7 +186,7 @@ fn free(txn: &mut Txn<'_>, history: &[u8]) -> OpResult<i64> {
     Ok(bytes)
 }
 
-/// What the first key of `covers` that begins so is about.
+/// The first key of `covers` with this prefix.
 fn first_cover(txn: &Txn<'_>, prefix: &[u8]) -> OpResult<Option<CoverKey>> {
     let mut found = None;
     txn.state()
@@ -202,8 +203,8 @@ fn first_cover(txn: &Txn<'_>, prefix: &[u8]) -> OpResult<Option<CoverKey>> {
     found.transpose().map_err(OpError::Broken)
 }
 
-/// Whether anything is kept for a cover.
-fn first_dead(txn: &Txn<'_>, id: CoverId) -> OpResult<bool> {
+/// Whether any record is indexed under a cover.
+fn has_records(txn: &Txn<'_>, id: CoverId) -> OpResult<bool> {
     let (prefix, mut found) = (keys::dead_of(id), false);
     txn.state()
         .scan(

@@ -18,11 +18,11 @@ use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
 
-/// `Merge`: a chunk takes the place of what it was made of, as far as that is there still. Nothing that anybody sees of the file
-/// changes: neither contents nor versions nor times.
+/// `Merge`: replaces the merged ranges that are still unchanged with the new chunk. The file's contents, versions and
+/// times stay the same.
 ///
 /// # Errors
-/// `Changed` if nothing of it is there; `Stale`; `Invalid` for ranges that can not be; those of [`receipts::accept`].
+/// `Changed` if all ranges were overwritten, `Stale`, `Invalid` for a bad range, and those of [`receipts::accept`].
 pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult<Reply> {
     let Merged {
         inode,
@@ -43,7 +43,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         confirmed: &[],
     };
     receipts::accept(txn, &actor, receipt)?;
-    let (mut base, mut is_there) = (0u32, false);
+    let (mut base, mut has_replaced) = (0u32, false);
     let mut edit = Edit::new(txn, *inode, &mut file);
     for (offset, len) in runs {
         let span = Span::new(offset.0, u64::from(*len));
@@ -58,10 +58,10 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
             chunk: receipt.chunk,
             offset: ChunkOffset(base + at.0),
         };
-        is_there |= edit.merge(span, *until, source)?;
+        has_replaced |= edit.merge(span, *until, source)?;
         base = end;
     }
-    if !is_there {
+    if !has_replaced {
         let text = format!("inode {inode} was overwritten while its extents were being merged");
         return Err(Error::new(Code::Changed, text).into());
     }
@@ -73,8 +73,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
     Ok(Reply::Nothing)
 }
 
-/// `Whole`: these files have nothing to be merged, as their contents were at these versions. What was written to since is looked
-/// at again.
+/// `Whole`: unlists files that needed no merging at these data versions. A file that was written since stays listed.
 pub fn whole(txn: &mut Txn<'_>, files: &[(InodeId, Version)]) -> OpResult<Reply> {
     for (inode, data_version) in files {
         let key = keys::system(SystemKey::Fragmented(*inode));
@@ -95,11 +94,11 @@ pub fn whole(txn: &mut Txn<'_>, files: &[(InodeId, Version)]) -> OpResult<Reply>
 pub struct Merged {
     /// The file.
     pub inode: InodeId,
-    /// The version of the state that its bytes were taken from: what is newer stays.
+    /// The version of the state from which the bytes were read. Newer writes are preserved.
     pub until: Version,
-    /// Where they are in the file, and how many bytes each has. In the chunk one follows the other.
+    /// The file offset and length of each range, in their order in the chunk.
     pub runs: Vec<(FileOffset, u32)>,
-    /// That the chunk is durable.
+    /// The proof that the chunk is durable.
     pub receipt: Receipt,
 }
 
@@ -119,7 +118,7 @@ mod tests {
 
     const LATER: Version = Version(u64::MAX);
 
-    /// A file of so many extents of ten bytes.
+    /// Creates a file with `count` extents of ten bytes.
     fn of_many(world: &mut World, count: u64) -> InodeId {
         let file = world.put(InodeId::ROOT, "f", b"").inode;
         for at in 0..count {
@@ -148,7 +147,7 @@ mod tests {
         job.parts.iter().map(MergePart::len).sum::<u64>() as u32
     }
 
-    /// What the leader proposes when dataservers have made a chunk of a job.
+    /// The command that the leader proposes once the dataservers have built a job's chunk.
     fn merged(world: &World, inode: InodeId, job: &Job, chunk: ChunkId) -> Action {
         let runs = job.runs.iter();
         let runs = runs.map(|run| (FileOffset(run.start), run.len() as u32));
@@ -174,7 +173,7 @@ mod tests {
         assert_eq!(wrong, Vec::<String>::new());
     }
 
-    /// Where each extent is and how long, and whether it is in that chunk.
+    /// The offset and length of each extent, and whether it is in `chunk`.
     fn shown(world: &World, inode: InodeId, chunk: ChunkId) -> Vec<(u64, u64, bool)> {
         let is_in =
             |source: &Shown| matches!(source, Shown::Chunk { chunk: of, .. } if *of == chunk);
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn many_small_extents_become_one_and_nobody_sees_a_difference() {
+    fn many_small_extents_become_one_without_a_visible_change() {
         on_both(|world| {
             world.add_disks(3);
             let chunk = world.grant(10).first;
@@ -213,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_cut_off_or_punched_meanwhile_stays_so() {
+    fn concurrent_writes_truncations_and_holes_are_preserved() {
         on_both(|world| {
             world.add_disks(3);
             let chunk = world.grant(10).first;
@@ -255,7 +254,7 @@ mod tests {
             assert_eq!(shown(world, inode, chunk), expected);
             assert_eq!(world.stat(inode).unwrap(), before);
             check(world);
-            // Whatever was cut off goes, and nothing else.
+            // The purge removes only the truncated extents.
             while world.purge(Vec::new(), 100).1 {}
             assert_eq!(shown(world, inode, chunk), expected);
             check(world);
@@ -278,14 +277,14 @@ mod tests {
         );
         world.act(new).unwrap();
         assert_eq!(shown(world, inode, second), [(0, 3_000, true)]);
-        // Its bytes may be newer than what the other one has.
+        // Its bytes may be newer than those of the other merge.
         assert_eq!(world.act(old).unwrap_err().code, Code::Changed);
         assert_eq!(shown(world, inode, second), [(0, 3_000, true)]);
         check(world);
     }
 
     #[test]
-    fn what_can_not_be_merged_changes_nothing() {
+    fn a_refused_merge_changes_nothing() {
         let world = &mut World::in_memory();
         world.add_disks(3);
         let chunk = world.grant(10).first;
@@ -325,12 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_to_since_the_look_stays_listed_and_what_is_removed_does_not() {
+    fn a_file_written_since_the_scan_stays_listed_and_a_removed_one_does_not() {
         on_both(|world| {
             let inode = of_many(world, 256);
-            let looked = world.record(inode).data_version;
+            let scanned_at = world.record(inode).data_version;
             write(world, inode, 0, b"x");
-            world.act(Action::Whole(vec![(inode, looked)])).unwrap();
+            world.act(Action::Whole(vec![(inode, scanned_at)])).unwrap();
             assert!(is_listed(world, inode));
             check(world);
             world.unlink(&root(), InodeId::ROOT, "f").unwrap();

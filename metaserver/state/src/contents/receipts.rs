@@ -18,18 +18,16 @@ use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use std::collections::BTreeSet;
 
-/// Takes over that a chunk is durable, at the commit of `actor`.
+/// Verifies that a chunk which `actor` commits is durable, and records it.
 ///
-/// **The receipt check**: a receipt counts if its epoch is its group's present one, compared here, where
-/// the command is applied. One of an older epoch counts only after every present member has confirmed, in words of the present
-/// epoch, that it has the chunk at that length and CRC. This alone keeps what is committed on the members, whatever dataservers
-/// with old maps acknowledge.
+/// **The receipt check**: a receipt is valid if it has its group's current epoch when the command is applied. An older
+/// one is valid only after every present member has signed for the same length and CRC at the current epoch. This alone
+/// keeps committed data on the members, whatever dataservers with old maps acknowledge.
 ///
 /// # Errors
-/// `BadReceipt`: the chunk is not the session's to commit, waits for its deletion, is too long, was
-/// committed with other bytes, or a member did not give its word. `OldReceipt`: the group has other
-/// members by now, who have not confirmed the chunk. `TooFewDisks`: the group has fewer members than the pool asks for.
-/// `SessionLost`.
+/// `BadReceipt`: the session may not commit the chunk, it is pending deletion, too long or committed with other bytes,
+/// or a member has not signed. `OldReceipt`: the group has new members, which have not confirmed the chunk.
+/// `TooFewDisks`: the group has fewer members than the pool requires. `SessionLost`.
 pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResult<()> {
     let Receipt {
         pool,
@@ -153,7 +151,7 @@ pub fn check_fragments(
     verified.map_err(|fault| Refusal::InvalidReceipt { pool, chunk, fault }.into())
 }
 
-/// Refuses a chunk that is not the session's to commit, or that is pending deletion.
+/// Refuses a chunk that the session may not commit, or that is pending deletion.
 fn check_id(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     session::check_own(txn, session, pool, chunk)?;
     match txn.get_bytes(Family::Doomed, &keys::doomed(pool, chunk))? {
@@ -162,7 +160,7 @@ fn check_id(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId) -> 
     }
 }
 
-/// Checks that a receipt has the word of each of `disks`. The outer error is that of the state.
+/// Checks that each of `disks` has signed a receipt. The outer error is a failure to read the state.
 pub fn check_signatures(
     state: &dyn KvRead,
     topology: &Topology,
@@ -171,13 +169,16 @@ pub fn check_signatures(
 ) -> Result<Result<()>> {
     let mut keys = Vec::with_capacity(disks.len());
     for disk in disks.iter().copied() {
-        let word = receipt.macs.iter().find(|word| word.disk == disk);
+        let signature = receipt.macs.iter().find(|signature| signature.disk == disk);
         let server = match topology.disks.get(&disk) {
             Some(disk) => Some(disk.server),
             // An upload can outlast the removal of a disk that signed for it.
             None => map_state::retirement::removed_disk(state, disk)?.map(|disk| disk.server),
         };
-        keys.push((disk, find_key(state, server, word.map(|word| word.key))?));
+        keys.push((
+            disk,
+            find_key(state, server, signature.map(|signature| signature.key))?,
+        ));
     }
     let key_of = |disk, number| key_among(&keys, disk, number);
     let (pool, chunk) = (receipt.pool, receipt.chunk);
@@ -229,7 +230,7 @@ mod tests {
             let chunk = world.grant(10).first;
             let inode = world.put(InodeId::ROOT, "f", b"").inode;
             let good = world.receipt(chunk, 5);
-            let word = |at: usize, change: &dyn Fn(&mut MemberMac)| {
+            let signature = |at: usize, change: &dyn Fn(&mut MemberMac)| {
                 let mut macs = good.macs.clone();
                 change(&mut macs[at]);
                 macs
@@ -272,22 +273,22 @@ mod tests {
                     ..good.clone()
                 },
                 Receipt {
-                    macs: word(0, &|word| word.mac[3] ^= 1),
+                    macs: signature(0, &|signature| signature.mac[3] ^= 1),
                     ..good.clone()
                 },
                 Receipt {
-                    macs: word(2, &|word| word.disk.0 += 1),
+                    macs: signature(2, &|signature| signature.disk.0 += 1),
                     ..good.clone()
                 },
                 Receipt {
-                    macs: word(1, &|word| word.key.0 += 1),
+                    macs: signature(1, &|signature| signature.key.0 += 1),
                     ..good.clone()
                 },
-                // One server's word for another's disk.
+                // One server's signature for another's disk.
                 Receipt {
-                    macs: word(1, &|word| {
-                        *word = MemberMac {
-                            disk: word.disk,
+                    macs: signature(1, &|signature| {
+                        *signature = MemberMac {
+                            disk: signature.disk,
                             ..good.macs[0].clone()
                         }
                     }),
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_of_nobody_or_of_another_session_or_given_up_is_refused() {
+    fn an_unowned_foreign_or_abandoned_chunk_is_refused() {
         on_both(|world| {
             world.add_disks(3);
             let range = world.grant(10);
@@ -378,7 +379,7 @@ mod tests {
         if pg_of(other.chunk, 64) != pg {
             world.op(&root(), commit(inode, 0, 5, other)).unwrap();
         }
-        // Too few members to keep what is committed.
+        // Too few members to keep committed data.
         place(world, pg, vec![members[0], None, None]);
         let receipt = world.receipt(chunk, 6);
         assert_eq!(refused(world, inode, receipt), Code::TooFewDisks);
@@ -406,17 +407,17 @@ mod tests {
             .op(&root(), commit(inode, 0, 9, long.clone()))
             .unwrap();
         assert_eq!(known(world), Some((9, long.crc)));
-        // The older word, later: the bytes are the same, and the longer length stays.
+        // An older receipt arrives later. It is accepted, and the longer length stays.
         world.op(&root(), commit(inode, 20, 5, short)).unwrap();
         assert_eq!(known(world), Some((9, long.crc)));
-        // The same length with other bytes, by members who would sign anything.
+        // The same length with other bytes, validly signed.
         let mut other = quarry_common::token::receipt::Durable {
             crc: Crc(1),
             ..long.durable()
         }
         .receipt(Vec::new());
         let map = world.map();
-        for disk in long.macs.iter().map(|word| word.disk) {
+        for disk in long.macs.iter().map(|signature| signature.disk) {
             let server = map.topology.disks[&disk].server;
             let key = map_state::keys::keys_of(&*world.kv, server)
                 .unwrap()
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn extents_that_can_not_be_are_refused() {
+    fn invalid_extents_are_refused() {
         let world = &mut World::in_memory();
         world.add_disks(3);
         let chunk = world.grant(10).first;
@@ -496,7 +497,7 @@ mod tests {
         (inode, old, confirmed)
     }
 
-    /// The group of a chunk gets other members.
+    /// Changes the members of a chunk's group.
     fn turn(world: &mut World, chunk: ChunkId) {
         let map = world.map();
         let pg = pg_of(chunk, 64);
@@ -511,7 +512,7 @@ mod tests {
             .unwrap();
     }
 
-    /// The request with what the members confirmed.
+    /// The request with the members' confirmations.
     fn confirmed(request: &Action, confirmed: Result<Vec<Receipt>>) -> Action {
         let Action::Mutate {
             session,
@@ -534,14 +535,14 @@ mod tests {
     }
 
     #[test]
-    fn an_old_receipt_counts_with_the_word_of_every_present_member_for_the_same_bytes() {
+    fn an_old_receipt_counts_if_every_present_member_signs_for_the_same_bytes() {
         on_both(|world| {
             let (inode, old, good) = moved(world);
             let request = world.mutation(&root(), commit(inode, 0, 5, old.clone()));
             let chunk = good.chunk;
             let bad = [
                 vec![],
-                // Their own receipt is nobody's confirmation.
+                // The old receipt does not confirm itself.
                 vec![old],
                 vec![world.receipt(chunk, 6)],
                 vec![world.receipt(ChunkId(chunk.0 + 1), 5)],
@@ -554,24 +555,24 @@ mod tests {
                     ..good.clone()
                 }],
             ];
-            for words in bad {
-                let shown = format!("{words:?}");
-                let refused = world.act(confirmed(&request, Ok(words))).unwrap_err();
+            for receipts in bad {
+                let shown = format!("{receipts:?}");
+                let refused = world.act(confirmed(&request, Ok(receipts))).unwrap_err();
                 assert_eq!(refused.code, Code::OldReceipt, "{shown}");
                 assert!(world.extents(inode).extents.is_empty());
             }
-            // None of that was the answer for ever.
+            // None of those refusals was cached.
             let done = world.act(confirmed(&request, Ok(vec![good.clone()])));
             assert!(done.is_ok(), "{done:?}");
             assert_eq!(world.extents(inode).extents.len(), 1);
-            // And this is, however it comes again: the number is bound to the client's operation alone.
+            // This reply is cached for every retry, because the request number covers only the client's operation.
             assert_eq!(world.act(request.clone()), done);
             assert_eq!(world.act(confirmed(&request, Ok(vec![good]))), done);
         });
     }
 
     #[test]
-    fn a_confirmation_without_the_word_of_one_member_is_refused() {
+    fn a_confirmation_without_one_members_signature_is_refused() {
         let world = &mut World::in_memory();
         let (inode, old, good) = moved(world);
         let mut short = good;
@@ -598,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_confirmed_is_answered_so_for_ever() {
+    fn a_failed_confirmation_is_cached_as_the_reply() {
         let world = &mut World::in_memory();
         let (inode, old, good) = moved(world);
         let request = world.mutation(&root(), commit(inode, 0, 5, old));

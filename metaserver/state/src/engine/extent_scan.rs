@@ -48,7 +48,7 @@ pub(crate) fn stored(
     )
 }
 
-/// How many more stored extents an operation may scan. Everything that takes time counts, including extents hidden from
+/// How many more stored extents an operation may scan. Every scanned record counts, including extents hidden from
 /// readers and the history of snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanBudget(usize);
@@ -72,7 +72,7 @@ impl ScanBudget {
         left.is_some()
     }
 
-    fn look(&mut self) -> bool {
+    fn take_one(&mut self) -> bool {
         self.take(1)
     }
 }
@@ -107,7 +107,7 @@ pub fn visible(
     file: &InodeRecord,
     span: Span,
     limit: usize,
-    looks: &mut ScanBudget,
+    budget: &mut ScanBudget,
 ) -> Result<Result<Found, TooMany>> {
     let mut found = Vec::new();
     let (mut more, mut found_weight) = (false, 0);
@@ -119,7 +119,7 @@ pub fn visible(
     };
     let mut enough = true;
     stored(state, inode, span, |offset, extent| {
-        enough = looks.take(weight(&extent));
+        enough = budget.take(weight(&extent));
         if !enough {
             return ControlFlow::Break(());
         }
@@ -163,13 +163,13 @@ pub fn unchanged_since(
     file: &InodeRecord,
     span: Span,
     version: Version,
-    looks: &mut ScanBudget,
+    budget: &mut ScanBudget,
 ) -> Result<Result<bool, TooMany>> {
     let mut unchanged = file.holes_at <= version;
     let mut enough = true;
     if unchanged {
         stored(state, inode, span, |_, extent| {
-            enough = looks.look();
+            enough = budget.take_one();
             unchanged = extent.modified_at <= version;
             if enough && unchanged {
                 ControlFlow::Continue(())

@@ -1,4 +1,4 @@
-//! Finds out which delegated trees an operation enters, by watching what it reads.
+//! Finds out which delegated trees an operation enters, by watching its reads.
 //!
 //! Every operation on an inode or a name first reads the inode or its directory. Watching there covers all operations,
 //! including future ones, without a list of the inodes that each of them names.

@@ -138,7 +138,7 @@ impl Record for UserRecord {
 pub struct SecretRecord {
     /// The key.
     pub key: Key,
-    /// The dataserver that signs receipts with it; none for keys of capabilities.
+    /// The dataserver that signs receipts with it, or `None` for a capability key.
     pub server: Option<ServerId>,
 }
 

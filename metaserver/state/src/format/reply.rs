@@ -44,7 +44,7 @@ pub enum Reply {
     Recall(Vec<InodeId>),
     /// To any command: it was not run, because it involves other shards.
     NeedsTransaction,
-    /// To `Mutate`: it was not run, because a prepared transaction has locked what it needs.
+    /// To `Mutate`: it was not run, because a prepared transaction has locked something that it needs.
     Locked,
     /// To `Mutate` and `Answer`: a transaction for this request is under way, and may commit.
     Pending,

@@ -90,11 +90,11 @@ pub enum Step {
         /// The inode that an earlier step has removed from the new name.
         replaced: Option<InodeId>,
     },
-    /// Lets each of two names refer to what the other one referred to.
+    /// Swaps the inodes of two names.
     Exchange {
-        /// The first name, and what it refers to before.
+        /// The first name, and its inode before the exchange.
         first: (Entry, Target),
-        /// The second name, and what it refers to before.
+        /// The second name, and its inode before the exchange.
         second: (Entry, Target),
     },
     /// Restores a removed name at a free place.
@@ -137,7 +137,7 @@ pub enum Step {
     },
 }
 
-/// A stage in the removal of a tree that spans shards.
+/// A step in the removal of a tree that spans shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum TreeChange {

@@ -103,7 +103,7 @@ fn chunk(
         return Ok(false);
     };
     if references == 0 && record.references > 0 && record.is_target() {
-        // Its source's record may be what is lost, and then files still need these bytes.
+        // Its source's record may be the lost one, in which case files still need these bytes.
         return Ok(false);
     }
     // The replicas of a forwarded chunk are garbage whatever its count is.

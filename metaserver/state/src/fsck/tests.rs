@@ -1,4 +1,4 @@
-//! Plants wrong counts and lost records, and checks what is found, named and corrected.
+//! Plants wrong counts and lost records, and checks that they are found, named and corrected.
 
 use super::*;
 use crate::contents::chunks::miscounts;

@@ -1,4 +1,4 @@
-//! Applies the [permission rules](quarry_common::permissions) to inode records, and words the refusals.
+//! Applies the [permission rules](quarry_common::permissions) to inode records, and builds the refusals.
 
 use crate::format::access_mask::AccessMask;
 use crate::format::records::InodeRecord;
@@ -39,7 +39,7 @@ pub fn sticky_permits(caller: &Caller, directory: &InodeRecord, victim: &InodeRe
     !ownership(directory).is_sticky_for(caller) || owns(caller, victim)
 }
 
-/// Refuses with `AccessDenied` what mode and list do not allow.
+/// Fails with `AccessDenied` unless the mode and ACL allow the access.
 pub fn check(
     caller: &Caller,
     record: &InodeRecord,
@@ -69,7 +69,7 @@ pub(crate) fn denied(
     }
 }
 
-/// Refuses with `AccessDenied` who may not open a file in any way, and so may not lock it.
+/// Fails with `AccessDenied` unless the caller may read or write the file, which locking requires.
 pub fn check_lock(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>) -> Result<()> {
     match permits(caller, record, acl, AccessMask::WRITE) {
         true => Ok(()),
@@ -106,7 +106,7 @@ pub fn check_owner(caller: &Caller, record: &InodeRecord, doing: &str) -> Result
     Err(Error::new(Code::NotPermitted, text))
 }
 
-/// Refuses with `NotPermitted` what the sticky bit does not allow.
+/// Fails with `NotPermitted` if the sticky bit forbids the removal.
 pub fn check_sticky(caller: &Caller, directory: &InodeRecord, victim: &InodeRecord) -> Result<()> {
     if sticky_permits(caller, directory, victim) {
         return Ok(());
@@ -116,7 +116,7 @@ pub fn check_sticky(caller: &Caller, directory: &InodeRecord, victim: &InodeReco
     Err(Refusal::Sticky { user, file }.into())
 }
 
-/// An inode by its primary name, for texts.
+/// Describes an inode by its primary name, for messages.
 pub fn shown(record: &InodeRecord) -> String {
     Subject::of(record).to_string()
 }
@@ -138,7 +138,7 @@ mod tests {
         let owner = user(1, &[9]);
         let member = user(2, &[9, 5]);
         let other = user(3, &[9]);
-        // Mode, then what owner, group member and anybody else may do: r, w, x.
+        // The mode, and the rights of the owner, a group member and others.
         for (mode, expected) in [
             (0o000, ["---", "---", "---"]),
             (0o754, ["rwx", "r-x", "r--"]),
@@ -172,7 +172,7 @@ mod tests {
         }
     }
 
-    /// An entry a word: `u1:rwx`, without a number the owner or the group; `m` is the mask.
+    /// Parses entries such as `u1:rwx`. One without a number is for the owner or the group, and `m` is the mask.
     fn acl(text: &str) -> Acl {
         let mut value = vec![2, 0, 0, 0];
         for word in text.split(' ') {
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_looked_through_in_the_order_of_posix() {
+    fn acl_entries_are_checked_in_posix_order() {
         const READS: AccessMask = AccessMask::READ;
         const WRITES: AccessMask = AccessMask::WRITE;
         const BOTH: AccessMask = AccessMask(6);
@@ -216,7 +216,7 @@ mod tests {
             ("u:rw g:rw m:r o:", (3, &[5]), WRITES, false),
             ("u:rw g:r o:rw", (3, &[5]), WRITES, false),
             ("u: u2: g: m:r o:r", (3, &[]), READS, true),
-            // A mask of nothing: the mode alone.
+            // With an empty mask, only the mode applies.
             ("u:rw u2:rw g:rw m: o:r", (2, &[]), READS, true),
         ] {
             let list = acl(text);
@@ -226,7 +226,7 @@ mod tests {
             assert_eq!(found, allowed, "{text} {caller:?} {want:?}");
             assert!(permits(&root(), &record, Some(&list), AccessMask(7)));
         }
-        // The mode has been changed since: it counts for owner, mask and others.
+        // A later change of the mode overrides the entries for owner, mask and others.
         let list = acl("u:rw u2:rw g:r m:rw o:rw");
         let record = owned(FileKind::File, 0o640, 1, 5);
         assert!(!permits(&user(2, &[]), &record, Some(&list), WRITES));

@@ -15,7 +15,7 @@ use quarry_common::time::{Nanos, read_counts};
 use quarry_common::wire::meta::{Caller, FileKind};
 use quarry_metaserver_store::Family;
 
-/// Notes when a client has read what. What is gone, or what it may not read, is passed over.
+/// Records the times at which a client read inodes. Skips those that are gone or that it may not read.
 pub fn note(txn: &mut Txn<'_>, caller: &Caller, read: &[(InodeId, Nanos)]) -> OpResult<Reply> {
     let mut changed = Vec::new();
     for (inode, read_at) in read {
@@ -40,7 +40,7 @@ pub fn note(txn: &mut Txn<'_>, caller: &Caller, read: &[(InodeId, Nanos)]) -> Op
             continue;
         }
         let acl = acls::access(txn.state(), *inode, &record).map_err(OpError::Broken)?;
-        // Links are read by whoever finds them.
+        // Reading a symbolic link needs no permission on it.
         let may_read = record.kind == FileKind::Symlink
             || access::permits(caller, &record, acl.as_ref(), AccessMask::READ);
         if !may_read {
@@ -54,7 +54,7 @@ pub fn note(txn: &mut Txn<'_>, caller: &Caller, read: &[(InodeId, Nanos)]) -> Op
         changed.push(*inode);
         if !record.flags.has(Flags::HAS_ATIME) {
             record.flags.set(Flags::HAS_ATIME, true);
-            // As old as it was.
+            // The record keeps its version.
             txn.put(Family::Inodes, key, &record);
         }
     }
@@ -116,9 +116,9 @@ mod tests {
             assert_eq!(changed.atime, expected.atime);
             world.time_us += 1_000;
             let latest = now(world);
-            // Who may not read it has not.
+            // A caller without read permission changes nothing.
             assert_eq!(read(world, &user(5, &[]), &file, latest), changed);
-            // No clock is ahead of the cluster's.
+            // A time in the future is clamped to the cluster time.
             let seen = read(world, &root(), &file, Nanos(i64::MAX));
             assert!(seen.atime > changed.ctime && seen.atime <= now(world));
             assert_eq!(seen.modified_at, changed.modified_at);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_was_set_is_not_changed_by_what_was_read_before() {
+    fn an_earlier_read_does_not_change_an_explicit_access_time() {
         on_both(|world| {
             let file = world.put(InodeId::ROOT, "a", b"text");
             world.time_us += 1_000;

@@ -9,8 +9,8 @@ use crate::format::refusal::Refusal;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::DIRECTORY_DEPTH_MAX;
 
-/// Refuses with `NameTooLong` to use a directory that is too deep: for a new name that is `levels` below it (1 for a directory,
-/// 0 for a file), or for bytes of a file in it.
+/// Fails with `NameTooLong` if a directory is too deep for writes to its files, or for a new name `levels` below it (1
+/// for a directory, 0 for a file).
 pub fn check(txn: &mut Txn<'_>, directory: InodeId, levels: usize) -> OpResult<()> {
     let depth = match txn.depths.get(&directory) {
         Some(depth) => *depth,
@@ -27,7 +27,7 @@ pub fn check(txn: &mut Txn<'_>, directory: InodeId, levels: usize) -> OpResult<(
     Err(Refusal::TooDeep { dir: directory }.into())
 }
 
-/// Directories above it; one more than the most if there are more than that.
+/// The number of a directory's ancestors, capped at one above the limit.
 fn measure(txn: &Txn<'_>, directory: InodeId) -> OpResult<usize> {
     let (mut depth, mut at) = (0, directory);
     while depth <= DIRECTORY_DEPTH_MAX
@@ -49,7 +49,7 @@ mod tests {
 
     const ROOT: InodeId = InodeId::ROOT;
 
-    /// Directories one in the other, called 'd', from `/` on. Made from the deepest one up, which is quick.
+    /// Nested directories named 'd' below `/`. Building them from the deepest up is faster.
     fn chain(world: &mut World, levels: usize) -> Vec<InodeId> {
         let mut way = vec![world.mkdir(&root(), ROOT, "d", 0o755).unwrap().inode];
         for _ in 1..levels {
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_deep_is_not_made_nor_used_and_can_be_moved_up_and_removed() {
+    fn entries_beyond_the_depth_limit_can_only_be_moved_up_or_removed() {
         let mut world = World::in_memory();
         let way = chain(&mut world, DIRECTORY_DEPTH_MAX);
         let deepest = *way.last().unwrap();
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(refusal(refused), Code::NameTooLong);
         let file = world.put(deepest, "f", b"x");
 
-        // All of it one level deeper.
+        // Move the whole chain one level down.
         let above = world.mkdir(&root(), ROOT, "above", 0o755).unwrap().inode;
         world
             .rename(&root(), (ROOT, "d"), (above, "d"), RenameMode::Replace)
@@ -127,7 +127,7 @@ mod tests {
         assert_eq!(refusal(into), Code::NameTooLong);
         assert_eq!(world.stat(other.inode).unwrap().links, 1);
 
-        // What is there can go.
+        // Existing entries can still be moved up and removed.
         assert_eq!(world.stat(file.inode).unwrap().size, 1);
         let up = world.rename(&root(), (deepest, "f"), (ROOT, "f"), RenameMode::Replace);
         up.unwrap();
@@ -176,7 +176,7 @@ mod tests {
         };
         let refused = world.op(&root(), list(vec![file.clone(), make(deepest)]));
         assert_eq!(refusal(refused), Code::NameTooLong);
-        // It is as deep as before if that is taken back, for what comes with it in one entry of the log.
+        // After a rollback, later commands of the same log entry see the old depth.
         let vain = Op::Unlink {
             parent: ROOT,
             name: b"not there".to_vec(),

@@ -31,7 +31,7 @@ use std::ops::ControlFlow;
 /// How long a removed directory waits for its shadows to be dropped before it is examined again.
 const SHADOWS_DROPPED_WITHIN_NS: i64 = 5_000_000_000;
 
-/// How long what is removed from a directory is kept, in seconds, and which directory says so.
+/// The undelete period of a directory in seconds, and the directory that sets it.
 pub fn period(state: &dyn KvRead, directory: InodeId) -> Result<(u32, InodeId)> {
     let mut at = directory;
     loop {
@@ -49,7 +49,7 @@ pub fn period(state: &dyn KvRead, directory: InodeId) -> Result<(u32, InodeId)> 
     }
 }
 
-/// Lets a directory say how long, or leaves it to the one above it. The caller writes the record of the directory.
+/// Sets a directory's undelete period, or makes it inherit one. The caller writes the directory's record.
 pub fn set_period(
     txn: &mut Txn<'_>,
     directory: InodeId,
@@ -66,14 +66,14 @@ pub fn set_period(
     txn.periods.clear();
 }
 
-/// The directories that say it.
+/// The directories that have their own undelete period.
 pub fn with_periods(state: &dyn KvRead) -> Result<Vec<InodeId>> {
     read_all(state, Family::System, &keys::periods(), |key, _| {
         keys::parse_period(key)
     })
 }
 
-/// Until when a name that is now removed from a directory is kept, if it is.
+/// The expiry time of a name that is removed from a directory now, or `None` if it is not kept.
 pub fn until(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
     let seconds = match txn.periods.get(&directory) {
         Some(seconds) => *seconds,
@@ -90,7 +90,8 @@ pub fn until(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
     Ok((seconds > 0).then_some(Nanos(until)))
 }
 
-/// Until when something stays that was removed from a directory before, if anything does: the directory is to go after it.
+/// A time after the expiry of an entry that was removed from a directory, if any is kept. The directory must outlive
+/// it.
 pub fn until_empty(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
     let (prefix, mut found) = (keys::inode(directory), None);
     let to = after_prefix(&prefix);
@@ -106,8 +107,8 @@ pub fn until_empty(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>>
     Ok(found)
 }
 
-/// Keeps a name that was just removed. `bytes` are missing if the inode has another one. Returns its key. The caller writes the record
-/// of the inode.
+/// Keeps a name that was just removed, and returns its key. `bytes` is `None` if the inode has another name. The caller
+/// writes the inode's record.
 pub fn keep(
     txn: &mut Txn<'_>,
     from: Place<'_>,
@@ -116,7 +117,7 @@ pub fn keep(
     bytes: Option<u128>,
 ) -> Vec<u8> {
     if named_at == txn.version() {
-        // Another one of that name may have gone in the same list.
+        // The same list may already have removed another entry of this name.
         txn.go_on(Version(named_at.0.saturating_add(1)));
     }
     let key = keys::removed(from.parent, from.name, txn.version());
@@ -139,7 +140,7 @@ pub fn keep(
     key
 }
 
-/// A file that has no name left counts for one of the removed ones, if there are any. The caller writes its record.
+/// Charges a file without names to one of its spare removed names, if it has any. The caller writes its record.
 pub fn count_for_spare(
     txn: &mut Txn<'_>,
     inode: InodeId,
@@ -156,7 +157,7 @@ pub fn count_for_spare(
     Ok(())
 }
 
-/// A file gets a name again: it counts for none of the removed ones.
+/// Stops charging a file to its removed name, because it is being linked again.
 pub fn make_spare(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> OpResult<()> {
     if let Some(key) = record.removed_name() {
         grow_and_note(txn, key, -i128::from(record.size))?;
@@ -165,7 +166,7 @@ pub fn make_spare(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> Op
     Ok(())
 }
 
-/// Forgets a removed name: it was had back, or its time is over. The caller writes the record of the inode.
+/// Forgets a removed name that was restored or has expired. The caller writes the inode's record.
 pub fn forget(
     txn: &mut Txn<'_>,
     key: &[u8],
@@ -239,30 +240,30 @@ pub(crate) fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
             &mut record,
         )?;
         txn.put_inode(inode, &mut record)?;
-        // A few sparse files are more than 64 bits can say.
+        // The sizes of a few sparse files can overflow 64 bits.
         return Ok(u64::try_from(removed.bytes).unwrap_or(u64::MAX));
     }
     let is_last = record.links == 0 && record.removed_names == 0;
     if is_last {
         txn.make_orphan(inode, &mut record);
     }
-    // Nobody who looks at it sees a change.
+    // No visible attribute changes, so the record keeps its version.
     txn.put(Family::Inodes, keys::inode(inode), &record);
     Ok(if is_last { record.size } else { 0 })
 }
 
-/// Lets go what has been kept for long enough, and then the oldest of the others until that was `room` bytes, as long as `left` records
-/// are not touched. Returns how many bytes it was.
-pub fn expire(txn: &mut Txn<'_>, room: u64, left: &mut usize) -> OpResult<u64> {
-    let by = match room {
+/// Purges the expired names, and then those that expire next until `wanted_len` bytes are freed, within a budget of
+/// `left` records. Returns the bytes freed.
+pub fn expire(txn: &mut Txn<'_>, wanted_len: u64, left: &mut usize) -> OpResult<u64> {
+    let by = match wanted_len {
         0 => txn.time(),
         _ => Nanos(i64::MAX),
     };
-    // In one look: each passes the marks of all that went before.
-    let going = going(txn.state(), by, *left).map_err(OpError::Broken)?;
+    // Use one scan, because each would have to skip the tombstones of all earlier expiries.
+    let expiring = expiring(txn.state(), by, *left).map_err(OpError::Broken)?;
     let mut freed = 0u64;
-    for (until, key) in going {
-        if until > txn.time() && freed >= room {
+    for (until, key) in expiring {
+        if until > txn.time() && freed >= wanted_len {
             break;
         }
         *left -= 1;
@@ -341,9 +342,9 @@ fn last_name(state: &dyn KvRead, dir: InodeId) -> Result<Option<(InodeId, Vec<u8
     }))
 }
 
-/// The removed name that goes first, and when.
+/// The expiry time and key of the removed name that expires first.
 pub fn first(state: &dyn KvRead) -> Result<Option<(Nanos, Vec<u8>)>> {
-    Ok(going(state, Nanos(i64::MAX), 1)?.pop())
+    Ok(expiring(state, Nanos(i64::MAX), 1)?.pop())
 }
 
 /// The expiry times and sizes of the `max` removed names that expire first, in that order.
@@ -354,14 +355,14 @@ pub fn next_to_expire(state: &dyn KvRead, max: usize) -> Result<Vec<(Nanos, u64)
         let bytes = removed.map_or(0, |removed| removed.bytes);
         Ok((until, u64::try_from(bytes).unwrap_or(u64::MAX)))
     };
-    going(state, Nanos(i64::MAX), max)?
+    expiring(state, Nanos(i64::MAX), max)?
         .into_iter()
         .map(sized)
         .collect()
 }
 
 /// Up to `max` removed names that expire by a time, with their expiry times, in that order.
-fn going(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8>)>> {
+fn expiring(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8>)>> {
     let (prefix, mut found) = (keys::expiries(), Vec::new());
     let to = after_prefix(&prefix);
     try_scan(state, Family::System, &prefix, to.as_deref(), |key, _| {
@@ -375,7 +376,8 @@ fn going(state: &dyn KvRead, by: Nanos, max: usize) -> Result<Vec<(Nanos, Vec<u8
     Ok(found)
 }
 
-/// Lets go what was removed from a directory that goes itself, until `left` records were touched. Whether that was all.
+/// Purges the removed names of a directory that is being purged, within a budget of `left` records. Returns whether it
+/// finished.
 pub fn release_in(txn: &mut Txn<'_>, directory: InodeId, left: &mut usize) -> OpResult<bool> {
     let (prefix, mut found) = (keys::inode(directory), Vec::new());
     let to = after_prefix(&prefix);

@@ -16,7 +16,7 @@ use quarry_metaserver_store::Family;
 /// The attribute that holds a program's file capabilities (capabilities(7)).
 pub const CAPABILITIES: &[u8] = quarry_common::permissions::CAPABILITIES;
 
-/// The flag of an inode that has this attribute, for those that matter where nobody asks for them.
+/// The inode flag that marks this attribute's presence. Only attributes that ordinary operations consult have one.
 fn flag(name: &[u8]) -> Option<Flags> {
     match name {
         ACCESS => Some(Flags::HAS_ACL),
@@ -69,7 +69,7 @@ pub fn keep(
     Ok(())
 }
 
-/// An attribute is about to be replaced or deleted: it is kept if a snapshot shows it.
+/// Copies an attribute to history before it is replaced or deleted, if a snapshot needs it.
 pub fn replace(
     txn: &mut Txn<'_>,
     inode: InodeId,
@@ -94,7 +94,7 @@ pub fn replace(
     Ok(())
 }
 
-/// Deletes an attribute, and says whether it was there. The caller has checked permissions, and writes the record.
+/// Deletes an attribute, and returns whether it existed. The caller has checked permissions, and writes the record.
 pub fn forget(
     txn: &mut Txn<'_>,
     inode: InodeId,
@@ -126,12 +126,12 @@ pub fn forget(
     Ok(true)
 }
 
-/// What a name takes in a list of names: itself and a NUL.
+/// The length of a name in a listing, including its NUL.
 fn listed_len(name: &[u8]) -> usize {
     name.len() + 1
 }
 
-/// That an inode has no such attribute.
+/// The error for a missing attribute.
 pub fn no_attribute(record: &InodeRecord, name: &[u8]) -> Error {
     let file = Subject::of(record);
     let name = Name::of(name);

@@ -25,13 +25,13 @@ fn check(kind: LockKind, range: &Range<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Why a lock is refused: who has which.
+/// The error for a conflicting lock, which names its holder and range.
 pub fn refused(inode: InodeId, by: &HeldBy) -> Error {
     Refusal::Locked { inode, by: *by }.into()
 }
 
-/// Locks a range for an owner of the session. What the owner had locked there before takes the new mode in the same step, and
-/// stays as it was if that is refused.
+/// Locks a range for an owner in the session. The owner's existing locks there change mode atomically, and are
+/// unchanged after a refusal.
 pub fn lock(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -54,7 +54,7 @@ pub fn lock(
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
-/// Gives back what an owner of the session has locked in a range, which may be nothing. The inode may be gone by then.
+/// Releases an owner's locks in a range, if it has any. The inode need not exist any more.
 pub fn unlock(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -123,7 +123,7 @@ mod tests {
         world.op(&root(), op).unwrap();
     }
 
-    /// Who has which bytes.
+    /// The owner, range and mode of each lock.
     fn held(world: &World, inode: InodeId, kind: LockKind) -> Vec<(u64, u64, u64, LockMode)> {
         let all = locks::held(&*world.kv, inode, kind).unwrap();
         let told = all.iter().map(|lock| lock.told().lock);
@@ -138,7 +138,7 @@ mod tests {
             .count()
     }
 
-    /// Another client.
+    /// Opens the session of another client.
     fn other_session(world: &mut World) -> SessionId {
         let open = Action::OpenSession {
             user: "ann".to_owned(),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_kinds_know_nothing_of_each_other() {
+    fn the_two_kinds_of_lock_are_independent() {
         on_both(|world| {
             let file = world.put(InodeId::ROOT, "a", b"x").inode;
             set(world, file, whole(1, EXCLUSIVE)).unwrap();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_back_leaves_no_record_and_the_end_of_a_session_gives_all_back() {
+    fn an_unlock_leaves_no_record_and_ending_a_session_releases_all_locks() {
         on_both(|world| {
             let file = world.put(InodeId::ROOT, "a", b"x").inode;
             let before = world.dump().len();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_owners_of_two_clients_are_two_and_the_blocker_is_told() {
+    fn equal_owners_of_two_clients_conflict_and_the_blocker_is_reported() {
         on_both(|world| {
             let file = world.put(InodeId::ROOT, "a", b"x").inode;
             set(world, file, ranges(1, 3, 9, EXCLUSIVE)).unwrap();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_neither_read_nor_write_a_file_may_not_lock_it() {
+    fn locking_needs_read_or_write_permission() {
         let mut world = World::in_memory();
         let file = world
             .create(&root(), InodeId::ROOT, "a", 0o602)
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_so_many_locks_and_no_more() {
+    fn the_locks_of_a_file_are_limited() {
         let mut world = World::in_memory();
         let file = world.put(InodeId::ROOT, "a", b"x").inode;
         // One by one they would take a minute.
@@ -302,7 +302,7 @@ mod tests {
         world.kv.write(&batch).unwrap();
         let more = ranges(2, 1, 2, SHARED);
         assert_eq!(refusal(set(&mut world, file, more)), Code::TooManyLocks);
-        // One that makes one of two is always taken.
+        // A lock that joins two others is always granted.
         set(&mut world, file, ranges(1, 1, 2, SHARED)).unwrap();
         set(&mut world, file, more).unwrap();
     }

@@ -22,13 +22,14 @@ use std::ops::ControlFlow;
 /// The limit on the work of one command, whatever it requests.
 const RECORDS_MAX: u32 = 10_000;
 
-/// `Purge`: first the orphans named, then truncated files, removed trees, deleted snapshots, names that were removed long ago, until so
-/// many records were touched; names that were not if room is needed. An inode that has a name (again) is left alone.
+/// `Purge`: frees the given orphans, truncated extents, removed trees, deleted snapshots and expired names, in that
+/// order and up to `records_max` records. Unexpired names follow until `wanted_len` bytes are freed. Linked inodes
+/// are skipped.
 pub fn purge(
     txn: &mut Txn<'_>,
     orphans: &[InodeId],
     records_max: u32,
-    room: u64,
+    wanted_len: u64,
 ) -> OpResult<Reply> {
     let mut left = records_max.min(RECORDS_MAX) as usize;
     let mut purged = Vec::new();
@@ -43,7 +44,7 @@ pub fn purge(
     purge_truncated(txn, &mut left)?;
     while left > 0 && purge_tree(txn, &mut left)? {}
     history_release::release(txn, &mut left)?;
-    let freed = undelete::expire(txn, room, &mut left)?;
+    let freed = undelete::expire(txn, wanted_len, &mut left)?;
     names::primary::continue_scans(txn, &mut left)?;
     let more = left == 0 || waits(txn.state()).map_err(OpError::Broken)?;
     Ok(Reply::Collected {
@@ -53,7 +54,7 @@ pub fn purge(
     })
 }
 
-/// Removes an orphan or a part of it. Whether it is gone.
+/// Purges an orphan or a part of it, and returns whether it is gone.
 fn purge_orphan(txn: &mut Txn<'_>, inode: InodeId, left: &mut usize) -> OpResult<bool> {
     let Some(mut record) = txn.find_inode(inode)? else {
         return Ok(true);
@@ -83,19 +84,19 @@ fn purge_orphan(txn: &mut Txn<'_>, inode: InodeId, left: &mut usize) -> OpResult
         let (count, names_len) = remove_xattrs(txn, inode, &record, *left)?;
         *left -= count;
         record.xattr_names_len = record.xattr_names_len.saturating_sub(names_len);
-        // Nobody looks for those that are gone.
+        // The flags must not announce attributes that were deleted.
         record.flags.set(Flags::OF_XATTRS, false);
     }
     if *left == 0 {
-        // What is gone would read as a hole.
+        // The purged extents would otherwise read as holes.
         record.flags.set(Flags::PURGED, true);
-        put_quietly(txn, inode, &record);
+        put_keeping_version(txn, inode, &record);
         return Ok(false);
     }
     *left -= 1;
     txn.delete(Family::Inodes, keys::inode(inode));
     super::gateway::leases::forget(txn, inode)?;
-    // What is not there is not deleted: whoever looks for the first of its kind would pass each mark of a deletion.
+    // Delete only keys that exist, because a scan for the first key of a kind must skip every tombstone.
     if record.flags.has(Flags::HAS_ATIME) {
         txn.delete(Family::Atimes, keys::inode(inode));
     }
@@ -112,12 +113,12 @@ fn purge_orphan(txn: &mut Txn<'_>, inode: InodeId, left: &mut usize) -> OpResult
     Ok(true)
 }
 
-/// Writes a record of which nothing changed that anybody asked for: it stays as old as it is.
-fn put_quietly(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) {
+/// Writes a record without a visible change, so it keeps its version.
+fn put_keeping_version(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) {
     txn.put(Family::Inodes, keys::inode(inode), record);
 }
 
-/// How many, and what their names took in a list.
+/// Removes up to `count_max` attributes. Returns their number, and the listed length of their names.
 fn remove_xattrs(
     txn: &mut Txn<'_>,
     inode: InodeId,
@@ -180,7 +181,7 @@ fn purge_truncated(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
                 if record.trims.is_empty() {
                     txn.delete(Family::System, key);
                 }
-                put_quietly(txn, inode, &record);
+                put_keeping_version(txn, inode, &record);
                 *left = left.saturating_sub(seen);
             }
         }
@@ -188,8 +189,8 @@ fn purge_truncated(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
     Ok(())
 }
 
-/// Takes the first removed tree a step further: its files lose their names in it, its directories become
-/// removed trees themselves, and empty it becomes an orphan. Whether there was one.
+/// Purges a part of the first removed tree: unlinks its files, turns its subdirectories into removed trees, and orphans
+/// it once it is empty. Returns whether there was a tree.
 fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
     let hidden = hidden_directory(txn.shard());
     let first = children(txn, hidden, 1)?.pop();
@@ -275,7 +276,7 @@ mod tests {
     use quarry_common::wire::meta::{NewExtent, Op, Read, Source, View};
 
     #[test]
-    fn what_is_gone_in_part_is_gone_for_readers_and_no_hole() {
+    fn a_partly_purged_file_reads_as_deleted_and_not_as_holes() {
         on_both(|world| {
             let file = world.put(InodeId::ROOT, "f", b"x");
             let extent = |at: u64| NewExtent {

@@ -19,7 +19,7 @@ use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{OpReply, SetAttr, SetTime};
 use quarry_metaserver_store::Family;
 
-/// All that is asked for, or nothing. What asks for nothing changes nothing.
+/// Sets all requested attributes or none. An empty request changes nothing.
 pub fn set_attr(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -89,7 +89,7 @@ pub fn set_attr(
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
-/// Refuses what the caller may not set. Every rule applies to the inode as it was.
+/// Checks the caller's permissions, against the inode as it was before the change.
 fn check(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
@@ -167,7 +167,7 @@ mod tests {
         }
     }
 
-    /// A directory where everybody may make files, and ann in groups 1000 and 7.
+    /// A world-writable directory, and ann in groups 1000 and 7.
     fn begin(world: &mut World) -> (InodeId, Caller) {
         let dir = world.mkdir(&root(), ROOT, "d", 0o777).unwrap().inode;
         (dir, user(1000, &[1000, 7]))
@@ -194,13 +194,13 @@ mod tests {
                 refusal(set(world, &root(), link, mode(0o777))),
                 Code::NotSupported
             );
-            // A group that ann is not in: no program of hers runs as it.
+            // Ann is not in this group, so she cannot set the set-group-id bit.
             set(world, &root(), file.inode, owner(None, Some(99))).unwrap();
             assert_eq!(
                 set(world, &ann, file.inode, mode(0o2755)).unwrap().mode,
                 0o755
             );
-            // Without group execution the bit stays for members of the group that the file had: not of the new one.
+            // Without group execute permission, the bit survives only for a member of the file's old group.
             for (group, kept) in [(99, 0o644), (1000, 0o2644)] {
                 set(world, &root(), file.inode, owner(None, Some(group))).unwrap();
                 set(world, &root(), file.inode, mode(0o2644)).unwrap();
@@ -230,14 +230,14 @@ mod tests {
                 Gid(7)
             );
             set(world, &ann, file, mode(0o6755)).unwrap();
-            // Set-user-id and set-group-id do not survive a change of owner, root's neither.
+            // Set-user-id and set-group-id do not survive a change of owner, even by root.
             let given = set(world, &root(), file, owner(Some(1), None)).unwrap();
             assert_eq!((given.uid, given.mode), (Uid(1), 0o755));
             assert_eq!(
                 refusal(set(world, &ann, file, owner(None, Some(7)))),
                 Code::NotPermitted
             );
-            // Of a directory the bit only says which group its files get.
+            // On a directory, the bit only selects the group of new files.
             let sub = world.mkdir(&ann, dir, "sub", 0o2755).unwrap().inode;
             assert_eq!(
                 set(world, &ann, sub, owner(None, Some(7))).unwrap().mode,
@@ -355,7 +355,7 @@ mod tests {
                 crate::testing::consistency::faults(&*world.kv),
                 Vec::<String>::new()
             );
-            // Who opened a file for writing when it was made goes on, and its privileges go.
+            // The creator can still write the file, which then loses its privileges.
             let own = world.create(&ann, dir, "b", 0o4555).unwrap().inode;
             let grown = set(world, &ann, own, size(10)).unwrap();
             assert_eq!((grown.size, grown.mode), (10, 0o555));

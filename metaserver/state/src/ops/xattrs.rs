@@ -35,7 +35,7 @@ pub fn set_xattr(
     Ok(OpReply::Nothing)
 }
 
-/// As [`set_xattr`], of an inode whose record the caller writes.
+/// Like [`set_xattr`], but the caller writes the inode's record.
 pub fn set(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -64,7 +64,7 @@ pub fn set(
     Ok(())
 }
 
-/// Removes an attribute of an inode. An access control list that is not there is removed as well, as on a local disk.
+/// Removes an attribute of an inode. Removing a missing ACL succeeds, as on a local disk.
 pub fn remove_xattr(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -79,7 +79,7 @@ pub fn remove_xattr(
     };
     let is_acl = namespace(name)? == Namespace::Acl;
     match is_acl {
-        // What can have none has none.
+        // Only a directory has a default ACL to remove.
         true if name == DEFAULT && !record.is_directory() => return Ok(OpReply::Nothing),
         true => acls::check_may_set(actor, &record, name)?,
         false => check_may_set(txn, actor, inode, &record, name)?,
@@ -103,9 +103,9 @@ pub fn remove_xattr(
 /// The namespace of an attribute, given by the prefix of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Namespace {
-    /// Users, by the permissions of the file.
+    /// Governed by the file's permissions.
     User,
-    /// Superusers alone, who alone see them.
+    /// Set and seen only by superusers.
     Trusted,
     /// Set by superusers, seen by all.
     Security,
@@ -184,7 +184,7 @@ fn check_may_set(
     }
 }
 
-/// Refuses who may not read an attribute. What a caller may not know of does not exist for it.
+/// Checks that the caller may read an attribute. One that is hidden from the caller is reported as missing.
 pub fn check_may_get(
     caller: &Caller,
     record: &InodeRecord,
@@ -203,7 +203,7 @@ pub fn check_may_get(
     }
 }
 
-/// Whether a list of names shows this one to the caller.
+/// Whether a listing shows this name to the caller.
 pub fn is_listed(caller: &Caller, name: &[u8]) -> bool {
     caller.superuser || !matches!(namespace(name), Ok(Namespace::Trusted))
 }
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_set_is_refused() {
+    fn invalid_attributes_are_refused() {
         on_both(|world| {
             let file = world.create(&root(), ROOT, "a", 0o644).unwrap().inode;
             let link = world.symlink(ROOT, "l", "a").inode;
@@ -397,7 +397,7 @@ mod tests {
             assert!(set < 300);
         }
         assert_eq!(set, 65_536 / 256);
-        // One that is there can still be changed.
+        // An existing attribute can still be changed.
         put(
             &mut world,
             &root(),

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_listed_by_who_may_read_it() {
+    fn listing_a_directory_needs_read_permission() {
         on_both(|world| {
             let ann = user(1000, &[1000]);
             let dir = world

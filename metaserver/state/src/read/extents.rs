@@ -16,11 +16,11 @@ use quarry_metaserver_store::Family;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Extents in one page.
+/// The limit on extents per page.
 pub const EXTENTS_PER_PAGE: usize = 4_096;
 
 impl Reader<'_> {
-    /// Extents that touch `len` bytes from `offset` on. What truncations cut off does not show.
+    /// A page of the extents that overlap `len` bytes at `offset`, without truncated ones.
     pub(super) fn extents(
         &self,
         inode: InodeId,

@@ -60,7 +60,7 @@ impl Reader<'_> {
         })
     }
 
-    /// What a path leads to, with the extents of a small file.
+    /// Resolves a path, and includes the extents of a small file.
     pub(super) fn file(&self, walk: Walk<'_>, capability: Capabilities<'_>) -> Result<ReadReply> {
         let reached = self.walk(walk, Last::Follow)?;
         let reached = reached.then(|| Goal::File, |end| Ok(Reached::Here(end.at)))?;

@@ -49,11 +49,10 @@ use std::borrow::Cow;
 /// Issues the right to read a chunk.
 type Capabilities<'a> = &'a dyn Fn(PoolId, ChunkId) -> Capability;
 
-/// Answers one read from this shard's state. `capability` makes the right to read a chunk, for extents. For a directory
+/// Answers one read from this shard's state. `capability` issues the read capabilities for extents. For a directory
 /// that other shards shadow, the answer may be only this shard's [`part`].
 ///
-/// Errors are those of POSIX, or of the backing of the state. `CrossDevice` means that the read names an inode of
-/// another shard.
+/// Errors are those of POSIX, or of the store. `CrossDevice` means that the read names an inode of another shard.
 pub fn read(
     state: &dyn KvRead,
     caller: &Caller,
@@ -88,7 +87,7 @@ fn in_view(
     })
 }
 
-/// What [`resolve`] looks for at the end of a path.
+/// The expected end of a path in [`resolve`].
 #[derive(Clone, Copy, Debug)]
 #[doc(hidden)]
 pub enum PathEnd {
@@ -119,7 +118,7 @@ pub fn resolve(state: &dyn KvRead, caller: &Caller, path: &[u8], end: PathEnd) -
 
 /// The snapshot that is being read.
 struct Snapshot<'a> {
-    /// The state as it is.
+    /// The live state.
     state: &'a dyn KvRead,
     dir: InodeId,
     at: Version,
@@ -128,7 +127,7 @@ struct Snapshot<'a> {
 /// The attributes of those inodes that exist in this shard.
 ///
 /// # Errors
-/// Of the backing of the state.
+/// The state cannot be read.
 pub fn attrs(state: &dyn KvRead, inodes: &[InodeId]) -> Result<Vec<Attr>> {
     let mut attrs = Vec::with_capacity(inodes.len());
     for inode in inodes {
@@ -286,7 +285,7 @@ impl Reader<'_> {
         self.local(inode)?.ok_or_else(|| in_other_shard(inode))
     }
 
-    /// A directory. `Stale`, `NotDirectory`.
+    /// Loads a directory. Fails with `Stale` or `NotDirectory`.
     fn directory(&self, inode: InodeId) -> Result<InodeRecord> {
         let record = self.inode(inode)?;
         if !record.is_directory() {
@@ -313,7 +312,7 @@ impl Reader<'_> {
         ))
     }
 
-    /// Refuses with `AccessDenied` what the caller may not do with an inode.
+    /// Fails with `AccessDenied` unless the caller has the requested access to an inode.
     fn check(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
         if want.0 & !AccessMask::SEARCH.0 == 0 && self.is_above(inode)? {
             return Ok(());
@@ -338,7 +337,7 @@ impl Reader<'_> {
         attr(self.state, inode, record)
     }
 
-    /// What a name leads to in a directory that the caller may search.
+    /// The entry of a name, in a directory that the caller must be allowed to search.
     fn dentry(
         &self,
         parent: InodeId,

@@ -28,7 +28,7 @@ pub(crate) struct Location {
     pub above: Vec<InodeId>,
     /// The deepest directory on the way that exists. It is searched for component `above.len()`.
     pub dir: InodeId,
-    /// What that component leads to. It is a directory only if the component is the last one.
+    /// The entry of that component. It is a directory only if the component is the last one.
     pub entry: Option<Attr>,
     /// Whether that component is the last one.
     pub is_last: bool,

@@ -12,7 +12,7 @@ use quarry_common::{Code, Error, Result};
 const EXECUTE: u8 = 1;
 
 impl Reader<'_> {
-    /// Whether the caller may do all that is wanted. Who has a file open already may go on, and gets another opening.
+    /// Checks the requested access. A caller that already has the file open keeps its access, and gets a new token.
     pub(super) fn open(&self, inode: InodeId, want: u8) -> Result<ReadReply> {
         let record = self.inode(inode)?;
         let want = want & 7;
@@ -28,7 +28,7 @@ impl Reader<'_> {
         }
         let runs = record.is_directory() || record.mode & 0o111 != 0;
         if want & EXECUTE != 0 && !runs {
-            // Said of superusers, who may everything else.
+            // Only superusers get here, because they pass the check above.
             let text = format!("{} is not executable", shown(&record));
             return Err(Error::new(Code::AccessDenied, text));
         }
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn who_opened_a_file_reads_and_writes_it_whatever_becomes_of_its_mode() {
+    fn an_open_file_stays_accessible_after_its_mode_changes() {
         on_both(|world| {
             let dir = world
                 .mkdir(&root(), InodeId::ROOT, "d", 0o777)
@@ -118,7 +118,7 @@ mod tests {
                 opened,
                 ..ann.clone()
             };
-            // What is open for something else, or is another file, helps nobody.
+            // A token for other access or for another file grants nothing.
             for (caller, reads, writes) in [
                 (having(vec![]), false, false),
                 (having(vec![(own, both)]), false, false),
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_made_is_open_for_its_maker() {
+    fn a_new_file_is_open_for_its_creator() {
         on_both(|world| {
             let dir = world
                 .mkdir(&root(), InodeId::ROOT, "d", 0o777)
@@ -158,7 +158,7 @@ mod tests {
                 panic!("{made:?}")
             };
             assert_eq!((opening.inode, opening.may), (attr.inode, 6));
-            // What was there already is opened as its mode says.
+            // An existing file gets no token, so its mode applies.
             let found = world.op(&ann, create(b"a")).unwrap();
             assert_eq!(found, OpReply::Attr(attr.clone()));
             assert_eq!(
@@ -178,7 +178,7 @@ mod tests {
             assert_eq!(refusal(open(world, &root(), file, 1)), Code::AccessDenied);
             assert_eq!(open(world, &root(), InodeId::ROOT, 7), Ok(None));
             assert_eq!(open(world, &ann, InodeId::ROOT, 1), Ok(None));
-            // A directory is listed to its end though it was closed meanwhile.
+            // An open directory can be listed to its end after its permissions are revoked.
             let dir = world
                 .mkdir(&root(), InodeId::ROOT, "d", 0o700)
                 .unwrap()

@@ -42,10 +42,10 @@ impl Reader<'_> {
                 })
             },
         )?;
-        let mut told = Vec::with_capacity(found.len());
+        let mut listed = Vec::with_capacity(found.len());
         for (name, at, removed) in found {
             let record = self.found(removed.inode)?;
-            told.push(Removed {
+            listed.push(Removed {
                 name,
                 at,
                 named_at: removed.named_at,
@@ -53,10 +53,10 @@ impl Reader<'_> {
                 attr: self.attr(removed.inode, &record)?,
             });
         }
-        Ok(ReadReply::Removed(told))
+        Ok(ReadReply::Removed(listed))
     }
 
-    /// What counts for a directory that the caller may look into.
+    /// The effective undelete period of a directory that the caller may search.
     pub(super) fn policy(&self, dir: InodeId) -> Result<ReadReply> {
         let record = self.directory(dir)?;
         self.check(dir, &record, AccessMask::SEARCH)?;

@@ -31,13 +31,13 @@ impl Reader<'_> {
     pub(super) fn snapshots(&self, dir: InodeId, after: Version) -> Result<ReadReply> {
         let found = history::list(self.state, dir, after, PAGE)?;
         let mut len = 0;
-        let some = found.into_iter().take_while(|(_, record)| {
+        let page = found.into_iter().take_while(|(_, record)| {
             let fits = len < PAGE_LEN;
             len += record.name.len() + record.holds.iter().map(String::len).sum::<usize>();
             fits
         });
-        let told = some.map(|(at, record)| record.told(dir, at));
-        Ok(ReadReply::Snapshots(told.collect()))
+        let listed = page.map(|(at, record)| record.told(dir, at));
+        Ok(ReadReply::Snapshots(listed.collect()))
     }
 
     /// The schedules of a directory in which the caller may look up names, or all for a superuser.
@@ -54,12 +54,12 @@ impl Reader<'_> {
             }
         }
         let all = schedules::schedules(self.state, dir)?.into_iter();
-        let told = all.map(|(dir, number, record)| record.told(dir, number));
-        Ok(ReadReply::Schedules(told.collect()))
+        let listed = all.map(|(dir, number, record)| record.told(dir, number));
+        Ok(ReadReply::Schedules(listed.collect()))
     }
 
-    /// What may differ between two snapshots of a directory, with only those names that the caller can list in one of
-    /// the two.
+    /// The entries that may differ between two snapshots of a directory, with only those names that the caller can list
+    /// in one of the two.
     pub(super) fn touched(
         &self,
         dir: InodeId,
@@ -124,7 +124,7 @@ impl Reader<'_> {
         Ok(names)
     }
 
-    /// Bytes that are kept for the snapshots of a directory, from counters: one a cover and snapshot.
+    /// The bytes that the snapshots of a directory keep, from the counters per cover and snapshot.
     pub(super) fn snapshot_usage(&self, dir: InodeId) -> Result<ReadReply> {
         let own = history::list(self.state, dir, Version(0), usize::MAX)?;
         let mut alone: BTreeMap<Version, u64> = own.iter().map(|(at, _)| (*at, 0)).collect();
@@ -150,7 +150,7 @@ impl Reader<'_> {
             let key = keys::cover(CoverKey::Record(id));
             let cover: Option<CoverRecord> = load(self.state, Family::Covers, &key)?;
             let cover = cover.ok_or_else(|| Error::bug("a cover is counted but has no record"))?;
-            // Those that show these bytes.
+            // The snapshots that show these bytes.
             let mut showing = cover
                 .snapshots
                 .iter()
@@ -171,7 +171,7 @@ impl Reader<'_> {
         let table = Table::load(self.state, Version(0))?;
         let own = table.directories().chain(settings::indexed(self.state)?);
         let own: BTreeSet<InodeId> = own.collect();
-        // Whether the way up from a directory leads to the top.
+        // Whether each visited directory is inside the tree.
         let mut is_inside = BTreeMap::new();
         for dir in own {
             let (mut way, mut at) = (Vec::new(), dir);

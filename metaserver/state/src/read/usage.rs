@@ -21,17 +21,17 @@ impl Reader<'_> {
         }) = self.snapshot
         {
             if dir == top {
-                return Ok(told(history::find(state, dir, at)?.usage));
+                return Ok(usage_reply(history::find(state, dir, at)?.usage));
             }
             let text =
                 "usage is not recorded for subdirectories of a snapshot: add up their contents";
             return Err(Error::new(Code::NotSupported, text));
         }
-        Ok(told(stored(self.state, dir)?))
+        Ok(usage_reply(stored(self.state, dir)?))
     }
 }
 
-fn told(usage: UsageRecord) -> ReadReply {
+fn usage_reply(usage: UsageRecord) -> ReadReply {
     ReadReply::Usage {
         bytes: shown(usage.bytes),
         files: usage.files,
@@ -44,7 +44,7 @@ fn stored(state: &dyn KvRead, dir: InodeId) -> Result<UsageRecord> {
     Ok(load(state, Family::Usage, &keys::inode(dir))?.unwrap_or_default())
 }
 
-/// Sparse files can sum up to more than a reply can say.
+/// Saturates the sum, because sparse files can overflow the reply's 64 bits.
 fn shown(bytes: u128) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
@@ -60,9 +60,9 @@ pub struct Totals {
     pub directories: u64,
     /// Sessions that are open.
     pub sessions: u64,
-    /// Inodes without a name that wait to be emptied.
+    /// Inodes without a name that await purging.
     pub orphans: u64,
-    /// Chunks that lost their last reference and are not doomed yet.
+    /// Chunks that lost their last reference and are not yet marked for deletion.
     pub unreferenced_chunks: u64,
 }
 

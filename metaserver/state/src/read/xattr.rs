@@ -22,14 +22,14 @@ impl Reader<'_> {
         let acl = acls::access(self.state, inode, &record)?;
         check_may_get(&*self.caller_at(inode)?, &record, acl.as_ref(), name)?;
         if let (ACCESS, Some(acl)) = (name, acl) {
-            // As the mode has it by now.
+            // The ACL reflects the current mode.
             return Ok(acl.to_bytes());
         }
         let found = load::<XattrRecord>(self.state, Family::Xattrs, &keys::xattr(inode, name))?;
         Ok(found.ok_or_else(|| no_attribute(&record, name))?.value)
     }
 
-    /// The names of all attributes that the caller may know of, in byte order.
+    /// The names of all attributes that the caller may see, in byte order.
     pub(super) fn list_xattrs(&self, inode: InodeId) -> Result<Vec<Vec<u8>>> {
         let record = self.inode(inode)?;
         self.check_inside(inode, &record, AccessMask(0))?;

@@ -16,7 +16,7 @@ use quarry_metaserver_store::{Family, KvRead};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// Everything that does not fit together in the states of all shards, which are indexed by shard.
+/// Lists the inconsistencies in the states of all shards, which are indexed by shard.
 pub(crate) fn faults_of_shards(states: &[&dyn KvRead]) -> Vec<String> {
     let mut all = check_shards(states).unwrap();
     for (shard, state) in states.iter().enumerate() {
@@ -29,7 +29,7 @@ pub(crate) fn faults_of_shards(states: &[&dyn KvRead]) -> Vec<String> {
     all
 }
 
-/// Everything that does not fit together in one shard.
+/// Lists the inconsistencies in one shard.
 pub(crate) fn faults(state: &dyn KvRead) -> Vec<String> {
     let whole = Whole::load(state);
     let mut faults = Vec::new();
@@ -55,7 +55,7 @@ fn check_recount(state: &dyn KvRead, faults: &mut Vec<String>) {
     faults.extend(wrong.map(|wrong| format!("fsck reports {wrong:?}")));
 }
 
-/// No lock excludes another one, and sessions list and count theirs.
+/// No two locks conflict, and each session's list and count of locks are exact.
 fn check_locks(state: &dyn KvRead, faults: &mut Vec<String>) {
     let (mut files, mut expected, mut counts) = (BTreeSet::new(), BTreeSet::new(), BTreeMap::new());
     each(state, Family::Locks, |key, _| {
@@ -118,7 +118,7 @@ struct Whole {
     periods: BTreeSet<InodeId>,
 }
 
-/// Visits all of a family.
+/// Visits every record of a family.
 pub(crate) fn each(state: &dyn KvRead, family: Family, mut visit: impl FnMut(&[u8], &[u8])) {
     state
         .scan(family, &[], None, &mut |key, value| {
@@ -212,7 +212,7 @@ impl Whole {
         self.inodes.iter().filter(|(_, record)| !record.is_shadow())
     }
 
-    /// Links, primary names and the `names` family are what the dentries say.
+    /// Link counts, primary names and the `names` family agree with the dentries.
     fn check_names(&self, faults: &mut Vec<String>) {
         let mut names: BTreeMap<InodeId, Vec<&Name>> = BTreeMap::new();
         for (name, dentry) in &self.dentries {
@@ -314,7 +314,7 @@ impl Whole {
         );
     }
 
-    /// What has no name is an orphan, is held by a session, or waits for its shadows to be dropped.
+    /// An inode without a name is an orphan, is held by a session, or waits for its shadows to be dropped.
     fn check_orphans(&self, state: &dyn KvRead, faults: &mut Vec<String>) {
         let mut expected = BTreeSet::new();
         let mut held = BTreeSet::new();
@@ -345,7 +345,7 @@ impl Whole {
         }
     }
 
-    /// What can be had back is counted where it is kept, once, and goes some time.
+    /// Every restorable inode is charged once to the directory that keeps it, and has an expiry.
     fn check_removed(&self, faults: &mut Vec<String>) {
         let mut counts: BTreeMap<InodeId, u32> = BTreeMap::new();
         let (mut expected, mut spares) = (BTreeSet::new(), BTreeSet::new());
@@ -427,7 +427,7 @@ impl Whole {
                     record.xattr_names_len
                 ));
             }
-            // Who removes the inode removes only what its record speaks of.
+            // A purge deletes only the keys that the inode's record announces.
             if self.atimes.contains(inode) != record.flags.has(Flags::HAS_ATIME) {
                 faults.push(format!("{inode} has an access time, or says it has"));
             }
@@ -454,7 +454,7 @@ impl Whole {
         }
     }
 
-    /// The sums are what adding up says.
+    /// The usage counters equal a recount.
     fn check_usage(&self, faults: &mut Vec<String>) {
         let mut expected: BTreeMap<InodeId, UsageRecord> = BTreeMap::new();
         for (inode, record) in self.own_inodes() {

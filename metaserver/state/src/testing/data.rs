@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// What the members say after they made a chunk durable.
+    /// The members' receipt for a durable chunk.
     pub fn receipt(&self, chunk: ChunkId, len: u32) -> Receipt {
         let map = self.map();
         let row = &map.rows[&POOL][pg_of(chunk, map.topology.pools[&POOL].pg_count).0 as usize];
@@ -107,11 +107,11 @@ impl World {
             len,
             crc: Crc(chunk.0 as u32 ^ len),
         };
-        let word = |disk: DiskId| {
+        let signature = |disk: DiskId| {
             let server = map.topology.disks[&disk].server;
             durable.sign(&keys_of(&*self.kv, server).unwrap().receipt.unwrap(), disk)
         };
-        durable.receipt(row.chain().map(word).collect())
+        durable.receipt(row.chain().map(signature).collect())
     }
 
     pub fn extents(&self, inode: InodeId) -> ExtentPage {

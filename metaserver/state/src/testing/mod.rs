@@ -32,7 +32,7 @@ use quarry_metaserver_store::{Apply, Family, Kv, KvRead, Memory, Rocks, RocksOpt
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A state and what is applied to it.
+/// A state machine with its store, and a session for operations.
 pub(crate) struct World {
     pub kv: Box<dyn Kv>,
     machine: Machine,
@@ -42,7 +42,7 @@ pub(crate) struct World {
     _dir: Option<tempfile::TempDir>,
 }
 
-/// A state that counts which records are looked at one after the other.
+/// A state that counts the records that scans visit.
 struct Counting<'a> {
     kv: &'a dyn KvRead,
     visited: AtomicUsize,
@@ -82,7 +82,7 @@ impl KvRead for Counting<'_> {
     }
 }
 
-/// Runs a test over both backings.
+/// Runs a test on both backends.
 pub(crate) fn on_both(test: impl Fn(&mut World)) {
     test(&mut World::in_memory());
     test(&mut World::on_disk());
@@ -108,16 +108,16 @@ pub(crate) fn user(uid: u32, gids: &[u32]) -> Caller {
 
 impl World {
     pub fn in_memory() -> World {
-        World::over(Box::new(Memory::new()), None).begun()
+        World::over(Box::new(Memory::new()), None).bootstrapped()
     }
 
     pub fn on_disk() -> World {
         let dir = tempfile::tempdir().unwrap();
         let kv = Rocks::open(&dir.path().join("state"), RocksOptions::default()).unwrap();
-        World::over(Box::new(kv), Some(dir)).begun()
+        World::over(Box::new(kv), Some(dir)).bootstrapped()
     }
 
-    /// Without a bootstrap.
+    /// Wraps a store without bootstrapping it.
     pub fn over(kv: Box<dyn Kv>, dir: Option<tempfile::TempDir>) -> World {
         World {
             kv,
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    fn begun(mut self) -> World {
+    fn bootstrapped(mut self) -> World {
         for action in beginning() {
             if let Reply::Session(session) = self.act(action).unwrap() {
                 self.session = session;
@@ -138,7 +138,7 @@ impl World {
         self
     }
 
-    /// Applies one entry; its answers.
+    /// Applies one entry, and returns its replies.
     pub fn apply(&mut self, actions: Vec<Action>) -> Vec<Answer> {
         let commands = actions
             .into_iter()
@@ -162,14 +162,14 @@ impl World {
             .collect()
     }
 
-    /// Applies an encoded entry; its encoded answers.
+    /// Applies an encoded entry, and returns its encoded replies.
     pub fn apply_entry(&mut self, entry: &[u8]) -> Vec<bytes::Bytes> {
         let (batch, answers) = self.machine.apply(&*self.kv, entry).unwrap();
         self.kv.write(&batch).unwrap();
         decode_answers(&answers).unwrap()
     }
 
-    /// A metaserver starts again: it has what it had stored, and nothing in memory.
+    /// Restarts the state machine, which loses its in-memory state.
     pub fn restart(&mut self) {
         self.machine = Machine::new();
     }
@@ -200,7 +200,7 @@ impl World {
         Action::Mutate {
             session: self.session,
             number: RequestNumber(self.number),
-            // Some answers stay, so that requests can come again.
+            // Leave some replies unacknowledged, so that requests can be retried.
             answered_below: RequestNumber(self.number.saturating_sub(100)),
             caller: caller.clone(),
             op,
@@ -336,7 +336,7 @@ impl World {
         self.attr_of(&root(), op).unwrap()
     }
 
-    /// What an operation would answer, and how many records it would visit. Nothing is written.
+    /// Runs an operation without writing. Returns the number of records visited, and its reply.
     pub fn visits(&mut self, op: Op) -> (usize, Result<OpReply>) {
         let action = self.mutation(&root(), op);
         let command = Command {
@@ -358,7 +358,7 @@ impl World {
         (counting.visited(), reply)
     }
 
-    /// What is read, and how many records are visited for it.
+    /// Runs a read. Returns the number of records visited, and its reply.
     pub fn read_visits(&self, what: Read) -> (usize, ReadReply) {
         let counting = Counting::of(&*self.kv);
         let reply = read(&counting, &root(), &what, &no_capability).unwrap();
@@ -422,7 +422,7 @@ impl World {
             .unwrap()
     }
 
-    /// Records there are, but answers and what else sessions keep.
+    /// The number of records, without those of sessions.
     pub fn records(&self) -> usize {
         let all = self.dump();
         all.iter()
@@ -446,7 +446,7 @@ pub(crate) fn dump(kv: &dyn KvRead) -> Vec<(Family, Vec<u8>, Vec<u8>)> {
     all
 }
 
-/// The commands with which a cluster begins: a pool, a user, a session.
+/// The commands that bootstrap a cluster with a pool, a user and a session.
 pub(crate) fn beginning() -> Vec<Action> {
     let redundancy = Redundancy::Replicated {
         replicas: 3,

@@ -40,13 +40,13 @@ pub(crate) fn seeds(default: u64) -> u64 {
     seeds
 }
 
-fn look(world: &impl Source, view: View, inode: InodeId) -> Seen {
+fn observe(world: &impl Source, view: View, inode: InodeId) -> Seen {
     let inodes = vec![inode];
     let ReadReply::Attrs(mut attrs) = read(world, Read::Stat { view, inodes }) else {
         panic!("no attributes")
     };
     let mut attr = attrs.remove(0).unwrap();
-    // Snapshots have no access times; what truncated files have stored shrinks by itself.
+    // Snapshots have no access times, and `stored` shrinks in the background after a truncation.
     (attr.atime, attr.stored) = (Nanos(0), 0);
     let mut bytes = BTreeMap::new();
     if attr.kind == FileKind::File {
@@ -66,7 +66,7 @@ fn look(world: &impl Source, view: View, inode: InodeId) -> Seen {
                 panic!("no chunks here")
             };
             for (at, byte) in (extent.offset.0..).zip(inline) {
-                // What is beyond the end of a file is cut by who reads it.
+                // The reader ignores bytes beyond the end of the file.
                 if at < page.size {
                     assert_eq!(bytes.insert(at, byte), None, "two extents at {at}");
                 }
@@ -103,12 +103,12 @@ fn look(world: &impl Source, view: View, inode: InodeId) -> Seen {
     }
 }
 
-/// All that is below a directory, and itself. Listed in small pages.
+/// Reads a directory and its whole tree, in small pages.
 pub(crate) fn walk(world: &impl Source, view: View, dir: InodeId) -> Tree {
     let mut tree = Tree::new();
     let mut waiting = vec![(Vec::new(), dir)];
     while let Some((path, inode)) = waiting.pop() {
-        let seen = look(world, view, inode);
+        let seen = observe(world, view, inode);
         let is_directory = seen.attr.kind == FileKind::Directory;
         tree.insert(path.clone(), seen);
         if !is_directory {

@@ -22,18 +22,18 @@ use quarry_metaserver_store::{Family, Kv, Memory, Rocks, RocksOptions};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// Makes a log from a seed: few names and few inodes, most of which exist, so that operations meet.
+/// Generates a log from a seed. It uses few names and inodes, most of which exist, so that operations conflict.
 pub(crate) struct Author {
     random: StdRng,
-    /// Where it applies what it wrote, to know what exists.
+    /// The state after the log so far, which shows the existing inodes.
     world: World,
     directories: Vec<InodeId>,
     others: Vec<InodeId>,
     numbers: u64,
     time_us: u64,
-    /// The snapshots there are, if the log is to have many.
+    /// The existing snapshots, if the log should have many.
     snapshots: Option<Vec<(InodeId, Version)>>,
-    /// What can be had back.
+    /// The names that can be undeleted.
     removed: Vec<(InodeId, Vec<u8>, Version)>,
 }
 
@@ -51,7 +51,7 @@ impl Author {
         }
     }
 
-    /// Whose logs have many snapshots.
+    /// An author whose logs have many snapshots.
     pub fn with_snapshots(seed: u64) -> Author {
         Author {
             snapshots: Some(Vec::new()),
@@ -83,7 +83,7 @@ impl Author {
         }
     }
 
-    /// Applies what it wrote, and looks at what exists now.
+    /// Applies the actions as one entry, and refreshes the lists of existing items.
     pub fn write(&mut self, actions: Vec<Action>) -> Bytes {
         let entry = self.entry(actions);
         self.world.apply_entry(&entry);
@@ -153,7 +153,7 @@ impl Author {
         }
     }
 
-    /// Some that do not overlap.
+    /// Random extents that do not overlap.
     fn extents(&mut self) -> Vec<NewExtent> {
         let mut from = 0;
         let mut extents = Vec::new();
@@ -201,7 +201,7 @@ impl Author {
         }
     }
 
-    /// Sets an access control list that names somebody.
+    /// Sets an access control list with a named entry.
     fn acl(&mut self, inode: InodeId) -> Op {
         let mut value = vec![2, 0, 0, 0];
         for (tag, id) in [(1, 255), (2, 232), (4, 255), (16, 255), (32, 255)] {
@@ -267,7 +267,7 @@ impl Author {
         }
     }
 
-    /// Has something back that was removed, or says how long that is possible.
+    /// Undeletes a removed name, or sets an undelete period.
     fn undelete(&mut self) -> Op {
         let at = self.random.random_range(0..self.removed.len().max(1));
         match self.removed.get(at).cloned() {
@@ -482,7 +482,7 @@ impl Author {
         }
     }
 
-    /// Some random commands, applied.
+    /// Generates and applies an entry of random commands.
     pub fn some(&mut self, session: SessionId) -> Bytes {
         let count = self.random.random_range(1..12);
         let actions = (0..count).map(|_| self.action(session)).collect();
@@ -490,7 +490,7 @@ impl Author {
     }
 
     fn entry(&mut self, actions: Vec<Action>) -> Bytes {
-        // The clock of a new leader may be behind. Now and then so long passes that something is over.
+        // The clock of a new leader may be behind. Occasionally the time jumps, so that periods expire.
         let passes = match self.random.random_range(0..40) {
             0 => 1_500_000,
             _ => self.random.random_range(-20..200),
@@ -511,7 +511,7 @@ impl Author {
     }
 }
 
-/// A log of `entries` entries; the first is the beginning.
+/// A log of `entries` entries after the bootstrap.
 fn log(seed: u64, entries: usize) -> Vec<Bytes> {
     let mut author = Author::new(seed);
     // The first session of a new cluster.
@@ -523,13 +523,13 @@ fn log(seed: u64, entries: usize) -> Vec<Bytes> {
     log
 }
 
-/// A state without anything.
+/// An empty state.
 pub(crate) fn empty(kv: impl Kv) -> World {
     World::over(Box::new(kv), None)
 }
 
 #[test]
-fn every_state_fits_together_whatever_the_operations_are() {
+fn every_state_is_consistent_whatever_the_operations_are() {
     let mut done = 0;
     for seed in 0..30 {
         let mut world = empty(Memory::new());
@@ -549,7 +549,7 @@ fn every_state_fits_together_whatever_the_operations_are() {
 }
 
 #[test]
-fn one_log_gives_one_state_over_both_backings_and_after_a_restart_from_a_snapshot() {
+fn one_log_gives_one_state_on_both_backends_and_after_a_restart_from_a_snapshot() {
     for seed in 100..103 {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
@@ -578,13 +578,13 @@ fn one_log_gives_one_state_over_both_backings_and_after_a_restart_from_a_snapsho
 }
 
 #[test]
-fn how_commands_are_packed_into_entries_changes_nothing_but_sums() {
+fn batching_commands_into_entries_changes_nothing_but_sums() {
     // All in one entry or one each: usage is summed per entry and must come out the same.
     for seed in 200..230 {
-        let mut packed = empty(Memory::new());
+        let mut batched = empty(Memory::new());
         let mut single = empty(Memory::new());
         for entry in log(seed, 40) {
-            let answers = packed.apply_entry(&entry);
+            let answers = batched.apply_entry(&entry);
             let entry = Entry::decode(&entry).unwrap();
             let mut one_by_one = Vec::new();
             for command in entry.commands {
@@ -596,9 +596,12 @@ fn how_commands_are_packed_into_entries_changes_nothing_but_sums() {
             }
             assert_eq!(answers, one_by_one);
         }
-        let (packed, single) = (packed.dump(), single.dump());
-        let differs = packed.iter().zip(&single).find(|(one, other)| one != other);
+        let (batched, single) = (batched.dump(), single.dump());
+        let differs = batched
+            .iter()
+            .zip(&single)
+            .find(|(one, other)| one != other);
         assert_eq!(differs, None, "seed {seed}");
-        assert_eq!(packed.len(), single.len(), "seed {seed}");
+        assert_eq!(batched.len(), single.len(), "seed {seed}");
     }
 }

@@ -17,7 +17,7 @@ use quarry_common::{Code, Error};
 /// Automatic gids start far above automatic uids, because each user's own group has the number of the uid.
 const FIRST_GID: u32 = 10_000;
 
-/// What a group name stands for.
+/// The meaning of a group name.
 #[derive(Clone, Copy)]
 enum Kind {
     Admins,

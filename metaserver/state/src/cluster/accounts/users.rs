@@ -31,8 +31,8 @@ pub(super) fn add(txn: &mut Txn<'_>, user: User, groups: &[String]) -> OpResult<
     groups.try_for_each(|group| groups::add_members(txn, group, &names))
 }
 
-/// Takes the uid for a user that is being added. A client that knows nothing of removed users picks their uids as
-/// free ones, so only the same name gets such a uid this way.
+/// Takes the uid for a user that is being added. A client that is unaware of removed users picks their uids as free
+/// ones, so only the same name gets such a uid this way.
 pub(crate) fn claim_uid(txn: &mut Txn<'_>, user: &User) -> OpResult<()> {
     if level::of(txn)? < FeatureLevel::V2 {
         return Ok(());

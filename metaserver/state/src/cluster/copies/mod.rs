@@ -1,12 +1,11 @@
-//! Keeps a shard's copy of the records that shard 0 owns: the cluster map, accounts, keys, feature level and shard table.
+//! Keeps a shard's copy of the records that shard 0 owns: the cluster map, accounts, keys, feature level and shard
+//! table.
 //!
-//! The copy has the same keys and bytes as the original, so all code reads it as it does in shard 0. An [`Update`] takes
-//! it from one state of shard 0 to a later one in a single command. A long update is staged page by page first.
+//! The copy has the same keys and bytes as the original, so all code reads it as it does in shard 0. An [`Update`]
+//! takes it from one state of shard 0 to a later one in a single command. A long update is first stored page by page.
 //!
-//! | Key in `system` | Record |
-//! | --- | --- |
-//! | `copies/stamp` | [`Stamp`] |
-//! | `copies/staged/` and the page's index, big-endian | [`Page`] |
+//! | Key in `system` | Record | | --- | --- | | `copies/stamp` | [`Stamp`] | | `copies/staged/` and the page's index,
+//! big-endian | [`Page`] |
 
 #[cfg(test)]
 mod tests;
@@ -30,12 +29,12 @@ use quarry_metaserver_store::{Family, KvRead, read_all};
 use serde::{Deserialize, Serialize};
 
 const STAMP: &[u8] = b"copies/stamp";
-const STAGED: &[u8] = b"copies/staged/";
+const PENDING_PAGES: &[u8] = b"copies/staged/";
 
 /// A change to a shard's copy, or to the original for the sake of the copies.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
-    /// Stages a page of an update, or applies the whole update if this is its last page. The first update bootstraps
+    /// Stores a page of an update, or applies the whole update if this is its last page. The first update bootstraps
     /// the shard.
     Page {
         /// The shard whose log this is.
@@ -116,8 +115,8 @@ pub fn use_pool(txn: &mut Txn<'_>, id: PoolId) -> OpResult<()> {
     map_state::set_in_use(txn, id)
 }
 
-fn staged_key(index: u32) -> Vec<u8> {
-    [STAGED, &index.to_be_bytes()].concat()
+fn pending_key(index: u32) -> Vec<u8> {
+    [PENDING_PAGES, &index.to_be_bytes()].concat()
 }
 
 fn outdated() -> OpError {
@@ -134,18 +133,18 @@ fn take_page(txn: &mut Txn<'_>, shard: ShardId, page: Page) -> OpResult<()> {
         return Err(outdated());
     }
     if !page.is_last {
-        txn.put(Family::System, staged_key(page.index), &page);
+        txn.put(Family::System, pending_key(page.index), &page);
         return Ok(());
     }
     let (from, to) = (page.from, page.to);
     let old = map_state::topology(txn)?;
     for index in 0..page.index {
-        let staged: Option<Page> = txn.get(Family::System, &staged_key(index))?;
-        let staged = staged.filter(|staged| (staged.from, staged.to) == (from, to));
-        edit(txn, staged.ok_or_else(outdated)?.edits)?;
+        let pending: Option<Page> = txn.get(Family::System, &pending_key(index))?;
+        let pending = pending.filter(|pending| (pending.from, pending.to) == (from, to));
+        edit(txn, pending.ok_or_else(outdated)?.edits)?;
     }
     edit(txn, page.edits)?;
-    clear(txn, Family::System, STAGED)?;
+    clear(txn, Family::System, PENDING_PAGES)?;
     txn.shard_state.has_mirrors = None;
     level::raise(txn, FeatureLevel(to.level))?;
     txn.load_level()?;

@@ -190,8 +190,8 @@ fn a_long_update_shows_nothing_until_its_last_page() {
     }
     take(&mut other, last).unwrap();
     assert!(other.map() == first.map());
-    let staged = read_all(&*other.kv, Family::System, STAGED, |_, _| Ok(()));
-    assert_eq!(staged, Ok(Vec::new()));
+    let pending = read_all(&*other.kv, Family::System, PENDING_PAGES, |_, _| Ok(()));
+    assert_eq!(pending, Ok(Vec::new()));
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_shard_grants_ids_only_once_its_copy_shows_it_active_and_the_pool_in_use() {
 }
 
 #[test]
-fn no_shard_dooms_a_chunk_of_another() {
+fn no_shard_deletes_a_chunk_of_another() {
     let (mut first, mut other) = serving();
     let near = first.grant(1).first;
     let file = first.put(InodeId::ROOT, "file", b"");

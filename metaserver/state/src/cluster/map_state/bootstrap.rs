@@ -17,11 +17,11 @@ use quarry_common::wire::meta::account::Switch;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// `/`, `/home`, the hidden directory, the first pool, keys, metaservers, users; epoch 1. Does
-/// nothing when the cluster has begun.
+/// Creates `/`, `/home`, the hidden directory, the first pool, keys, metaservers and users at epoch 1. Does nothing if
+/// the cluster is already bootstrapped.
 ///
 /// # Errors
-/// `Invalid` for a pool or a user that can not be.
+/// `Invalid` for an invalid pool or user.
 pub fn bootstrap(txn: &mut Txn<'_>, begin: Bootstrap) -> OpResult<Reply> {
     if super::current_epoch(txn)? != Epoch::ZERO {
         return Ok(Reply::Nothing);
@@ -104,6 +104,6 @@ pub struct Bootstrap {
     pub capability_key: Key,
     /// The first users.
     pub users: Vec<User>,
-    /// How long what is removed can be had back, in seconds, where no directory says otherwise.
+    /// The default undelete period, in seconds.
     pub undelete: u32,
 }

@@ -13,7 +13,7 @@ use quarry_common::ids::DiskId;
 use quarry_metaserver_store::{Family, KvRead, read_all};
 use std::time::Duration;
 
-/// `NoteDown`: a disk that does not exist is passed over.
+/// `NoteDown`: records the disks' downtimes. Unknown disks are skipped.
 pub fn note(txn: &mut Txn<'_>, disks: &[(DiskId, Option<u64>)]) -> OpResult<Reply> {
     let topology = super::topology(txn)?;
     for (disk, down_for_ms) in disks {
@@ -27,7 +27,7 @@ pub fn note(txn: &mut Txn<'_>, disks: &[(DiskId, Option<u64>)]) -> OpResult<Repl
     Ok(Reply::Nothing)
 }
 
-/// How long each disk that is noted as down has been so.
+/// The recorded downtime of each disk that is down.
 pub fn downs(state: &dyn KvRead) -> Result<Vec<(DiskId, Duration)>> {
     read_all(state, Family::System, &keys::downs(), |key, value| {
         let NumberRecord(millis) = NumberRecord::from_bytes(value)?;

@@ -15,7 +15,7 @@ use quarry_common::{Code, Error};
 /// The parent of the users' home directories.
 const HOME: &[u8] = b"home";
 
-/// Makes `/`, `/home` and the directories of removed trees. What is removed is kept for so many seconds.
+/// Creates `/`, `/home` and the directories for removed trees. `period` is the undelete period in seconds.
 pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
     let (root, version, time) = (InodeId::ROOT, txn.version(), txn.time());
     let mut record = InodeRecord::new(FileKind::Directory, 0o755, Uid(0), Gid(0), version, time);
@@ -26,13 +26,13 @@ pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
     home(txn).map(|_| ())
 }
 
-/// `/home`, made if it is missing.
+/// Finds or creates `/home`.
 fn home(txn: &mut Txn<'_>) -> OpResult<InodeId> {
     directory(txn, InodeId::ROOT, HOME, (Uid(0), Gid(0)), 0o755)
 }
 
-/// `/home/NAME`, made if it is missing. `Exists` if something else is there. A directory that an admin has placed in
-/// another shard is accepted as it is.
+/// Creates `/home/NAME` if it is missing. Fails with `Exists` if the name is taken. A directory that an admin has
+/// placed in another shard is accepted as it is.
 pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<()> {
     // Home directories in a mirror come from its source.
     let parent = txn
@@ -66,7 +66,7 @@ pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<
     Ok(())
 }
 
-/// The directory `name` in `parent`, made with this owner and mode if it is missing.
+/// Finds the directory `name` in `parent`, or creates it with this owner and mode.
 fn directory(
     txn: &mut Txn<'_>,
     parent: InodeId,

@@ -25,7 +25,7 @@ fn scan(state: &dyn KvRead, first: SecretKey) -> Result<Vec<SecretRecord>> {
     Ok(found)
 }
 
-/// All keys of capabilities that may be in use, the newest last.
+/// All capability keys that may be in use, the newest last.
 pub fn capability_keys(state: &dyn KvRead) -> Result<Vec<Key>> {
     let found = scan(state, SecretKey::Capability(KeyNumber(0)))?;
     Ok(found.into_iter().map(|record| record.key).collect())
@@ -36,7 +36,7 @@ pub fn keys_of(state: &dyn KvRead, server: ServerId) -> Result<Keys> {
     keys_with_hint(state, server, KeyNumber(0))
 }
 
-/// The same, without a scan of all dataservers' keys if `hint` is the number of its current receipt key.
+/// Like [`keys_of`], but without a scan of all dataservers' keys if `hint` is the number of its current receipt key.
 #[doc(hidden)]
 pub fn keys_with_hint(state: &dyn KvRead, server: ServerId, hint: KeyNumber) -> Result<Keys> {
     let capability = capability_keys(state)?;
@@ -54,7 +54,7 @@ pub fn keys_with_hint(state: &dyn KvRead, server: ServerId, hint: KeyNumber) -> 
     })
 }
 
-/// The key of that number, if it is that dataserver's.
+/// The receipt key with this number, if it belongs to the dataserver.
 pub fn receipt_key(state: &dyn KvRead, server: ServerId, number: KeyNumber) -> Result<Option<Key>> {
     let found: Option<SecretRecord> = load(
         state,
@@ -66,7 +66,7 @@ pub fn receipt_key(state: &dyn KvRead, server: ServerId, number: KeyNumber) -> R
         .map(|record| record.key))
 }
 
-/// A dataserver without a key gets one with this secret.
+/// Gives a dataserver a receipt key with this secret, unless it has one.
 pub(super) fn ensure_receipt_key(
     txn: &mut Txn<'_>,
     server: ServerId,
@@ -119,7 +119,7 @@ pub(crate) fn forget_receipt_keys(txn: &mut Txn<'_>, below: KeyNumber) -> OpResu
     Ok(())
 }
 
-/// Writes a key of capabilities.
+/// Stores a capability key.
 pub(crate) fn put_capability_key(txn: &mut Txn<'_>, key: Key) {
     let number = key.number;
     txn.put(

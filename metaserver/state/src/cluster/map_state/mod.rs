@@ -42,7 +42,7 @@ use std::sync::Arc;
 /// The highest feature level that this program can apply.
 pub const FEATURE_LEVEL: u64 = FeatureLevel::LATEST.0 as u64;
 
-/// The epoch of the map: what a server compares to know that the map changed.
+/// The epoch of the map, which a server compares to detect changes.
 pub fn epoch(state: &dyn KvRead) -> Result<Epoch> {
     let record =
         load_record::<NumberRecord>(state, Family::System, &state_keys::system(SystemKey::Epoch))?;
@@ -93,7 +93,7 @@ fn read_row(map: &mut ClusterMap, key: &[u8], value: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The topology as it is now.
+/// The current topology.
 pub fn topology(txn: &mut Txn<'_>) -> OpResult<Arc<Topology>> {
     if let Some(topology) = &txn.topology {
         return Ok(topology.clone());
@@ -145,12 +145,12 @@ pub(crate) fn put_topology(txn: &mut Txn<'_>, mut topology: Topology, epoch: Epo
     txn.wrote_topology = true;
 }
 
-/// The epoch of the map as it is now.
+/// The current epoch of the map.
 pub fn current_epoch(txn: &Txn<'_>) -> OpResult<Epoch> {
     Ok(Epoch(txn.number(SystemKey::Epoch)?))
 }
 
-/// One epoch more.
+/// Increments the epoch, and returns the new one.
 fn next_epoch(txn: &mut Txn<'_>) -> OpResult<Epoch> {
     let next = current_epoch(txn)?.next();
     txn.set_number(SystemKey::Epoch, next.0);
@@ -172,7 +172,7 @@ pub(crate) fn put_row(txn: &mut Txn<'_>, pool: PoolId, pg: PgId, row: Row) {
     );
 }
 
-/// Refuses what comes before the bootstrap.
+/// Refuses a command that precedes the bootstrap.
 pub fn check_begun(txn: &Txn<'_>) -> OpResult<()> {
     if current_epoch(txn)? == Epoch::ZERO {
         return Err(Error::new(
@@ -190,7 +190,7 @@ pub fn set_metaservers(txn: &mut Txn<'_>, metaservers: Vec<(ServerId, String)>) 
     let metaservers = metaservers.into_iter().collect();
     let mut changed = Topology::clone(&*topology(txn)?);
     if changed.metaservers != metaservers {
-        // Before some are forgotten: their numbers are never given out again.
+        // Save the counter before any are removed, so that their ids are never reused.
         let next = next_metaserver(txn)?;
         txn.set_number(SystemKey::NextMetaserver, next);
         changed.metaservers = metaservers;
@@ -221,7 +221,8 @@ pub(crate) fn set_hosts(
     Ok(Reply::Nothing)
 }
 
-/// `NumberMetaserver`: beyond every number that a metaserver has or had, since certificates of old ones are still valid.
+/// `NumberMetaserver`: allocates an id above all earlier ones, since the certificates of old metaservers are still
+/// valid.
 pub fn number_metaserver(txn: &mut Txn<'_>) -> OpResult<Reply> {
     check_begun(txn)?;
     let next = next_metaserver(txn)?;
@@ -386,7 +387,7 @@ pub fn complete(txn: &mut Txn<'_>, reports: &[Complete]) -> OpResult<Reply> {
     Ok(Reply::Nothing)
 }
 
-/// `SetDisks`: all of them in one epoch. A disk that does not exist is passed over.
+/// `SetDisks`: changes all states in one epoch. Unknown disks are skipped.
 pub fn set_disks(txn: &mut Txn<'_>, disks: &[(DiskId, DiskState)]) -> OpResult<Reply> {
     check_begun(txn)?;
     let before = topology(txn)?;
@@ -402,7 +403,7 @@ pub fn set_disks(txn: &mut Txn<'_>, disks: &[(DiskId, DiskState)]) -> OpResult<R
     Ok(Reply::Nothing)
 }
 
-/// The first chunk ids of a pool are given out: who joins from now on is filling.
+/// Marks a pool as in use when its first chunk ids are granted. From then on, a new member must backfill.
 pub fn set_in_use(txn: &mut Txn<'_>, pool: PoolId) -> OpResult<()> {
     let mut changed = Topology::clone(&*topology(txn)?);
     match changed.pools.get_mut(&pool) {

@@ -8,10 +8,10 @@ use quarry_common::map::{
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
 
-/// Whether the members that a command names for one group are possible.
+/// Validates the members that a command assigns to one group.
 ///
 /// # Errors
-/// `Invalid`, with what is wrong with them.
+/// `Invalid`, with the reason.
 pub fn check(
     topology: &Topology,
     id: PoolId,
@@ -54,7 +54,7 @@ pub fn check(
 /// Like [`check`], for a change of `row`. A member of an erasure pool may keep its position although it is out.
 ///
 /// # Errors
-/// `Invalid`, with what is wrong with the members.
+/// `Invalid`, with the reason.
 pub(super) fn check_change(
     topology: &Topology,
     (id, pool): (PoolId, &Pool),
@@ -94,10 +94,10 @@ pub(super) fn place_in(pool: &Pool, row: &Row, members: &[Option<DiskId>], epoch
     }
 }
 
-/// The row after its members became `members` at `epoch`; `None` if they are what they were.
+/// The row after its members became `members` at `epoch`, or `None` if they are unchanged.
 ///
-/// Before a pool is in use every member has everything there is. Afterwards a newcomer is filling,
-/// and a member that leaves is a holder of the epochs that it covers.
+/// An unused pool has no data, so its members are complete at once. In a used pool a new member must backfill, and a
+/// leaving member becomes a holder of the epochs that it covers.
 pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) -> Option<Row> {
     let now: Vec<Option<DiskId>> = row
         .members
@@ -138,7 +138,7 @@ pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) 
                 MemberState::Complete => Epoch::ZERO,
                 MemberState::Filling => leaver.since,
             };
-            // Its part ends with the epoch before this one; `epoch` is never the first.
+            // Its range ends with the previous epoch. `epoch` is never the first.
             cover(
                 &mut holders,
                 leaver.disk,
@@ -158,7 +158,7 @@ pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) 
     })
 }
 
-/// Adds a range to what a disk covers.
+/// Adds a range to the epochs that a holder covers.
 fn cover(holders: &mut Vec<Holder>, disk: DiskId, range: EpochRange) {
     match holders.iter_mut().find(|holder| holder.disk == disk) {
         Some(holder) => {
@@ -172,10 +172,10 @@ fn cover(holders: &mut Vec<Holder>, disk: DiskId, range: EpochRange) {
     }
 }
 
-/// The row after a member reported that it has everything; `None` if that changes nothing.
+/// The row after a member reported the end of its backfill, or `None` if that changes nothing.
 ///
-/// `listed` is the epoch of the row with which it listed. A report counts only if the member has not joined anew
-/// since: one from before knows nothing of what was sealed while it was away. Its epoch stays: its members are the same.
+/// `listed` is the row's epoch when the member listed the chunks. A report from before the member last joined is
+/// ignored, as it misses the chunks sealed in its absence. The row keeps its epoch, because its members are the same.
 pub fn complete(row: &Row, disk: DiskId, listed: Epoch, epoch: Epoch) -> Option<Row> {
     let mut after = row.clone();
     let member = after
@@ -195,7 +195,7 @@ pub fn complete(row: &Row, disk: DiskId, listed: Epoch, epoch: Epoch) -> Option<
 
 /// Whether a group's members are its target and all complete.
 pub fn is_clean(topology: &Topology, id: PoolId, pool: &Pool, pg: PgId, row: &Row) -> bool {
-    // A target takes a while to compute, of many disks.
+    // Computing a target is slow with many disks, so it comes last.
     are_complete(row) && are_whole(row, &placement::target(topology, id, pool, pg))
 }
 
@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(
             next.members[1].unwrap().since,
             Epoch(5),
-            "who stays has been there since then"
+            "a remaining member keeps its epoch"
         );
     }
 
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn in_use_a_newcomer_is_filling_and_a_leaver_holds_what_it_covers() {
+    fn in_a_used_pool_a_new_member_backfills_and_a_former_one_becomes_a_holder() {
         let row = place(&Row::default(), &disks(&[1, 2, 3]), false, Epoch(5)).unwrap();
         let second = place(&row, &disks(&[1, 4, 3]), true, Epoch(8)).unwrap();
         assert_eq!(
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(
             third.members[1].unwrap().state,
             MemberState::Filling,
-            "who was away lacks something"
+            "a returning member must backfill"
         );
         let fourth = place(&third, &disks(&[1, 5, 3]), true, Epoch(11)).unwrap();
         let parts = vec![

@@ -125,7 +125,7 @@ fn check_new(topology: &Topology, Create { name, scheme, .. }: &Create) -> Resul
     Err(Error::new(code, text))
 }
 
-/// That a group of a pool has fewer members than it needs for a write.
+/// The error for a pool with a group that has too few members for a write.
 pub fn too_few(topology: &Topology, pool: &Pool) -> Error {
     let rules = Rules::of(pool);
     let disks = topology.disks.iter();

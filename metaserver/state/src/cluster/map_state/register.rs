@@ -11,15 +11,14 @@ pub const DISKS_PER_SERVER_MAX: usize = 256;
 /// The limit on the bytes of an address, a label or a path.
 const TEXT_LEN_MAX: usize = 4096;
 
-/// Takes a registration over into `topology`, new disks with ids from `next_disk` on, and returns
-/// the id of each disk in the order of the registration. On an error both are as they were.
+/// Applies a registration to `topology`, numbering new disks from `next_disk`, and returns the disks' ids in the order
+/// of the registration. An error changes neither argument. Idempotent.
 ///
-/// A new disk has open number 0 until it registers its first start. A disk is believed only if the
-/// start before this one is the recorded one: else it was rolled back, or it is a copy. The same registration twice
-/// gives the same ids.
+/// A new disk has open number 0 until it registers its first start. A disk is accepted only if its previous open number
+/// is the recorded one. Otherwise it was rolled back or cloned.
 ///
 /// # Errors
-/// `Configuration`; the text names disk, path and server, and what an operator can do.
+/// `Configuration`. The text names the disk, path and server, and the operator's next step.
 pub fn register(
     topology: &mut Topology,
     next_disk: &mut u32,
@@ -97,7 +96,7 @@ fn refuse(text: impl Into<String>) -> Error {
     Error::new(Code::Configuration, text)
 }
 
-/// Refuses what is too long, and what names one disk or path twice.
+/// Refuses missing or overlong labels, too many disks, and duplicate disks or paths.
 fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
     let Registration {
         address,
@@ -160,7 +159,7 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
     Ok(())
 }
 
-/// Checks a directory that says it is `disk`.
+/// Checks a directory that claims to be `disk`.
 fn known(topology: &Topology, server: ServerId, report: &DiskReport, disk: DiskId) -> Result<()> {
     let path = &report.path;
     let Some(recorded) = topology.disks.get(&disk) else {
@@ -194,11 +193,11 @@ fn known(topology: &Topology, server: ServerId, report: &DiskReport, disk: DiskI
     Ok(())
 }
 
-/// What an empty directory becomes.
+/// The disk that an empty directory gets.
 enum Empty {
-    /// A disk that was made for it before and never opened: the answer was lost.
+    /// A disk that was created for it but never opened, because the reply was lost.
     Again(DiskId),
-    /// A new disk. Those that were at the path are lost.
+    /// A new disk. The former disks at the path are lost.
     New { lost: Vec<DiskId> },
 }
 
@@ -334,7 +333,7 @@ mod tests {
         assert_eq!(first, [DiskId(1), DiskId(2)]);
         assert_eq!(topology.disks[&DiskId(2)].weight, 10 << 10);
         assert_eq!(topology.disks[&DiskId(2)].open_number, OpenNumber(0));
-        // The answer was lost: the same ids, no third disk.
+        // The reply was lost: the retry gets the same ids, and no third disk.
         assert_eq!(
             register(&mut topology, &mut next, ServerId(1), &registration(disks)).unwrap(),
             first
@@ -343,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_follows_the_recorded_one_is_believed_and_recorded() {
+    fn a_start_that_follows_the_recorded_one_is_accepted_and_recorded() {
         let (mut topology, mut next) = cluster();
         let start = registration(vec![report(Some(1), "/moved", 5, 6)]);
         for _ in 0..2 {
@@ -408,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_directory_where_a_disk_was_is_refused_unless_it_is_said_to_be_lost() {
+    fn an_empty_directory_replaces_a_disk_only_if_that_is_declared_lost() {
         let text = refused(1, vec![report(None, "/a", 0, 6)]);
         assert!(
             text.contains("disk 1") && text.contains("/a") && text.contains("--replace-disk"),

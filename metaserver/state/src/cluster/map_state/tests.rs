@@ -66,7 +66,7 @@ fn a_metaservers_number_is_never_given_out_again() {
         };
         let number = |world: &mut World| world.act(Action::NumberMetaserver).unwrap();
         world.act(at(&[1, 2, 3])).unwrap();
-        // The last one goes before another was ever numbered.
+        // The highest one is removed before any id was allocated.
         world.act(at(&[1, 2])).unwrap();
         assert_eq!(number(world), Reply::Metaserver(ServerId(4)));
         assert_eq!(number(world), Reply::Metaserver(ServerId(5)));
@@ -128,7 +128,7 @@ fn members_are_placed_only_by_the_map_they_were_computed_from() {
 }
 
 #[test]
-fn who_joins_before_the_first_range_is_complete_and_afterwards_filling() {
+fn only_members_that_join_after_the_first_grant_backfill() {
     let world = &mut World::in_memory();
     world.add_disks(2);
     world.add_disks(3);
@@ -179,7 +179,7 @@ fn impossible_members_are_refused_and_change_nothing() {
         (0, vec![some(1), some(1), None]),
         (0, vec![some(1), some(99), None]),
     ] {
-        // A good row before it is not taken over either.
+        // A valid row before it is not applied either.
         let rows = vec![(PgId(1), vec![None, None, None]), (PgId(pg), members)];
         let refused = world
             .act(Action::Place {
@@ -280,7 +280,7 @@ fn before_the_bootstrap_nothing_else_is_done() {
 }
 
 #[test]
-fn how_long_a_disk_has_been_down_is_there_until_it_is_not() {
+fn the_downtime_of_a_disk_is_kept_until_it_is_up() {
     use super::downs::downs;
     use std::time::Duration;
     on_both(|world| {

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const CHECKPOINTS: &[u8] = b"recovery/checkpoints";
 const MOUNTS: &[u8] = b"recovery/mounts";
 
-/// `system`: what the cluster knows of its checkpoints.
+/// `system`: the state of the cluster's checkpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointsRecord {
     /// The checkpoint that was recorded last.

@@ -1,6 +1,6 @@
 //! Turns a copy of the state into a new incarnation.
 //!
-//! The lost history went on after the copy was made, and gave out ids that the copy does not know. Every counter
+//! The lost history continued after the copy was made, and allocated ids that the copy does not know. Every counter
 //! therefore skips a stride for each incarnation between the copy's and the new one. Two restores of one copy get
 //! different incarnations, and so different ids.
 

@@ -96,7 +96,7 @@ pub struct RestoreRecord {
     pub lost_disks_from: DiskId,
     /// The first disk id of this incarnation.
     pub new_disks_from: DiskId,
-    /// The disks that were out in the state that was restored. Nobody waits for them.
+    /// The disks that were out in the state that was restored. The search does not wait for them.
     pub out: BTreeSet<DiskId>,
     /// The older disks that have registered since.
     pub registered: BTreeSet<DiskId>,

@@ -52,7 +52,7 @@ pub(crate) fn readmit(
     Ok(())
 }
 
-/// Makes `disk` a holder of the groups, and has their members look for missing chunks again.
+/// Makes `disk` a holder of the groups, and has their members check for missing chunks again.
 pub(super) fn found(
     txn: &mut Txn<'_>,
     disk: DiskId,

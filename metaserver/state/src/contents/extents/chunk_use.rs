@@ -19,7 +19,7 @@ pub(super) fn is_mostly_dead(chunk: &ChunkRecord) -> bool {
     chunk.referenced > 0 && dead >= chunk.referenced.max(DEAD_LEN_MIN)
 }
 
-/// What is notable about a chunk.
+/// The property of a chunk that affects merging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChunkUse {
     /// Something outside the window refers to it, so rewriting the window's part would free nothing.
@@ -28,7 +28,7 @@ pub(crate) enum ChunkUse {
     MostlyDead(u64),
 }
 
-/// The notable chunks of one window.
+/// The shared and the mostly dead chunks of one window.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkUses(pub BTreeMap<(PoolId, ChunkId), ChunkUse>);
 
@@ -57,7 +57,7 @@ impl ChunkUses {
         Ok(ChunkUses(uses))
     }
 
-    /// Returns what is notable about the chunk of an extent.
+    /// Returns whether the chunk of an extent is shared or mostly dead.
     pub fn get(&self, extent: &ExtentRecord) -> Option<ChunkUse> {
         self.0.get(&chunk_of(extent)?).copied()
     }

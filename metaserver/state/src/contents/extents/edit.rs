@@ -21,30 +21,29 @@ use quarry_metaserver_store::Family;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Extents that one operation may overwrite, so that no command takes long.
+/// The limit on the extents that one operation overwrites, which keeps commands short.
 pub const OVERWRITTEN_MAX: usize = 65_536;
 
-/// An edit of a file's extents. The file's record is the caller's and is written by it;
-/// [`Edit::finish`] writes the counts of the chunks.
+/// An edit of a file's extents. The caller writes the file's record, and [`Edit::finish`] writes the chunks' counts.
 pub struct Edit<'t, 'a> {
     pub(super) txn: &'t mut Txn<'a>,
     pub(crate) inode: InodeId,
     pub(crate) file: &'t mut InodeRecord,
-    /// Per chunk: references and bytes that came (went, if negative).
+    /// Per chunk: the changes in references and in referenced bytes.
     references: BTreeMap<(PoolId, ChunkId), (i64, i64)>,
     /// Per window: the change in staged bytes.
     staged: BTreeMap<u64, i64>,
     overwritten: usize,
-    /// How many extents the file had.
+    /// The file's extent count before the edit.
     before: u64,
-    /// The snapshots that hold the file, once they were needed.
+    /// The snapshots that hold the file, looked up on first use.
     holders: Option<Holders>,
     /// The chunk, length and version of each piece that [`Edit::merge`] has replaced.
     pub(super) merged: Vec<((PoolId, ChunkId), u64, Version)>,
 }
 
 impl<'t, 'a> Edit<'t, 'a> {
-    /// Begins an edit of the file that `file` is the record of.
+    /// Begins an edit of `inode`, whose record is `file`.
     pub fn new(txn: &'t mut Txn<'a>, inode: InodeId, file: &'t mut InodeRecord) -> Edit<'t, 'a> {
         Edit {
             before: file.extents,
@@ -64,7 +63,7 @@ impl<'t, 'a> Edit<'t, 'a> {
         self.file
     }
 
-    /// Replaces what is at `span` by an extent, which crosses no multiple of 64 MiB.
+    /// Overwrites `span` with an extent, which must not cross a multiple of 64 MiB.
     ///
     /// # Errors
     /// `TooBig` if too many extents would be overwritten.
@@ -94,23 +93,22 @@ impl<'t, 'a> Edit<'t, 'a> {
         Ok(())
     }
 
-    /// Removes the bytes of `span`, and whether there were any. Only these go: what an extent has
-    /// beside them becomes pieces that are as old as it was.
+    /// Removes the bytes of `span`, and returns whether there were any. The rest of a cut extent keeps its version.
     pub(super) fn remove(&mut self, span: Span) -> OpResult<bool> {
         self.remove_as_of(span, self.txn.version())
     }
 
-    /// The same; whatever snapshots show of it was replaced at a version before.
+    /// Like [`Edit::remove`], but history records the bytes as replaced at `until`.
     pub(super) fn remove_as_of(&mut self, span: Span, until: Version) -> OpResult<bool> {
-        // A new file, mostly: a scan that finds nothing costs as much as all else about a small one.
+        // Usually a new file. Even an empty scan would double the cost of writing a small one.
         if self.file.extents == 0 {
             return Ok(false);
         }
         let mut touched = Vec::new();
-        let room = OVERWRITTEN_MAX - self.overwritten;
+        let budget = OVERWRITTEN_MAX - self.overwritten;
         let mut full = false;
         stored(self.txn.state(), self.inode, span, |offset, extent| {
-            full = touched.len() == room;
+            full = touched.len() == budget;
             if full {
                 return ControlFlow::Break(());
             }
@@ -166,7 +164,7 @@ impl<'t, 'a> Edit<'t, 'a> {
         self.keep(offset, extent, cut_at.unwrap_or(self.txn.version()))
     }
 
-    /// Keeps an extent that was there until a version, if a snapshot shows it.
+    /// Copies an extent that was replaced at `until` to history, if a snapshot needs it.
     pub(super) fn keep(
         &mut self,
         offset: u64,
@@ -237,7 +235,7 @@ impl<'t, 'a> Edit<'t, 'a> {
         Ok(())
     }
 
-    /// Makes the file at least `size` long; what is added reads as zeros.
+    /// Extends the file with zeros to at least `size` bytes.
     pub fn extend(&mut self, size: u64) -> OpResult<()> {
         if size > self.file.size {
             self.set_size(size)?;
@@ -252,7 +250,7 @@ impl<'t, 'a> Edit<'t, 'a> {
         (self.file.mtime, self.file.ctime) = (time, time);
     }
 
-    /// What [`Edit::merge`] has taken from each chunk.
+    /// The data that [`Edit::merge`] has moved out of each chunk.
     pub(crate) fn merged_chunks(&self) -> BTreeMap<(PoolId, ChunkId), Moved> {
         // Removing an extent has looked up the holders if any snapshot could show it.
         let holders = self.holders.as_ref().filter(|holders| !holders.is_empty());

@@ -44,7 +44,7 @@ const RECLAIMED_MIN: u64 = 4 << 20;
 const BUSY_DEAD_MAX: u64 = 2 * WINDOW_LEN;
 
 /// A merge must eliminate at least this many extents. Extents that are separated by holes cannot be combined.
-const FEWER_LEAST: usize = FRAGMENTED_OVER / 4;
+const ELIMINATED_MIN: usize = FRAGMENTED_OVER / 4;
 
 /// A window is merged only after this long without a write, in microseconds of versions.
 pub const QUIET: u64 = 5_000_000;
@@ -58,25 +58,25 @@ const MERGED_MAX: usize = 4_096;
 const INLINE_MAX: u64 = 384 << 10;
 
 /// The limit on the extents scanned in one window. The rest follow after these are merged.
-const LOOKED_MAX: usize = OVERWRITTEN_MAX;
+const SCANNED_MAX: usize = OVERWRITTEN_MAX;
 
 /// A part of a window that is to be merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Job {
-    /// The state that it was found in: what is newer stays.
+    /// The version of the state that was scanned. Newer writes are preserved.
     pub until: Version,
     /// Ranges of the file, each of which becomes one extent.
     pub runs: Vec<Span>,
-    /// Their bytes, one after the other. A part of a converted chunk names the chunk that stores it now.
+    /// Their bytes, in order. A part of a converted chunk names the chunk that stores it now.
     pub parts: Vec<MergePart>,
 }
 
 /// The result of scanning a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The first window, from the offset on that was asked for, that is to be merged now, and what of it.
+    /// The first job of the first window that is due, at or after the requested offset.
     pub job: Option<Job>,
-    /// Whether a window before it, or any if there is none, is to be merged when nobody writes to it any more.
+    /// Whether a skipped window needs merging once it is quiet.
     pub later: bool,
     /// The version of the contents.
     pub data_version: Version,
@@ -102,7 +102,7 @@ pub struct Plan {
     pub next: u64,
 }
 
-/// An extent and where it is in the file.
+/// An extent with its file offset.
 type Placed = (u64, ExtentRecord);
 
 /// Finds the first window at or after offset `from` that is due for merging at `now`.
@@ -181,7 +181,7 @@ pub(super) fn inline_jobs(
         if is_inline && !is_dead(&file.trims, offset, extent.modified_at) {
             inline.push((offset, extent));
         }
-        match inline.len() < LOOKED_MAX {
+        match inline.len() < SCANNED_MAX {
             true => ControlFlow::Continue(()),
             false => ControlFlow::Break(()),
         }
@@ -210,7 +210,7 @@ fn next_window(
     };
     stored(state, inode, span, |offset, extent| {
         let first = window.first().map(|(offset, _)| window_start(*offset));
-        if first.is_some_and(|first| first != window_start(offset)) || window.len() == LOOKED_MAX {
+        if first.is_some_and(|first| first != window_start(offset)) || window.len() == SCANNED_MAX {
             return ControlFlow::Break(());
         }
         if !is_dead(&file.trims, offset, extent.modified_at) {
@@ -234,8 +234,8 @@ enum Due {
 
 fn due(window: &[Placed], uses: &ChunkUses, now: Version) -> Due {
     let mut chosen = fragments(window, uses);
-    let fewer: usize = runs(window, &chosen).iter().map(|run| run.len() - 1).sum();
-    let is_fragmented = window.len() > FRAGMENTED_OVER && fewer >= FEWER_LEAST;
+    let eliminated: usize = runs(window, &chosen).iter().map(|run| run.len() - 1).sum();
+    let is_fragmented = window.len() > FRAGMENTED_OVER && eliminated >= ELIMINATED_MIN;
     let dead_len = uses.dead_len();
     if !is_fragmented && dead_len < RECLAIMED_MIN {
         return Due::Never;
@@ -388,8 +388,8 @@ fn part(extent: &ExtentRecord) -> MergePart {
 }
 
 impl Edit<'_, '_> {
-    /// Lets `source`, with the bytes that `span` had at `until`, take the place of those that are still there. What was written,
-    /// cut off or made a hole since stays so. The bytes are as old as they were. Whether there were any.
+    /// Points `span` at `source`, which has its bytes as of `until`. Later writes, truncations and holes are preserved,
+    /// and the bytes keep their version. Returns whether anything was replaced.
     ///
     /// # Errors
     /// `TooBig` if there are too many extents.
@@ -422,7 +422,7 @@ impl Edit<'_, '_> {
         }
         let some = !same.is_empty();
         for (part, modified_at) in same {
-            // For a snapshot taken between the oldest and the newest of them each stays what it was.
+            // A snapshot taken between the oldest and the newest piece keeps the original extents.
             self.remove_as_of(part, modified_at)?;
             // Fits: the span is no longer than a chunk.
             let offset = ChunkOffset((part.start - span.start) as u32);
@@ -442,7 +442,7 @@ mod tests {
     use super::*;
     use quarry_common::ids::{ChunkId, PoolId};
 
-    /// Extents with so many bytes each and so many in a hole before it.
+    /// Builds a window from the length of the hole before each extent, and the extent's own length.
     fn window(extents: impl IntoIterator<Item = (u64, u64)>) -> Vec<Placed> {
         let mut at = 0;
         let of = |(number, (hole, len))| {
@@ -474,7 +474,7 @@ mod tests {
         due(window, &ChunkUses::default(), Version(now))
     }
 
-    /// Says the same of the chunks of the extents at these positions.
+    /// Assigns `usage` to the chunks of the extents at these positions.
     fn uses(positions: impl IntoIterator<Item = u64>, usage: ChunkUse) -> ChunkUses {
         let chunk = |at: u64| ((PoolId(1), ChunkId(at + 1)), usage);
         ChunkUses(positions.into_iter().map(chunk).collect())
@@ -506,7 +506,7 @@ mod tests {
 
     #[test]
     fn small_extents_become_one_and_long_ones_stay() {
-        // As a log is that was merged before, and went on.
+        // A log that was merged before, and has grown since.
         let log = [(0, LONG), (0, 2 * LONG)].into_iter();
         let log = window(log.chain([(0, LONG / 100); 200]));
         assert_eq!(merged(&log), vec![2..202; 1]);
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_were_written_over_take_what_is_between_them_along() {
+    fn overwritten_pages_are_merged_with_the_data_between_them() {
         let pages = (0..100).flat_map(|at| [(0, 10 * LONG + at), (0, 4_096)]);
         assert_eq!(merged(&window(pages)), vec![0..200; 1]);
         let few = [(0, 9 * LONG), (0, 4_096), (0, 8 * LONG), (0, 3 * LONG)];

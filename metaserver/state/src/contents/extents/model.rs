@@ -21,10 +21,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
-/// Offsets at which things happen: around the start and around a border of windows.
+/// The offsets around which the test writes: the start of the file and a window boundary.
 const BASES: [u64; 2] = [0, WINDOW_LEN - 40];
 
-/// For so many seconds what was removed can be had back.
+/// The undelete period, in seconds.
 const KEPT_FOR: u32 = 60;
 
 #[derive(Clone, Default)]
@@ -81,12 +81,12 @@ struct Player {
     files: BTreeMap<InodeId, File>,
     names: BTreeMap<u8, InodeId>,
     gone: Vec<InodeId>,
-    /// What was removed and can be had back: its name, and when that went.
+    /// The files that can be undeleted, each with its name and the version of its removal.
     kept: Vec<(u8, Version, InodeId, File)>,
     next: ChunkId,
-    /// What is being merged, and where the bytes of chunks came from that were made for it.
+    /// The merges in progress.
     merging: Vec<Merged>,
-    /// The files with names when snapshots of the root were taken.
+    /// The named files in each snapshot of the root.
     snapshots: BTreeMap<Version, BTreeMap<InodeId, File>>,
     origins: BTreeMap<(ChunkId, u32), Byte>,
 }
@@ -262,7 +262,7 @@ impl Player {
         self.kept.push((name, removed.at, inode, file));
     }
 
-    /// Gives something its name back, unless something else has that.
+    /// Undeletes a file, unless its name is taken.
     fn undelete(&mut self) {
         if self.kept.is_empty() {
             return;
@@ -291,7 +291,7 @@ impl Player {
         }
     }
 
-    /// All that was removed can not be had back any more.
+    /// Lets the undelete period of all removed files expire.
     fn expire(&mut self) {
         self.world.time_us += u64::from(KEPT_FOR) * 1_000_000 + 1;
         let kept = self.kept.drain(..);
@@ -340,7 +340,7 @@ impl Player {
         self.files.insert(inode, file);
     }
 
-    /// From another file, from the same one, or from what one was: so things come back from snapshots.
+    /// Clones from another file, from the same one, or from a snapshot.
     fn clone_range(&mut self, mut from: InodeId) {
         let Some(to) = self.any() else { return };
         let (mut view, mut source) = (View::Live, self.files[&from].clone());
@@ -382,7 +382,7 @@ impl Player {
         target.size = target.size.max(to_offset + len);
     }
 
-    /// Where a byte was written first.
+    /// The location to which a byte was first written.
     fn origin(&self, byte: Byte) -> Byte {
         match byte {
             Byte::Chunk(chunk, at) => self.origins.get(&(chunk, at.0)).copied().unwrap_or(byte),
@@ -390,7 +390,7 @@ impl Player {
         }
     }
 
-    /// Makes a chunk out of most of a file as it is now.
+    /// Builds a merged chunk from most of a file's current contents.
     fn begin_merging(&mut self, inode: InodeId) {
         let (mut runs, mut len): (Vec<(FileOffset, u32)>, u32) = (Vec::new(), 0);
         for extent in self.world.extents(inode).extents {
@@ -435,7 +435,7 @@ impl Player {
         }
     }
 
-    /// Lets a chunk that was made take the place of what is there still of its bytes.
+    /// Applies a merge to those of its bytes that have not been replaced since.
     fn end_merging(&mut self) {
         if self.merging.is_empty() {
             return;
@@ -458,7 +458,7 @@ impl Player {
         for inode in gone {
             match purged.contains(&inode) {
                 true => drop(self.files.remove(&inode)),
-                // It is being emptied, so nobody looks at its contents any more.
+                // The file is partly purged, so its contents are no longer read.
                 false => {
                     self.files.remove(&inode);
                     self.gone.push(inode);
@@ -524,7 +524,7 @@ fn play(world: World, seed: u64, steps: usize) {
         wrong.extend(faults(&*player.world.kv));
         assert_eq!(wrong, Vec::<String>::new(), "seed {seed}, step {step}");
     }
-    // Everything goes, and nothing is left behind.
+    // Deleting everything must leave no record behind.
     for name in 0..4 {
         if player.names.contains_key(&name) {
             player.forget_name(name);

@@ -21,7 +21,7 @@ pub const PURGED_AT_ONCE: usize = if cfg!(test) { 2 } else { 1_000 };
 pub const TRIMS_MAX: usize = 16;
 
 impl Edit<'_, '_> {
-    /// Sets the length of the file: what is beyond goes, what is added reads as zeros.
+    /// Sets the length of the file, by dropping its tail or by extending it with zeros.
     ///
     /// # Errors
     /// `Overloaded` if too many earlier truncations wait for their extents to be removed.
@@ -37,7 +37,7 @@ impl Edit<'_, '_> {
         let snapshots = self.txn.snapshots()?;
         let trims = &mut self.file.trims;
         let waited = !trims.is_empty();
-        // A snapshot taken in between does not show what an earlier truncation cut off.
+        // An earlier truncation is still needed if a snapshot was taken after it.
         trims.retain(|trim| trim.from.0 < size || snapshots.any_between(trim.at, version));
         trims.push(Trim {
             from: FileOffset(size),
@@ -56,7 +56,7 @@ impl Edit<'_, '_> {
             }
         } else {
             self.txn.put(Family::System, key, &Present);
-            // What the same command writes after this is newer than what the truncation cut off.
+            // Later writes of the same command must be newer than the truncation.
             self.txn.go_on(Version(version.0.saturating_add(1)));
         }
         Ok(())
@@ -87,8 +87,7 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    /// Looks at `records` extents beyond truncations at most and removes those that were cut off. Returns how
-    /// many it looked at.
+    /// Scans up to `records` extents beyond truncations, and removes the truncated ones. Returns the number scanned.
     pub fn purge_trims(&mut self, records: usize) -> OpResult<usize> {
         let Some(first) = self.file.trims.first() else {
             return Ok(0);
@@ -124,8 +123,8 @@ impl Edit<'_, '_> {
         Ok(seen.len())
     }
 
-    /// Nothing that was cut off is left before `next`: trims begin there. Of several the newest counts, unless a snapshot was taken
-    /// between them, which shows what the newer one cut off.
+    /// Advances the trims to `next`, before which no truncated extent is left. Of several at one offset only the newest
+    /// stays, unless a snapshot between them shows the data that the newer one cut off.
     fn advance_trims(&mut self, next: u64) -> OpResult<()> {
         let snapshots = self.txn.snapshots()?;
         let trims = &mut self.file.trims;
@@ -141,7 +140,7 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
-    /// Removes `records` extents at most, of a file that nobody needs. Returns how many.
+    /// Removes up to `records` extents of an orphan, and returns their number.
     pub fn purge_all(&mut self, records: usize) -> OpResult<usize> {
         let mut found = Vec::new();
         stored(

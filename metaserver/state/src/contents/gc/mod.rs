@@ -40,14 +40,13 @@ use std::collections::BTreeSet;
 /// The status of a chunk for garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkStatus {
-    /// Something refers to it, and its bytes are not stored in another chunk.
+    /// It is referenced, and its bytes are not stored in another chunk.
     Referenced,
     /// A live session may still commit it.
     Open,
-    /// It waits for its deletion.
+    /// It is pending deletion.
     Doomed,
-    /// This state never gave its id out, so it can say nothing of it: it belongs to a newer state, of which this
-    /// is an older copy.
+    /// This state never allocated its id. The chunk belongs to a newer state, of which this one is an older copy.
     NotGivenOut,
     /// None of the above: it may be marked for deletion.
     Nobodys,
@@ -88,19 +87,19 @@ pub fn chunk_status(
     })
 }
 
-/// `Doom`: those of `chunks` that nothing refers to and nobody may commit. The others were candidates when somebody
-/// looked, and are not any more.
+/// `Doom`: marks those of `chunks` that are unreferenced and that no session can commit. The others have stopped being
+/// candidates since they were proposed.
 pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpResult<Reply> {
     let topology = map_state::topology(txn)?;
     let open = OpenRanges::of(txn.state());
-    let mut nobodys = BTreeSet::new();
+    let mut garbage = BTreeSet::new();
     for (pool, chunk) in chunks.iter().take(GC_CHUNKS_MAX) {
         let chunk_status = chunk_status(&topology, &open, *pool, *chunk);
         if chunk_status.map_err(OpError::Broken)? == ChunkStatus::Nobodys {
-            nobodys.insert((*pool, *chunk));
+            garbage.insert((*pool, *chunk));
         }
     }
-    for (pool, chunk) in &nobodys {
+    for (pool, chunk) in &garbage {
         txn.require(
             !chunks::find(txn, *pool, *chunk)?.is_some_and(|it| it.is_stored()),
             "a chunk whose bytes are referenced is never deleted",
@@ -113,14 +112,13 @@ pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpR
         chunks::unlist(txn, *pool, *chunk)?;
         rewrites::forget(txn, (*pool, *chunk))?;
     }
-    let doomed = nobodys.len() as u32;
+    let doomed = garbage.len() as u32;
     count_doomed(txn, i64::from(doomed))?;
     Ok(Reply::Doomed(doomed))
 }
 
-/// `Gone`: a disk does not have these doomed chunks, or not any more. Those that no present member of their group has
-/// are forgotten; without a disk they are only looked at again. Of a disk that comes back later with one, the
-/// chunk is nobody's again.
+/// `Gone`: records that a disk does not store these pending deletes, and forgets those that all present members have
+/// confirmed. Without a disk, it only repeats that check. A replica on a disk that returns later is collected anew.
 pub fn gone(
     txn: &mut Txn<'_>,
     disk: Option<DiskId>,
@@ -151,7 +149,7 @@ pub fn gone(
     Ok(Reply::Forgotten(forgotten))
 }
 
-/// Whether every present member has said that it does not have the chunk. Without members nobody has said so.
+/// Whether every present member has confirmed the deletion. A group without members confirms nothing.
 fn is_gone(row: &Row, record: &DoomedRecord) -> bool {
     row.present() > 0 && row.chain().all(|disk| record.gone_from.contains(&disk))
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// The limit on the records scanned for one page, which keeps it to a few milliseconds even if few of them match.
-pub(super) const LOOKED_AT_MAX: usize = 20_000;
+pub(super) const SCANNED_MAX: usize = 20_000;
 
 /// A page of chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,23 +27,23 @@ pub struct ChunkPage {
 /// Fills one page from several scans.
 struct Pager {
     page: ChunkPage,
-    looked_at: usize,
+    scanned: usize,
 }
 
 impl Pager {
     fn new() -> Pager {
         Pager {
             page: ChunkPage::default(),
-            looked_at: 0,
+            scanned: 0,
         }
     }
 
-    /// Whether the page is full: then `next` is set.
+    /// Whether the page is full, in which case `next` is set.
     fn is_full(&self) -> bool {
         self.page.next.is_some()
     }
 
-    /// Adds the chunks of a range of keys that `wanted` wants, until the page is full.
+    /// Adds the chunks of a key range that `wanted` accepts, until the page is full.
     fn scan(
         &mut self,
         state: &dyn KvRead,
@@ -53,11 +53,11 @@ impl Pager {
     ) -> Result<()> {
         try_scan(state, family, from, to, |key, value| {
             let (chunk, is_wanted) = wanted(key, value)?;
-            self.looked_at += 1;
+            self.scanned += 1;
             if is_wanted {
                 self.page.chunks.push(chunk);
             }
-            if self.page.chunks.len() < GC_CHUNKS_MAX && self.looked_at < LOOKED_AT_MAX {
+            if self.page.chunks.len() < GC_CHUNKS_MAX && self.scanned < SCANNED_MAX {
                 return Ok(ControlFlow::Continue(()));
             }
             self.page.next = Some(chunk);
@@ -71,7 +71,7 @@ fn after(key: Vec<u8>) -> Vec<u8> {
     [key, vec![0]].concat()
 }
 
-/// Chunks that lost their last reference and are not doomed yet.
+/// A page of the chunks that lost their last reference and are not yet marked for deletion.
 pub fn unreferenced(state: &dyn KvRead, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
     let prefix = keys::unreferenced();
     let start =
@@ -160,7 +160,7 @@ fn scan_groups(
     Ok(pager.page)
 }
 
-/// Doomed chunks that wait for nobody any more, since the members that had not deleted them have gone.
+/// A page of the pending deletes that can be forgotten, because all remaining members have confirmed them.
 pub fn forgettable(
     state: &dyn KvRead,
     map: &ClusterMap,

@@ -59,7 +59,7 @@ impl World {
         self.act(action).unwrap();
     }
 
-    /// A file with the first bytes of a chunk in it.
+    /// Creates a file from the first bytes of a chunk.
     pub fn file_of(&mut self, name: &str, receipt: Receipt) -> quarry_common::Result<InodeId> {
         let inode = self.put(InodeId::ROOT, name, b"").inode;
         self.op(&root(), commit(inode, 0, u64::from(receipt.len), receipt))?;
@@ -83,19 +83,19 @@ impl World {
     }
 }
 
-/// Three disks, and three chunks of a live session of which nothing was committed.
-fn begun(world: &mut World) -> Vec<ChunkId> {
+/// Three disks, and three uncommitted chunks of a live session.
+fn uncommitted_chunks(world: &mut World) -> Vec<ChunkId> {
     world.add_disks(4);
     let first = world.grant(10).first;
     (0..3).map(|at| ChunkId(first.0 + at)).collect()
 }
 
-/// Steps 7 to 12: x0 is doomed, deleted and forgotten after its session has expired, and the receipt that
-/// the paused client then has is brought by a new session.
+/// Steps 7 to 12: x0 is marked, deleted and forgotten after its session has expired. The paused client then presents
+/// its receipt in a new session.
 #[test]
 fn trace_r_anysess_a_forgotten_chunk_is_not_published_by_another_session() {
     on_both(|world| {
-        let chunk = begun(world)[0];
+        let chunk = uncommitted_chunks(world)[0];
         let receipt = world.receipt(chunk, 5);
         let paused = world.session;
         world.end_session(paused);
@@ -106,17 +106,17 @@ fn trace_r_anysess_a_forgotten_chunk_is_not_published_by_another_session() {
             .iter()
             .map(|disk| world.gone(Some(*disk), &[chunk]))
             .collect();
-        assert_eq!(forgotten, [0, 0, 1], "with the last member's word");
+        assert_eq!(forgotten, [0, 0, 1], "after the last member's report");
         let refused = world.file_of("f", receipt).unwrap_err();
         assert_eq!(refused.code, Code::BadReceipt);
     });
 }
 
-/// The same before it is forgotten: neither the session nor the doom lets it through.
+/// The same before the chunk is forgotten: both the session check and the pending delete refuse it.
 #[test]
 fn trace_r_anysess_nodoom_a_doomed_chunk_is_not_published() {
     on_both(|world| {
-        let chunk = begun(world)[0];
+        let chunk = uncommitted_chunks(world)[0];
         let receipt = world.receipt(chunk, 5);
         let paused = world.session;
         world.end_session(paused);
@@ -131,11 +131,11 @@ fn trace_r_anysess_nodoom_a_doomed_chunk_is_not_published() {
     });
 }
 
-/// The collector's reasons are read, then the chunk is published, then the command is applied.
+/// The collector reads a candidate, the chunk is published, and then the command is applied.
 #[test]
 fn trace_r_doomread_reasons_count_when_the_command_is_applied() {
     on_both(|world| {
-        let chunks = begun(world);
+        let chunks = uncommitted_chunks(world);
         // Read as a candidate: no reference, and below the mark.
         let inode = world.file_of("f", world.receipt(chunks[0], 5)).unwrap();
         world.remove_file("f", inode);
@@ -143,13 +143,13 @@ fn trace_r_doomread_reasons_count_when_the_command_is_applied() {
             unreferenced(&*world.kv, None).unwrap().chunks,
             [(POOL, chunks[0])]
         );
-        // It is the session's still, which commits it again before the command comes.
+        // The session still owns the chunk, and commits it again before the command arrives.
         let inode = world.file_of("g", world.receipt(chunks[0], 5)).unwrap();
         assert_eq!(world.doom(&[chunks[0]]), 0);
         assert_eq!(world.chunk_status(chunks[0]), ChunkStatus::Referenced);
         let session = world.session;
         world.end_session(session);
-        assert_eq!(world.doom(&[chunks[0]]), 0, "referred to, whoever lives");
+        assert_eq!(world.doom(&[chunks[0]]), 0, "it is referenced");
         world.session = world.open_session();
         world.remove_file("g", inode);
         assert_eq!(world.doom(&[chunks[0]]), 1);
@@ -157,11 +157,11 @@ fn trace_r_doomread_reasons_count_when_the_command_is_applied() {
     });
 }
 
-/// A session that lives for ever holds back only what it may still commit.
+/// A long-lived session protects only the chunks that it may still commit.
 #[test]
 fn trace_r_longsess_chunks_below_the_mark_of_a_live_session_are_doomed() {
     on_both(|world| {
-        let chunks = begun(world);
+        let chunks = uncommitted_chunks(world);
         assert_eq!(world.doom(&chunks), 0, "all may still be committed");
         world.mark(ChunkId(chunks[2].0), &[chunks[1]]);
         let standings: Vec<ChunkStatus> = chunks
@@ -174,11 +174,11 @@ fn trace_r_longsess_chunks_below_the_mark_of_a_live_session_are_doomed() {
         );
         assert_eq!(world.doom(&chunks), 1);
         assert_eq!(world.chunk_status(chunks[0]), ChunkStatus::Doomed);
-        // Named open no more: it can not be named again.
+        // A chunk that was dropped from the open list cannot be added again.
         world.mark(ChunkId(chunks[2].0), &[]);
         world.mark(ChunkId(chunks[2].0), &[chunks[1]]);
         assert_eq!(world.doom(&chunks), 1);
-        // Another session's range says nothing of this one's, and the end of the range ends it.
+        // A mark at the end of the range releases the whole range.
         world.mark(ChunkId(chunks[0].0 + 10), &[]);
         assert_eq!(world.doom(&chunks), 1);
         for chunk in chunks {
@@ -190,9 +190,9 @@ fn trace_r_longsess_chunks_below_the_mark_of_a_live_session_are_doomed() {
 }
 
 #[test]
-fn a_disk_that_comes_back_with_a_forgotten_chunk_has_it_doomed_again() {
+fn a_forgotten_chunk_on_a_returning_disk_is_marked_again() {
     on_both(|world| {
-        let chunk = begun(world)[0];
+        let chunk = uncommitted_chunks(world)[0];
         let session = world.session;
         world.end_session(session);
         for _ in 0..2 {
@@ -213,9 +213,9 @@ fn a_disk_that_comes_back_with_a_forgotten_chunk_has_it_doomed_again() {
 }
 
 #[test]
-fn every_present_member_is_waited_for_and_nobody_else() {
+fn a_deletion_waits_for_exactly_the_present_members() {
     on_both(|world| {
-        let chunk = begun(world)[0];
+        let chunk = uncommitted_chunks(world)[0];
         let inode = world.file_of("f", world.receipt(chunk, 5)).unwrap();
         let members = world.members_of(chunk);
         let other = (1..=4)
@@ -228,8 +228,8 @@ fn every_present_member_is_waited_for_and_nobody_else() {
         assert_eq!(world.doom(&[chunk]), 1);
         assert_eq!(world.due(other), []);
         assert_eq!(world.gone(Some(members[0]), &[chunk]), 0);
-        assert_eq!(world.due(members[0]), [], "it has said so");
-        // A substitute comes: it is asked, and so is the one that is a holder now.
+        assert_eq!(world.due(members[0]), [], "it has confirmed");
+        // A substitute joins. Both it and the former member, now a holder, must delete the chunk.
         let now = [Some(members[0]), Some(members[1]), Some(other)];
         world.place_group(chunk, now.to_vec());
         assert_eq!(world.due(other), [chunk]);
@@ -237,7 +237,7 @@ fn every_present_member_is_waited_for_and_nobody_else() {
         assert_eq!(world.gone(Some(other), &[chunk]), 0, "one is missing");
         let waiting = forgettable(&*world.kv, &world.map(), None).unwrap();
         assert_eq!(waiting, ChunkPage::default());
-        // The one that is waited for leaves for good.
+        // The member that has not confirmed leaves permanently.
         world.place_group(chunk, vec![Some(members[0]), None, Some(other)]);
         let waiting = forgettable(&*world.kv, &world.map(), None).unwrap();
         assert_eq!(waiting.chunks, [(POOL, chunk)]);
@@ -250,7 +250,7 @@ fn every_present_member_is_waited_for_and_nobody_else() {
                 .any(|(family, ..)| matches!(family, Family::Doomed | Family::Chunks)),
             "its record is forgotten with it"
         );
-        // Nobody is left to say so: that is not everybody.
+        // A group without members confirms nothing.
         assert_eq!(world.doom(&[chunk]), 1);
         world.place_group(chunk, vec![None, None, None]);
         assert_eq!(world.gone(Some(other), &[chunk]), 0);
@@ -258,12 +258,12 @@ fn every_present_member_is_waited_for_and_nobody_else() {
 }
 
 #[test]
-fn an_id_that_was_never_given_out_is_not_doomed() {
+fn an_unallocated_id_is_never_marked() {
     on_both(|world| {
         let first = world.grant_all(10);
         let session = world.session;
         world.end_session(session);
-        // The state gives one id more than it says, and none beyond.
+        // The state allocates one more id than it grants, and none beyond.
         let beyond = ChunkId(first.0 + 11);
         assert_eq!(world.chunk_status(beyond), ChunkStatus::NotGivenOut);
         assert_eq!(world.doom(&[beyond, ChunkId(u64::MAX)]), 0);
@@ -312,22 +312,22 @@ fn pages_have_everything_once_whatever_the_group() {
 }
 
 #[test]
-fn a_removed_chunk_is_told_as_unreferenced_or_as_doomed_and_never_as_both() {
+fn a_removed_chunk_counts_as_unreferenced_or_as_pending_but_never_as_both() {
     on_both(|world| {
-        let chunks = begun(world);
-        let told = |world: &World| {
+        let chunks = uncommitted_chunks(world);
+        let counts = |world: &World| {
             let doomed = keys::system(SystemKey::DoomedChunks);
             let doomed: Option<NumberRecord> = load(&*world.kv, Family::System, &doomed).unwrap();
             let totals = crate::read::usage::totals(&*world.kv).unwrap();
             (totals.unreferenced_chunks, doomed.unwrap_or_default().0)
         };
         let inode = world.file_of("f", world.receipt(chunks[0], 5)).unwrap();
-        assert_eq!(told(world), (0, 0));
+        assert_eq!(counts(world), (0, 0));
         world.remove_file("f", inode);
-        assert_eq!(told(world), (1, 0));
+        assert_eq!(counts(world), (1, 0));
         let session = world.session;
         world.end_session(session);
         assert_eq!(world.doom(&[chunks[0]]), 1);
-        assert_eq!(told(world), (0, 1));
+        assert_eq!(counts(world), (0, 1));
     });
 }

@@ -72,7 +72,7 @@ pub struct Page {
     pub next: Option<Position>,
 }
 
-/// Short chunks in one window of a file, which are due once they have been merged into one.
+/// Short chunks in one window of a file, which are due once they have been combined into one.
 #[derive(Debug)]
 pub struct Pack {
     /// The first extent that was examined in the window.
@@ -95,7 +95,7 @@ pub struct Survey {
 }
 
 impl Survey {
-    /// The position of the first candidate or pack.
+    /// The position of the first candidate or combined chunk.
     pub fn first_due(&self) -> Option<Position> {
         let candidate = self.page.candidates.first().map(|candidate| candidate.at);
         let both = candidate
@@ -104,7 +104,7 @@ impl Survey {
         both.min_by_key(|at| (at.inode, at.offset))
     }
 
-    /// The bytes of all candidates and packs.
+    /// The bytes of all candidates and combined chunks.
     pub fn due_bytes(&self) -> u64 {
         let chunks = self
             .page
@@ -124,7 +124,7 @@ pub struct ScanOptions<'a> {
     pub version_before: &'a dyn Fn(Duration) -> Version,
     /// Whether the scan has found enough.
     pub is_full: &'a dyn Fn(&Survey) -> bool,
-    /// The windows up to the one at this position yield no packs.
+    /// The windows up to the one at this position yield no combined chunks.
     pub packed_until: Option<Position>,
 }
 
@@ -191,7 +191,7 @@ impl<'a> Selector<'a> {
         Ok(self.survey(state, from, &options)?.page)
     }
 
-    /// Like [`Selector::page`], and also finds the packs and counts the skipped data.
+    /// Like [`Selector::page`], and also finds the chunks to combine and counts the skipped data.
     #[doc(hidden)]
     pub fn survey(
         &self,
@@ -275,7 +275,7 @@ type File = (InodeId, InodeRecord);
 struct Scan<'a, 'o> {
     options: &'a ScanOptions<'o>,
     open: OpenRanges<'a>,
-    /// Loaded for the first pack.
+    /// Loaded for the first combined chunk.
     snapshots: Option<Table>,
     seen: BTreeSet<(PoolId, ChunkId)>,
     extents_left: usize,
@@ -332,7 +332,7 @@ impl Scan<'_, '_> {
         goal: Goal,
     ) -> Result<Option<Position>> {
         let judged = self.judge(file, extents, goal)?;
-        self.pack(from, file, extents, &judged)?;
+        self.combine(from, file, extents, &judged)?;
         for (used, verdict) in judged {
             let at = Position {
                 offset: used.offset,
@@ -353,7 +353,7 @@ impl Scan<'_, '_> {
                         },
                     });
                 }
-                Verdict::Pack => {}
+                Verdict::Combine => {}
                 Verdict::Wait => self.found.page.waiting_bytes += used.len,
                 Verdict::SkipShared => self.found.skipped.shared_chunks += used.len,
                 Verdict::SkipIsolated => self.found.skipped.isolated_chunks += used.len,
@@ -390,20 +390,20 @@ impl Scan<'_, '_> {
         Ok(Forms { scheme, replicas }.judge(replicated))
     }
 
-    /// Adds the pack of a window, if it has one.
-    fn pack(
+    /// Adds the merge that combines a window's short chunks, if there is one.
+    fn combine(
         &mut self,
         at: Position,
         file: &InodeRecord,
         extents: &[(u64, ExtentRecord)],
         judged: &[(Used, Verdict)],
     ) -> Result<()> {
-        let packed = judged
+        let sources = judged
             .iter()
-            .filter(|(_, verdict)| *verdict == Verdict::Pack);
-        let packed: Vec<&Used> = packed.map(|(used, _)| used).collect();
+            .filter(|(_, verdict)| *verdict == Verdict::Combine);
+        let sources: Vec<&Used> = sources.map(|(used, _)| used).collect();
         let window_of = |at: Position| (at.inode, window_start(at.offset));
-        if packed.is_empty() || self.options.packed_until.map(window_of) >= Some(window_of(at)) {
+        if sources.is_empty() || self.options.packed_until.map(window_of) >= Some(window_of(at)) {
             return Ok(());
         }
         let state = self.open.state();
@@ -417,7 +417,7 @@ impl Scan<'_, '_> {
         self.found.packs.push(Pack {
             at,
             file_stored: file.stored,
-            job: window::job(extents, &packed, &snapshots, until),
+            job: window::job(extents, &sources, &snapshots, until),
         });
         self.snapshots = Some(snapshots);
         Ok(())

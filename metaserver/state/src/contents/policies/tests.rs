@@ -298,7 +298,7 @@ fn on_disks(world: &World) -> u64 {
     sum
 }
 
-/// Packs and converts like the leader, checks that no step takes more space, and returns the number of packs.
+/// Combines and converts like the leader, checks that no step takes more space, and returns the number of merges.
 fn settle(world: &mut World) -> usize {
     let packs = survey(world, None).packs;
     for Pack { at, job, .. } in &packs {
@@ -317,7 +317,7 @@ fn settle(world: &mut World) -> usize {
         };
         world.act(Action::Merge { session, merged }).unwrap();
         world.end_session(session);
-        assert!(on_disks(world) <= before, "packing has duplicated data");
+        assert!(on_disks(world) <= before, "combining has duplicated data");
     }
     while let Some(candidate) = survey(world, None).page.candidates.pop() {
         let before = on_disks(world);
@@ -361,7 +361,7 @@ fn a_large_file_is_converted_whatever_the_length_of_its_chunks() {
 }
 
 #[test]
-fn snapshots_of_a_growing_file_share_its_pack() {
+fn snapshots_of_a_growing_file_share_its_combined_chunk() {
     let (mut world, inode) = with_file();
     let (dir, mut views) = (InodeId::ROOT, Vec::new());
     for name in ["a", "b", "c"] {
@@ -422,7 +422,7 @@ fn small_files_and_isolated_chunks_are_reported() {
 }
 
 #[test]
-fn a_short_pack_waits_for_younger_chunks_and_is_tried_once_in_a_pass() {
+fn a_short_combined_chunk_waits_for_younger_chunks_and_is_tried_once_in_a_pass() {
     let (mut world, inode) = with_file();
     append(&mut world, inode, 1, LARGE);
     append(&mut world, inode, 9, 50_000);

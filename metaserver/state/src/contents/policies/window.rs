@@ -1,7 +1,7 @@
 //! Decides how the chunks in one 64 MiB window of a file become erasure-coded.
 //!
 //! Fragments consist of whole stripes, so padding eats up the saving on a short chunk. Short chunks are therefore
-//! *packed* into one by extent merging first, unless that would duplicate data that something else refers to.
+//! *combined* into one by extent merging first, unless that would duplicate data that something else refers to.
 
 use crate::contents::conversion::{self, Location};
 use crate::contents::extents::Job;
@@ -18,7 +18,7 @@ use quarry_metaserver_store::KvRead;
 use std::collections::BTreeMap;
 
 /// A chunk of this length is not worth a rewrite if padding adds at most an eighth.
-const UNPACKED_LEN_MIN: u32 = 2 << 20;
+const STANDALONE_LEN_MIN: u32 = 2 << 20;
 
 /// An allowance for the header of a fragment's file, and for its last file system block.
 const FRAGMENT_OVERHEAD: u64 = 8 << 10;
@@ -70,11 +70,11 @@ pub(super) fn chunks(state: &dyn KvRead, window: &[(u64, ExtentRecord)]) -> Resu
     Ok(chunks)
 }
 
-/// What happens to a chunk.
+/// The decision for a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Convert,
-    Pack,
+    Combine,
     Wait,
     SkipShared,
     SkipIsolated,
@@ -90,7 +90,7 @@ pub(super) struct Forms {
 impl Forms {
     fn is_long(self, len: u32) -> bool {
         let padding = len.next_multiple_of(self.scheme.stripe_len()) - len;
-        len >= ERASURE_CHUNK_LEN_MIN || (len >= UNPACKED_LEN_MIN && padding <= len / 8)
+        len >= ERASURE_CHUNK_LEN_MIN || (len >= STANDALONE_LEN_MIN && padding <= len / 8)
     }
 
     fn is_convertible(self, len: u32) -> bool {
@@ -100,26 +100,26 @@ impl Forms {
 
     /// Decides on the replicated chunks of a window. Each comes with whether it is too young or in use.
     pub fn judge(self, chunks: Vec<(Used, bool)>) -> Vec<(Used, Verdict)> {
-        let is_packable = |used: &Used| used.is_exclusive() && !self.is_long(used.location.len);
-        let (mut count, mut packed_len, mut more_will_come) = (0, 0, false);
-        for (used, waits) in chunks.iter().filter(|(used, _)| is_packable(used)) {
+        let is_combinable = |used: &Used| used.is_exclusive() && !self.is_long(used.location.len);
+        let (mut count, mut combined_len, mut more_will_come) = (0, 0, false);
+        for (used, waits) in chunks.iter().filter(|(used, _)| is_combinable(used)) {
             more_will_come |= *waits;
             if !*waits {
                 count += 1;
                 // Fits: the extents lie in one window.
-                packed_len += used.len as u32;
+                combined_len += used.len as u32;
             }
         }
-        let together = if more_will_come && !self.is_long(packed_len) {
+        let together = if more_will_come && !self.is_long(combined_len) {
             // Otherwise a growing log would be converted in the shortest pieces that save anything.
             Some(Verdict::Wait)
         } else {
-            (count > 1 && self.is_convertible(packed_len)).then_some(Verdict::Pack)
+            (count > 1 && self.is_convertible(combined_len)).then_some(Verdict::Combine)
         };
         let judged = |(used, waits): (Used, bool)| {
             let verdict = match together {
                 _ if waits => Verdict::Wait,
-                Some(verdict) if is_packable(&used) => verdict,
+                Some(verdict) if is_combinable(&used) => verdict,
                 _ if self.is_convertible(used.location.len) => Verdict::Convert,
                 _ if used.is_exclusive() => Verdict::SkipIsolated,
                 _ => Verdict::SkipShared,
@@ -130,17 +130,17 @@ impl Forms {
     }
 }
 
-/// The merge that moves the window's extents of `packed` into one chunk. `until` is the version of the state.
+/// The merge that moves the window's extents of `sources` into one chunk. `until` is the version of the state.
 ///
-/// Adjacent extents become one, unless a snapshot was taken between them. That snapshot would keep the older extent, and
-/// with it the old chunk.
+/// Adjacent extents become one, unless a snapshot was taken between them. That snapshot would keep the older extent,
+/// and with it the old chunk.
 pub(super) fn job(
     window: &[(u64, ExtentRecord)],
-    packed: &[&Used],
+    sources: &[&Used],
     snapshots: &Table,
     until: Version,
 ) -> Job {
-    let stored = packed
+    let stored = sources
         .iter()
         .map(|used| (used.source, used.location.stored));
     let stored: BTreeMap<_, _> = stored.collect();

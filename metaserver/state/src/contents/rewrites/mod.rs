@@ -49,7 +49,7 @@ struct Rewrite {
     live_min: u64,
 }
 
-/// What a merge took from one chunk.
+/// The data that a merge moved out of one chunk.
 #[derive(Debug, Default)]
 pub(crate) struct Moved {
     pub len: u64,

@@ -83,11 +83,11 @@ fn every_copy_in_a_chain_of_rewrites_is_needed_until_the_file_changes() {
     let mut scene = Scene::at(FeatureLevel::V3);
     let written = scene.write(0, LEN);
     assert_eq!(scene.needed([written]), [false]);
-    let packed = scene.merge(&[(0, LEN)]);
-    let coded = (COLD, scene.world.convert(packed.1));
-    let decoded = (POOL, scene.world.convert_to(packed.1, POOL));
+    let combined = scene.merge(&[(0, LEN)]);
+    let coded = (COLD, scene.world.convert(combined.1));
+    let decoded = (POOL, scene.world.convert_to(combined.1, POOL));
     scene.merge(&[(0, LEN)]);
-    let old = [written, packed, coded, decoded];
+    let old = [written, combined, coded, decoded];
     assert_eq!(scene.needed(old), [true; 4]);
     scene.write(LEN, 100);
     assert_eq!(scene.needed(old), [true; 4], "after an append");

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// This many snapshots of an inode cost as much time as examining one name.
-const PAST_OF_A_NAME: u64 = 16;
+/// This many past snapshots of an inode take as long to examine as one name.
+const SNAPSHOTS_PER_NAME: u64 = 16;
 
 /// The snapshots of a list that are not older than a given version. Everything below one directory shares its list.
 #[derive(Clone, Debug)]
@@ -198,7 +198,7 @@ pub fn leave(
     }
     let through = Holders::of_directory(txn, directory)?.after(linked_at);
     let all: BTreeSet<Version> = past(&table, record).chain(through.iter()).collect();
-    txn.see_names(all.len() as u64 / PAST_OF_A_NAME);
+    txn.see_names(all.len() as u64 / SNAPSHOTS_PER_NAME);
     if txn.level() >= FeatureLevel::V4 || record.flags.has(Flags::PAST_RANGES) {
         record.set_past_ranges(&table.ranges(&all));
     } else {

@@ -91,9 +91,10 @@ impl Compared {
                 self.copies.entry((taken.dir, taken.at)).or_insert(copy);
             }
         }
-        let there = self.snapshots();
-        self.copies.retain(|snapshot, _| there.contains(snapshot));
-        assert_eq!(self.copies.len(), there.len());
+        let existing = self.snapshots();
+        self.copies
+            .retain(|snapshot, _| existing.contains(snapshot));
+        assert_eq!(self.copies.len(), existing.len());
     }
 
     fn snapshots(&self) -> BTreeSet<(InodeId, Version)> {
@@ -174,8 +175,8 @@ impl Compared {
         if history_release::waits(&*self.world.kv).unwrap() {
             return;
         }
-        let nobodys: Vec<_> = made.filed.difference(&made.names).collect();
-        assert!(nobodys.is_empty(), "filed for no name: {nobodys:?}");
+        let leaked: Vec<_> = made.filed.difference(&made.names).collect();
+        assert!(leaked.is_empty(), "filed for no name: {leaked:?}");
         let dirs: BTreeSet<InodeId> = self.copies.keys().map(|(dir, _)| *dir).collect();
         for dir in dirs.into_iter().filter(|dir| self.world.stat(*dir).is_ok()) {
             let of_dir = self.copies.keys().filter(|(of, _)| *of == dir);
@@ -200,8 +201,8 @@ impl Compared {
                 .copies
                 .range((*dir, *older)..=(*dir, Version(u64::MAX)))
                 .map(|((_, newer), after)| (Some(*newer), after.clone()));
-            let is_there = self.world.stat(*dir).is_ok();
-            let present = is_there.then(|| (None, walk(&self.world, View::Live, *dir)));
+            let exists = self.world.stat(*dir).is_ok();
+            let present = exists.then(|| (None, walk(&self.world, View::Live, *dir)));
             for (newer, after) in newer.chain(present) {
                 let touched = self.touched(*dir, *older, newer);
                 assert_differences_are_named(before, &after, &touched);

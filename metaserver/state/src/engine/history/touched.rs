@@ -12,7 +12,7 @@ use quarry_metaserver_store::{Family, KvRead};
 use std::ops::ControlFlow;
 
 /// The limit on the history records and covers scanned for one page, which takes a few milliseconds.
-const LOOKED_MAX: usize = if cfg!(test) { 5 } else { 4_096 };
+const SCANNED_MAX: usize = if cfg!(test) { 5 } else { 4_096 };
 
 /// Returns one page of the diff. Every record that was replaced between the two snapshots is indexed under a cover that
 /// was created between them and contains the older one, so only those covers are scanned.
@@ -30,21 +30,21 @@ pub fn touched(
         let text = format!("snapshot {older} is newer than {newer}: give the older one first");
         return Err(Error::new(Code::Invalid, text));
     }
-    let (mut touched, mut looked, mut next) = (Vec::new(), 0, None);
-    let begun = after.map(|after| keys::parse_dead(after).map(|(id, ..)| id));
-    let mut from = match begun.transpose()? {
+    let (mut touched, mut scanned, mut next) = (Vec::new(), 0, None);
+    let resumed = after.map(|after| keys::parse_dead(after).map(|(id, ..)| id));
+    let mut from = match resumed.transpose()? {
         Some(id) => keys::cover(CoverKey::Record(id)),
         None => keys::covers_since(older),
     };
     let end = keys::covers_since(newer);
     while let Some((id, cover)) = first(state, &from, &end)? {
-        if looked >= LOOKED_MAX {
+        if scanned >= SCANNED_MAX {
             next = Some(keys::dead_since(id, Version(0)));
             break;
         }
         from = keys::cover(CoverKey::Record(id));
         from.push(0);
-        looked += 1;
+        scanned += 1;
         if !cover.snapshots.contains(&older) {
             continue;
         }
@@ -55,12 +55,12 @@ pub fn touched(
         let to = keys::dead_since(id, Version(older.0.saturating_add(1)));
         let mut failed = None;
         state.scan(Family::Dead, &begin, Some(&to), &mut |key, _| {
-            looked += 1;
+            scanned += 1;
             match what(key, newer) {
                 Ok(what) => touched.extend(what),
                 Err(error) => failed = Some(error),
             }
-            if looked >= LOOKED_MAX {
+            if scanned >= SCANNED_MAX {
                 next = Some(key.to_vec());
             }
             match next.is_none() && failed.is_none() {

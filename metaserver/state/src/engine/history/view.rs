@@ -19,12 +19,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const READ_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_024 };
 
 /// Up to this many keys are found by seeking backwards from the last one. The rest are read in one scan.
-const SOUGHT_MAX: usize = if cfg!(test) { 2 } else { 64 };
+const SEEKS_MAX: usize = if cfg!(test) { 2 } else { 64 };
 
-/// Records that could be read in the time that it takes to seek one key.
-const LOOKS_OF_A_SEEK: usize = 16;
+/// The number of records that a scan reads in the time of one seek.
+const RECORDS_PER_SEEK: usize = 16;
 
-/// Some records by their keys.
+/// A batch of records, by key.
 type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The state at the version of a snapshot, behind the key-value trait. Inodes, names, extents and extended attributes
@@ -32,38 +32,38 @@ type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct AtSnapshot<'a> {
     state: &'a dyn KvRead,
     at: Version,
-    /// The number of records scanned so far. `looks_max` is the limit.
-    looked: AtomicUsize,
-    looks_max: usize,
+    /// The number of records scanned so far, and its limit.
+    scanned: AtomicUsize,
+    scanned_max: usize,
 }
 
 impl<'a> AtSnapshot<'a> {
-    /// The state as a snapshot of that version shows it.
+    /// The state as of the snapshot at version `at`.
     pub fn new(state: &'a dyn KvRead, at: Version) -> AtSnapshot<'a> {
         AtSnapshot::within(state, at, usize::MAX)
     }
 
-    /// A view with a scan limit, for commands, which block all others while they are applied. A scan beyond `looks_max`
-    /// records fails with `TooBig`. [`AtSnapshot::looked`] then exceeds the limit, which distinguishes this from a
-    /// store error.
-    pub fn within(state: &'a dyn KvRead, at: Version, looks_max: usize) -> AtSnapshot<'a> {
+    /// A view with a scan limit, for commands, which block all others while they are applied. A scan beyond
+    /// `scanned_max` records fails with `TooBig`. [`AtSnapshot::looked`] then exceeds the limit, which distinguishes
+    /// this from a store error.
+    pub fn within(state: &'a dyn KvRead, at: Version, scanned_max: usize) -> AtSnapshot<'a> {
         AtSnapshot {
             state,
             at,
-            looked: AtomicUsize::new(0),
-            looks_max,
+            scanned: AtomicUsize::new(0),
+            scanned_max,
         }
     }
 
     /// The number of records scanned, whether or not they are visible in the snapshot. It is the same on every
     /// metaserver.
     pub fn looked(&self) -> usize {
-        self.looked.load(Ordering::Relaxed)
+        self.scanned.load(Ordering::Relaxed)
     }
 
-    fn look(&self, count: usize) -> Result<()> {
-        let looked = self.looked.fetch_add(count, Ordering::Relaxed) + count;
-        match looked <= self.looks_max {
+    fn charge(&self, count: usize) -> Result<()> {
+        let scanned = self.scanned.fetch_add(count, Ordering::Relaxed) + count;
+        match scanned <= self.scanned_max {
             true => Ok(()),
             false => Err(TooMany.into()),
         }
@@ -96,7 +96,7 @@ impl<'a> AtSnapshot<'a> {
     }
 
     /// One batch of records starting at `from`, and the key at which the next batch starts.
-    fn some(
+    fn batch(
         &self,
         family: Family,
         from: &[u8],
@@ -111,7 +111,7 @@ impl<'a> AtSnapshot<'a> {
                 return ControlFlow::Break(());
             }
             read += 1;
-            match self.look(1).and_then(|()| self.shows(family, value)) {
+            match self.charge(1).and_then(|()| self.shows(family, value)) {
                 Ok(true) => drop(found.insert(key.to_vec(), value.to_vec())),
                 Ok(false) => {}
                 Err(error) => failed = Some(error),
@@ -130,7 +130,7 @@ impl<'a> AtSnapshot<'a> {
             end.as_deref(),
             &mut |key, value| {
                 let parsed = self
-                    .look(1)
+                    .charge(1)
                     .and_then(|()| keys::parse_history(key))
                     .and_then(|key| Ok((key, HistoryRecord::from_bytes(value)?)));
                 let ((_, key, until), record) = match parsed {
@@ -216,7 +216,7 @@ impl KvRead for AtSnapshot<'_> {
         }
         let mut from = from.to_vec();
         while to.is_none_or(|to| from.as_slice() < to) {
-            let (found, next) = self.some(family, &from, to)?;
+            let (found, next) = self.batch(family, &from, to)?;
             for (key, value) in &found {
                 if visit(key, value).is_break() {
                     return Ok(());
@@ -240,8 +240,8 @@ impl KvRead for AtSnapshot<'_> {
             return self.state.last_before(family, low, high);
         }
         let mut high = high.map(<[u8]>::to_vec);
-        for _ in 0..SOUGHT_MAX {
-            self.look(LOOKS_OF_A_SEEK)?;
+        for _ in 0..SEEKS_MAX {
+            self.charge(RECORDS_PER_SEEK)?;
             let present = self
                 .state
                 .last_before(family, low, high.as_ref().map(Vec::as_slice))?

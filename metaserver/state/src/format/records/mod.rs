@@ -148,7 +148,7 @@ pub struct InodeRecord {
     pub ctime: Nanos,
     /// The creation time.
     pub btime: Nanos,
-    /// The numbers of a device, as Linux packs them. Of a directory: see [`InodeRecord::shadowed_by`].
+    /// The numbers of a device, in Linux's encoding. For a directory, see [`InodeRecord::shadowed_by`].
     pub device: u64,
     /// The target of a symbolic link. From level 3 on, a regular file without a name has its last directory here.
     pub target: Vec<u8>,

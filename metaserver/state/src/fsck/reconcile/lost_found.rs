@@ -32,7 +32,7 @@ fn numbered(name: &[u8], attempt: u64) -> Vec<u8> {
 }
 
 /// Finds or creates the directory in shard 0. An orphan has lost the protection of its ancestors, so an existing
-/// directory is used only if nobody but the superuser can enter it.
+/// directory is used only if it is accessible to the superuser alone.
 pub(super) fn open(txn: &mut Txn<'_>) -> OpResult<InodeId> {
     let mut attempt = 0;
     while let Some(dentry) = txn.dentry(InodeId::ROOT, &numbered(NAME, attempt))? {

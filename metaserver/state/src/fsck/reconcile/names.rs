@@ -1,4 +1,4 @@
-//! Makes remote entries follow their inodes, and moves what has no place in the tree to `/lost+found`.
+//! Makes remote entries follow their inodes, and moves unreachable inodes to `/lost+found`.
 
 use super::lost_found;
 use super::shadows::Shadows;
@@ -206,7 +206,7 @@ pub(super) fn repair(states: &mut States<'_>, report: &mut Reconciliation) -> Re
     Ok(())
 }
 
-/// What has become of the inode of a dangling entry, and its path if it has one.
+/// The state of a dangling entry's inode, and its path if it has one.
 fn fate(states: &States<'_>, name: &Name) -> Result<(RepairKind, Option<Vec<u8>>)> {
     if states.inode(name.inode)?.is_some() {
         match Paths::new(states.of(name.inode.shard())).of(name.inode)? {

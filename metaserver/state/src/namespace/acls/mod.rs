@@ -39,18 +39,18 @@ fn kept(
     acl.ok_or_else(missing).map(Some)
 }
 
-/// The list that says who may do what with an inode, as its mode has it by now.
+/// The access ACL of an inode, adjusted to its current mode.
 pub fn access(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<Option<Acl>> {
     let acl = kept(state, inode, record, (Flags::HAS_ACL, ACCESS))?;
     Ok(acl.map(|acl| acl.with_mode(record.mode)))
 }
 
-/// The list that what is made in a directory gets.
+/// The default ACL, which new entries of a directory inherit.
 pub fn default(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<Option<Acl>> {
     kept(state, inode, record, (Flags::HAS_DEFAULT_ACL, DEFAULT))
 }
 
-/// Refuses with `AccessDenied` what an operation may not do with an inode.
+/// Fails with `AccessDenied` unless the actor has the requested access to an inode.
 pub fn check(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
@@ -63,7 +63,7 @@ pub fn check(
     Ok(access::check(&caller, record, acl.as_ref(), want)?)
 }
 
-/// Refuses who may not change the lists of an inode, and what has none.
+/// Checks that the inode can have this ACL, and that the actor may change it.
 pub fn check_may_set(actor: &Actor<'_>, record: &InodeRecord, name: &[u8]) -> Result<()> {
     if record.kind == FileKind::Symlink {
         let file = Subject::of(record);
@@ -76,7 +76,7 @@ pub fn check_may_set(actor: &Actor<'_>, record: &InodeRecord, name: &[u8]) -> Re
     require_owner(actor.caller, record, OwnerAction::SetAcl)
 }
 
-/// Sets a list, as setfacl(1) does. The mode says what it can say of an access list, and one that says no more is not kept.
+/// Sets an ACL like setfacl(1). An access ACL updates the mode, and is not stored if the mode expresses all of it.
 pub fn set(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -90,7 +90,7 @@ pub fn set(
     }
     let acl = Acl::decode(value).map_err(|fault| Refusal::InvalidAcl { fault })?;
     if acl.is_none() && name == DEFAULT && !record.is_directory() {
-        // What can have none has none.
+        // Only a directory has a default ACL to remove.
         return Ok(());
     }
     check_may_set(actor, record, name)?;
@@ -108,7 +108,7 @@ pub fn set(
     Ok(())
 }
 
-/// Cuts the mode of what is made in a directory, and gives it the lists that it inherits. Where there are none the umask cuts.
+/// Gives a new inode its inherited ACLs, and masks its mode with them. Without a default ACL the umask applies.
 pub fn inherit(
     txn: &mut Txn<'_>,
     (parent, parent_record): (InodeId, &InodeRecord),
@@ -119,7 +119,7 @@ pub fn inherit(
     if record.kind == FileKind::Symlink {
         return Ok(());
     }
-    // One that was made without a name has some already.
+    // An unnamed file may have inherited one at its creation.
     xattr_store::forget(txn, inode, record, ACCESS)?;
     let inherited = default(txn.state(), parent, parent_record).map_err(OpError::Broken)?;
     record.mode = ownership(record).masked(inherited.as_ref(), umask);

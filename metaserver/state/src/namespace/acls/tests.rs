@@ -12,7 +12,7 @@ use quarry_common::wire::meta::{
 
 const ROOT: InodeId = InodeId::ROOT;
 
-/// A list in which user 7 and group 8 are named, all with octal digits: owner, user, group, named group, mask, others.
+/// An ACL that names user 7 and group 8. The octal digits are for owner, user, group, named group, mask and others.
 fn named(digits: [u8; 6]) -> Vec<u8> {
     let mut value = vec![2, 0, 0, 0];
     let whose = [
@@ -30,7 +30,7 @@ fn named(digits: [u8; 6]) -> Vec<u8> {
     value
 }
 
-/// What a mode says.
+/// An ACL that is equivalent to a mode.
 fn plain(owner: u8, group: u8, other: u8) -> Vec<u8> {
     let mut value = vec![2, 0, 0, 0];
     for (tag, may) in [(1, owner), (4, group), (32, other)] {
@@ -61,7 +61,7 @@ fn get(world: &World, inode: InodeId, name: &[u8]) -> Result<Vec<u8>> {
         inode,
         name: name.to_vec(),
     };
-    // Whoever finds a file may read its lists.
+    // Reading an ACL needs no permission on the file.
     match world.read(&user(99, &[]), get)? {
         ReadReply::Bytes(value) => Ok(value),
         other => panic!("{other:?}"),
@@ -83,7 +83,7 @@ fn make(world: &mut World, parent: InodeId, name: &str, kind: FileKind, bits: u1
 }
 
 #[test]
-fn a_list_counts_and_its_mode_is_that_of_the_file() {
+fn an_acl_is_enforced_and_follows_the_mode() {
     on_both(|world| {
         let ann = user(1, &[1]);
         let dir = world.mkdir(&root(), ROOT, "d", 0o777).unwrap().inode;
@@ -119,7 +119,7 @@ fn a_list_counts_and_its_mode_is_that_of_the_file() {
         world.op(&ann, Op::SetAttr { inode, set: cut }).unwrap();
         let shown = get(world, file.inode, ACCESS).unwrap();
         assert_eq!(shown, named([6, 4, 0, 6, 0, 4]));
-        // One that says no more than the mode is not kept.
+        // An ACL that is equivalent to the mode is not stored.
         set(world, &ann, file.inode, ACCESS, plain(7, 5, 1)).unwrap();
         let attr = world.stat(file.inode).unwrap();
         assert_eq!(
@@ -133,7 +133,7 @@ fn a_list_counts_and_its_mode_is_that_of_the_file() {
 }
 
 #[test]
-fn lists_are_set_by_owners_where_there_can_be_any() {
+fn only_owners_set_acls_and_only_on_inodes_that_support_them() {
     on_both(|world| {
         let ann = user(1, &[1]);
         let dir = world.mkdir(&root(), ROOT, "d", 0o777).unwrap().inode;
@@ -162,7 +162,7 @@ fn lists_are_set_by_owners_where_there_can_be_any() {
             let refused = set(world, &caller, inode, name, value);
             assert_eq!(refusal(refused), code, "{caller:?} {inode}");
         }
-        // No program runs as a group that its owner is not in.
+        // The set-group-id bit is cleared if the owner is not in the group.
         let given = SetAttr {
             gid: Some(Gid(99)),
             ..SetAttr::default()
@@ -191,7 +191,7 @@ fn lists_are_set_by_owners_where_there_can_be_any() {
             .unwrap();
         set(world, &ann, file, ACCESS, list()).unwrap();
         assert_eq!(world.stat(file).unwrap().mode, 0o777);
-        // An empty one goes, and one that is not there too.
+        // Removing succeeds for an empty ACL, and for a missing one.
         let remove = |name: &[u8]| Op::RemoveXattr {
             inode: file,
             name: name.to_vec(),
@@ -210,7 +210,7 @@ fn lists_are_set_by_owners_where_there_can_be_any() {
 }
 
 #[test]
-fn what_is_made_below_a_default_list_inherits_it_and_not_the_umask() {
+fn new_inodes_inherit_a_default_acl_and_ignore_the_umask() {
     on_both(|world| {
         let dir = world.mkdir(&root(), ROOT, "d", 0o755).unwrap().inode;
         let file = make(world, dir, "masked", FileKind::File, 0o666);
@@ -229,7 +229,7 @@ fn what_is_made_below_a_default_list_inherits_it_and_not_the_umask() {
         assert_eq!(inherited, named([7, 6, 5, 7, 7, 5]));
         let further = make(world, below.inode, "further", FileKind::File, 0o600);
         assert_eq!((further.mode, further.has_acl), (0o600, true));
-        // Published files too, whether they were made for it or before, and links never.
+        // Published files inherit too, whether new or unnamed. Symbolic links never do.
         let Op::Publish(mut new) = publish(dir, b"put", b"text") else {
             panic!()
         };
@@ -246,7 +246,7 @@ fn what_is_made_below_a_default_list_inherits_it_and_not_the_umask() {
         let put = world.attr_of(&root(), Op::Publish(new)).unwrap();
         assert_eq!((put.mode, put.has_acl), (0o644, false));
         assert!(!world.symlink(dir, "link", "x").has_acl);
-        // A default list without names cuts the mode, and nothing else.
+        // A default ACL without named entries only masks the mode.
         set(world, &root(), dir, DEFAULT, plain(7, 5, 0)).unwrap();
         let file = make(world, dir, "cut", FileKind::File, 0o666);
         assert_eq!((file.mode, file.has_acl), (0o640, false));
@@ -255,7 +255,7 @@ fn what_is_made_below_a_default_list_inherits_it_and_not_the_umask() {
 }
 
 #[test]
-fn names_in_directories_follow_their_lists() {
+fn directory_acls_govern_their_entries() {
     on_both(|world| {
         let dir = world.mkdir(&root(), ROOT, "d", 0o700).unwrap().inode;
         let bob = user(7, &[]);

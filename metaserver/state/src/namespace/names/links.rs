@@ -1,5 +1,5 @@
-//! The inode's half of a change of names: its link count, its primary name, the snapshots that hold it, usage, and
-//! what undelete keeps.
+//! The inode's half of a change of names: its link count, its primary name, the snapshots that hold it, usage, and its
+//! removed names.
 //!
 //! It runs in the inode's shard, where the directory may be a shadow. The caller writes the inode's record.
 
@@ -85,7 +85,7 @@ pub fn remove(
     let linked_at = linked_at(txn, inode, record, from)?;
     history::leave(txn, parent, linked_at, record)?;
     let mut until = undelete::until(txn, parent)?.max(kept_until);
-    // A removed tree is purged together with whatever was removed from it before.
+    // A removed tree is purged together with its earlier removed names.
     if record.is_directory() && parent != hidden::hidden_directory(inode.shard()) {
         until = until.max(undelete::until_empty(txn, inode)?);
     }

@@ -29,7 +29,7 @@ use quarry_common::{Error, Result};
 /// The name under which the snapshots of every directory appear.
 const RESERVED: &[u8] = b".snapshot";
 
-/// Refuses what can not be a name: `NameTooLong`, `Invalid`.
+/// Fails with `NameTooLong` or `Invalid` for an invalid name.
 pub fn check_name(name: &[u8]) -> Result<()> {
     let refusal = match name {
         _ if name.len() > NAME_LEN_MAX => Refusal::NameTooLong {
@@ -54,21 +54,21 @@ pub fn check_name(name: &[u8]) -> Result<()> {
     Err(refusal.into())
 }
 
-/// That a directory has no such name.
+/// The error for a name that a directory lacks.
 pub fn not_found(record: &InodeRecord, name: &[u8]) -> Error {
     let name = Name::of(name);
     let dir = Subject::of(record);
     Refusal::NameMissing { name, dir }.into()
 }
 
-/// That a directory has such a name already.
+/// The error for a name that already exists in a directory.
 pub fn exists(record: &InodeRecord, name: &[u8]) -> Error {
     let name = Name::of(name);
     let dir = Subject::of(record);
     Refusal::NameExists { name, dir }.into()
 }
 
-/// A directory in which the caller may look up names, and what `name` leads to.
+/// Checks that the caller may search a directory, and returns it with the entry of `name`, if any.
 pub fn look_up(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
@@ -96,8 +96,8 @@ pub fn check_may_add(
     check_reachable(txn, parent, record)
 }
 
-/// From feature level 5 on, refuses a directory in a tree that was removed in one step. Nobody would find what a program
-/// that still works there creates.
+/// From feature level 5 on, refuses a directory in a tree that was removed in one step. New entries of a program that
+/// still works there would be unreachable.
 pub(crate) fn check_reachable(txn: &Txn<'_>, dir: InodeId, record: &InodeRecord) -> OpResult<()> {
     let mut above = (txn.level() >= FeatureLevel::V5).then_some(record.parent);
     while let Some(ancestor) = above {
@@ -179,7 +179,7 @@ mod tests {
     use quarry_common::Code;
 
     #[test]
-    fn names_that_can_not_be_are_refused_with_the_name() {
+    fn invalid_names_are_refused_with_the_name() {
         for (name, code) in [
             (&b""[..], Code::Invalid),
             (b".", Code::Invalid),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_name_is_told_with_its_directory() {
+    fn a_missing_name_is_reported_with_its_directory() {
         let mut world = World::in_memory();
         let dir = world
             .mkdir(&root(), InodeId::ROOT, "d", 0o755)

@@ -332,7 +332,7 @@ fn the_list_has_full_pages_and_omits_removed_directories() {
     assert_eq!(indexed, [page[0].dir]);
 }
 
-/// A shard at level 3 with undelete. `/q` has room for 5 bytes, and has one such file as `a/f`, `b/f` and `c/f`.
+/// A shard at level 3 with undelete. `/q` has a quota of 5 bytes, and has one such file as `a/f`, `b/f` and `c/f`.
 fn linked_thrice() -> (World, InodeId, [InodeId; 3], InodeId) {
     let (mut world, dir) = World::with_quota(5, 10_000);
     world.act(Action::RaiseFeatureLevel(3)).unwrap();

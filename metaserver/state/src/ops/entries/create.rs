@@ -9,7 +9,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
-/// Without `exclusive`, what has the name already is returned as it is, unless it is a directory.
+/// Creates a file. Without `exclusive`, an existing inode is returned unchanged, unless it is a directory.
 pub fn create(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -45,7 +45,7 @@ pub fn create(
     }
 }
 
-/// A file is open for who made it. Who may everything needs no word for that.
+/// Adds an open-file token for the creator of a file. A superuser needs none.
 pub fn opened(actor: &Actor<'_>, made: OpReply) -> OpReply {
     match made {
         OpReply::Attr(attr) if !actor.caller.superuser => OpReply::Made {
@@ -103,7 +103,7 @@ mod tests {
                 mode: 0o777.into(),
                 exclusive: false,
             };
-            // Whoever may not write the directory may still open what is there.
+            // Opening an existing file needs no write permission on the directory.
             let other = user(5, &[5]);
             assert_eq!(world.attr_of(&other, open(b"a")).unwrap(), first);
             assert_eq!(refusal(world.op(&other, open(b"b"))), Code::AccessDenied);
@@ -141,7 +141,7 @@ mod tests {
             let dir = world.mkdir(&ann, shared.inode, "d", 0o755).unwrap();
             assert_eq!((dir.gid, dir.mode), (Gid(0), 0o2755));
             let file = world.create(&ann, dir.inode, "f", 0o2775).unwrap();
-            // Ann is not in group 0: a program may not run as it.
+            // Ann is not in group 0, so the set-group-id bit is cleared.
             assert_eq!((file.gid, file.mode), (Gid(0), 0o775));
             let own = world.create(&user(1, &[0]), dir.inode, "g", 0o2775);
             assert_eq!(refusal(own), Code::AccessDenied);

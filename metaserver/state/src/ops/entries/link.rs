@@ -17,8 +17,7 @@ use quarry_common::wire::meta::account::Switch;
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 
-/// A file that has no name gets its first one from the session that holds it, and from nobody
-/// once it was unlinked.
+/// Adds a name to a file. Only the owning session can link an unnamed file, and an orphan cannot be linked.
 pub fn link(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -105,7 +104,7 @@ mod tests {
             );
             assert!(linked.ctime > file.ctime);
             world.link(&root(), file.inode, dir, "c").unwrap();
-            // The primary name goes: another takes its place.
+            // Another name replaces the removed primary name.
             world.unlink(&root(), ROOT, "a").unwrap();
             let left = world.lookup(dir, "b").unwrap();
             assert_eq!((left.inode, left.links, left.parent), (file.inode, 2, dir));
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_linked_is_refused() {
+    fn invalid_links_are_refused() {
         on_both(|world| {
             let dir = world.mkdir(&root(), ROOT, "d", 0o755).unwrap().inode;
             assert_eq!(

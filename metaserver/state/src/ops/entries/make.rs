@@ -11,9 +11,8 @@ use crate::namespace::{acls, depth, names, subtrees};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
-/// An inode of the caller that is to be in `parent`, not written yet. A directory with the
-/// set-group-id bit gives its group, and a new directory inherits the bit; what its mode and its lists are follows from
-/// the directory's too ([`acls::inherit`]).
+/// Allocates an inode for the caller in `parent`, without writing it. A set-group-id parent passes on its group, and to
+/// a directory also the bit. The mode and ACLs follow from [`acls::inherit`].
 pub fn new_inode(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -52,7 +51,7 @@ fn allocate(
     Ok((inode, record))
 }
 
-/// The same without lists, its mode not cut yet.
+/// The record of a new inode, before ACLs and the umask are applied.
 pub fn bare_inode(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
@@ -64,7 +63,7 @@ pub fn bare_inode(
     InodeRecord::new(kind, new.mode, new.uid, new.gid, txn.version(), txn.time())
 }
 
-/// Makes a new inode under a name that must be free; `complete` sets what is special about it.
+/// Creates an inode under a name that must be free. `complete` sets the fields that are specific to its kind.
 pub fn make(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -90,7 +89,7 @@ pub fn make(
     )
 }
 
-/// As [`make`], in a directory whose record is at hand, under a name that is known to be free.
+/// Like [`make`], given the parent's record and a name that is known to be free.
 #[expect(clippy::too_many_arguments, reason = "each is a fact of the new inode")]
 pub fn make_in(
     txn: &mut Txn<'_>,
@@ -107,7 +106,7 @@ pub fn make_in(
     make_at(txn, actor, at, parent_record, new, complete)
 }
 
-/// As [`make_in`], in any shard.
+/// Like [`make_in`], in any shard.
 pub(in crate::ops) fn make_at(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

@@ -7,7 +7,7 @@ use crate::format::refusal::{Name, Refusal};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, NodeKind, OpReply};
 
-/// Devices are for superusers, as `mknod` says.
+/// Creates a special file. As with mknod(2), only superusers may create devices.
 pub fn make_node(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

@@ -19,7 +19,7 @@ pub fn mkdir(
     make_directory(txn, actor, Place { parent, name }, mode, None)
 }
 
-/// As [`mkdir`], in a given shard. `Invalid` if there is no such shard.
+/// Like [`mkdir`], in a given shard. `Invalid` if there is no such shard.
 pub fn mkdir_in_shard(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

@@ -82,7 +82,7 @@ pub(crate) fn hide(
     })
 }
 
-/// Until when a tree that is now removed from `parent` is kept. Its own period counts too, because its entries go with it.
+/// The expiry time of a tree that is removed from `parent` now. Its own period counts too, as it covers its entries.
 pub(crate) fn kept_until(
     txn: &mut Txn<'_>,
     parent: InodeId,
@@ -125,7 +125,7 @@ mod tests {
             assert_eq!(refusal(world.lookup(ROOT, "d")), Code::NotFound);
             assert_eq!(faults(&*world.kv), Vec::<String>::new());
 
-            // As the leader does it: orphans that the purge made are purged as well.
+            // Like the leader, also purge the orphans that the purge creates.
             let mut commands = 0;
             loop {
                 let orphans = all_orphans(world);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn of_trees_that_go_with_their_snapshots_in_one_list_nothing_is_kept() {
+    fn trees_removed_with_their_snapshots_in_one_list_leave_no_history() {
         on_both(|world| {
             let names = ["a", "b"];
             for name in names {
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_snapshots_is_not_moved_into_a_tree_that_was_removed() {
+    fn a_directory_with_snapshots_cannot_move_into_a_removed_tree() {
         on_both(|world| {
             let gone = world.mkdir(&root(), ROOT, "gone", 0o755).unwrap().inode;
             let dir = world.mkdir(&root(), ROOT, "d", 0o755).unwrap().inode;

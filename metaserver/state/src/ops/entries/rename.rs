@@ -21,7 +21,7 @@ struct Side {
     record: InodeRecord,
 }
 
-/// Both names lead to one inode: nothing happens, and both stay (POSIX).
+/// Renames an entry. If both names refer to the same inode, nothing changes (POSIX).
 pub fn rename(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -97,7 +97,7 @@ pub fn rename(
     Ok(reply)
 }
 
-/// The target loses its name to the source.
+/// Unlinks the target, and moves the source to its name.
 fn replace(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -147,7 +147,7 @@ fn relocate(
     Ok(OpReply::Nothing)
 }
 
-/// Both names stay, and lead to what the other one led to.
+/// Swaps the inodes of two names.
 fn exchange(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -172,7 +172,7 @@ fn exchange(
         (to, from),
         (target.dentry.inode, &target.record),
     )?;
-    // A place between: no name that `check_name` lets through.
+    // A temporary name, which cannot collide because `check_name` rejects it.
     let between = Place {
         parent: to.parent,
         name: b"/",
@@ -204,8 +204,8 @@ pub fn check_may_move(
     Ok(())
 }
 
-/// Refuses to move a directory into itself or below, and into a tree that was removed: it would go with that, whatever snapshots there
-/// are of it.
+/// Refuses to move a directory below itself, or into a removed tree, with which it would be purged despite its
+/// snapshots.
 pub fn check_may_hold(
     txn: &mut Txn<'_>,
     directory: InodeId,
@@ -352,7 +352,7 @@ mod tests {
                 let moved = world.rename(&root(), (ROOT, "a"), (to, "x"), Replace);
                 assert_eq!(refusal(moved), Code::Invalid);
             }
-            // The other way round: a directory that is above the source.
+            // The reverse: the target is an ancestor of the source.
             assert_eq!(
                 refusal(world.rename(&root(), (b, "c"), (ROOT, "a"), Replace)),
                 Code::NotEmpty
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exchange_swaps_what_two_names_lead_to() {
+    fn an_exchange_swaps_the_inodes_of_two_names() {
         on_both(|world| {
             let dir = world.mkdir(&root(), ROOT, "d", 0o755).unwrap().inode;
             let sub = world.mkdir(&root(), dir, "sub", 0o755).unwrap().inode;
@@ -406,7 +406,7 @@ mod tests {
             assert_eq!(rename((closed, "b"), (open, "x")), Code::AccessDenied);
             assert_eq!(rename((sticky, "c"), (open, "x")), Code::NotPermitted);
             assert_eq!(rename((open, "a"), (sticky, "c")), Code::NotPermitted);
-            // Its `..` would change, and it is not ann's to write.
+            // Its `..` would change, and ann may not write it.
             assert_eq!(rename((open, "dir"), (sticky, "x")), Code::AccessDenied);
             world
                 .rename(&ann, (open, "dir"), (open, "x"), Replace)

@@ -12,7 +12,7 @@ use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
 
-/// The directory stays readable, empty, for who has it open.
+/// Removes an empty directory. Clients that have it open can still list it.
 pub fn rmdir(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -40,7 +40,7 @@ pub fn rmdir(
     Ok(OpReply::Nothing)
 }
 
-/// `NotDirectory` for anything else.
+/// Fails with `NotDirectory` unless the inode is a directory.
 pub fn check_directory(record: &InodeRecord) -> Result<()> {
     if record.is_directory() {
         return Ok(());
@@ -49,7 +49,7 @@ pub fn check_directory(record: &InodeRecord) -> Result<()> {
     Err(Refusal::NotDirectory { file }.into())
 }
 
-/// `NotEmpty` for a directory with names in it.
+/// Fails with `NotEmpty` if the directory has entries.
 pub fn check_empty(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> Result<()> {
     if record.entries == 0 {
         return Ok(());

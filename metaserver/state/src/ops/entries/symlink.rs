@@ -10,7 +10,7 @@ use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{FileKind, OpReply};
 
-/// A link to `target`, which need not exist: 1 to 4,095 bytes without NUL, as in Linux.
+/// Creates a link to `target`, which need not exist. It has 1 to 4,095 bytes without NUL, as in Linux.
 pub fn symlink(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

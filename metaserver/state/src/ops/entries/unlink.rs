@@ -9,7 +9,7 @@ use crate::namespace::names;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
 
-/// Touches the name and the inode only: what had its last name is emptied later.
+/// Removes a name. This changes only the entry and the inode: an orphan's contents are purged later.
 pub fn unlink(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

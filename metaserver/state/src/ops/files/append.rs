@@ -11,8 +11,8 @@ use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, OpReply};
 
-/// Appends `len` bytes; what no extent covers of them is a hole. An extent that turns out to cross a
-/// multiple of 64 MiB is cut there, since the client can not know where the end is.
+/// Appends `len` bytes, of which those without an extent are a hole. An extent that crosses a multiple of 64 MiB is
+/// split there, because the client cannot know the offset.
 pub fn append(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

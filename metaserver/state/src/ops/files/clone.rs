@@ -15,7 +15,7 @@ use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX};
 use quarry_common::wire::meta::files::SharedContents;
 use quarry_common::wire::meta::{CloneRange, OpReply, View};
 
-/// Holes of the file read become holes of the file written.
+/// Clones a range. Holes in the source become holes in the target.
 pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResult<OpReply> {
     crossing::check_may_share(txn, range.from, range.to)?;
     let source = contents::readable(txn, actor, range.view, range.from)?;
@@ -34,7 +34,7 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
         return Err(Refusal::CloneOverlaps.into());
     }
     if len == 0 {
-        // It may have lost a right by that.
+        // `writable` may have cleared its privileges.
         txn.put_inode(range.to, &mut target)?;
         return Ok(OpReply::Attr(txn.attr(range.to, &target)?));
     }
@@ -85,7 +85,7 @@ pub fn fill(
     edit.finish()
 }
 
-/// What is in `from`, as pieces of `to`. `TooBig` if there are more than one command may have, or look at.
+/// Maps the extents in `from` to pieces of `to`. Fails with `TooBig` if one command cannot scan or write so many.
 fn pieces(
     txn: &mut Txn<'_>,
     (view, inode): (View, InodeId),

@@ -11,7 +11,7 @@ use quarry_common::time::Nanos;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, OpReply};
 
-/// The file becomes at least `size` long, and as long as the ranges need. `mtime` is when it was written.
+/// Commits extents, and extends the file to cover them and `size`. `mtime` is the time of the write.
 pub fn commit_extents(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -34,8 +34,8 @@ pub fn commit_extents(
     edit.finish()?;
     if let Some(at) = mtime {
         record.mtime = at;
-        // What the writer was shown before the commit stays, or programs take the file for changed once more. No change hides
-        // another one, and no clock of a client is ahead of ours.
+        // Keep the ctime that the writer saw before the commit, or programs would see a second change. It must not hide
+        // another change, or be ahead of the cluster time.
         if (changed_before..=record.ctime).contains(&at) {
             record.ctime = at;
         }
@@ -73,7 +73,7 @@ mod tests {
                 let attr = world.attr_of(&root(), op).unwrap();
                 (attr.size, attr.stored)
             };
-            // Whoever sent it took the file for longer.
+            // The client assumed a longer file.
             assert_eq!(hole(20, 1 << 40, Source::Punch), (10, 10));
             assert_eq!(hole(8, 1 << 40, Source::Punch), (10, 8));
             assert_eq!(hole(0, 3, Source::Punch), (10, 5));

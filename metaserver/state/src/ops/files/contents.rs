@@ -26,7 +26,7 @@ use quarry_common::wire::meta::{FileKind, NewExtent, Source, View};
 use quarry_common::{Error, Result};
 use quarry_metaserver_store::Family;
 
-/// A file that the caller may read: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`.
+/// Loads a file that the caller may read. Fails with `Stale`, `IsDirectory`, `Invalid` or `AccessDenied`.
 pub fn readable(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -43,7 +43,7 @@ pub fn readable(
     Ok(record)
 }
 
-/// The same, as a snapshot shows it.
+/// Like [`readable`], in a snapshot.
 fn readable_then(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -75,9 +75,9 @@ fn readable_then(
     Ok(record)
 }
 
-/// A file that the caller may write: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`, `NameTooLong`.
+/// Loads a file that the caller may write. Fails like [`readable`], or with `NameTooLong`.
 ///
-/// Who has it open may, whatever its mode, and its owner always, as on NFS: it could change the mode.
+/// The mode does not restrict a caller that has the file open, or its owner, who could change the mode (as on NFS).
 pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let mut record = file(txn, actor, inode)?;
     if !access::owns(actor.caller, &record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
@@ -89,12 +89,12 @@ pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResul
     if !actor.caller.superuser {
         drop_privileges(actor, &mut record);
     }
-    // Whoever writes, root too: what the program may do was said of other bytes.
+    // Any write, even by root, drops the file capabilities, which were granted to the old contents.
     xattr_store::forget(txn, inode, &mut record, CAPABILITIES)?;
     Ok(record)
 }
 
-/// A regular file; one without a name is its session's alone until it was one with a name.
+/// Loads a regular file. An unnamed one is visible only to its session.
 fn file(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let record = txn.inode(inode)?;
     check_file(inode, &record)?;
@@ -105,7 +105,7 @@ fn file(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecor
     Ok(record)
 }
 
-/// Refuses what has no contents: `IsDirectory`, `Invalid`.
+/// Fails with `IsDirectory` or `Invalid` unless the inode is a regular file.
 pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
     match record.kind {
         FileKind::File => Ok(()),
@@ -122,16 +122,16 @@ pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
 
 /// A validated range to write, and its source. A range without a source is a hole.
 pub struct Piece {
-    /// Where in the file.
+    /// The range in the file.
     pub span: Span,
-    /// What is there afterwards.
+    /// Its new contents.
     pub source: Option<ExtentSource>,
-    /// The file becomes as long as it must.
+    /// Whether the file is extended to cover it.
     pub extends: bool,
 }
 
 impl Piece {
-    /// Whether it makes a file longer than that.
+    /// Whether it extends a file beyond `size`.
     pub fn goes_beyond(&self, size: u64) -> bool {
         self.extends && self.span.end > size
     }
@@ -145,13 +145,12 @@ pub(in crate::ops) fn check_session(txn: &Txn<'_>, actor: &Actor<'_>) -> OpResul
     Ok(())
 }
 
-/// Checks the extents and receipts of one operation, takes over its chunks, and returns the extents
-/// from `base` on in ascending order. With `split`, those that cross a multiple of 64 MiB are
-/// cut there, else they are refused.
+/// Validates the extents and receipts of one operation, commits its chunks, and returns the extents, offset by `base`
+/// and sorted. With `split`, those that cross a multiple of 64 MiB are split instead of refused.
 ///
 /// # Errors
-/// `TooBig` for too many, `FileTooBig` beyond the longest file, `Invalid` for extents that are
-/// empty, overlap or do not lie within their chunk, and those of [`receipts::accept`].
+/// `TooBig` for too many, `FileTooBig` beyond the longest file, `Invalid` for extents that are empty, overlap or do not
+/// lie within their chunk, and those of [`receipts::accept`].
 pub fn accept(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -206,7 +205,7 @@ pub(super) fn accept_up_to(
         return Err(Refusal::ExtentsOverlap { offset }.into());
     }
     for (receipt, used) in receipts.iter().zip(used) {
-        // What nothing refers to needs no record.
+        // An unreferenced chunk needs no record.
         if used {
             receipts::accept(txn, actor, receipt)?;
         }
@@ -239,7 +238,7 @@ fn place(base: u64, extent: &NewExtent) -> Result<Span> {
         .ok_or_else(too_long)
 }
 
-/// That a file would become longer than one can be.
+/// The error for exceeding the maximum file length.
 pub fn too_long() -> Error {
     Refusal::FileTooLong.into()
 }
@@ -277,7 +276,7 @@ fn source(
     }
 }
 
-/// The piece cut at multiples of 64 MiB; a hole stays whole.
+/// Splits a range at multiples of 64 MiB, unless it is a hole.
 pub fn windows(span: Span, source: Option<ExtentSource>) -> Vec<Piece> {
     let Some(source) = source else {
         return vec![Piece {

@@ -9,7 +9,7 @@ use crate::sessions::session;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
-/// The session holds it: when it ends before the file has a name, the file goes.
+/// Creates a file that belongs to the session. It is deleted if the session ends before it has a name.
 pub fn create_unnamed(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,

@@ -10,12 +10,11 @@ use quarry_common::limits::RANGE_CHUNKS_MAX;
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::meta::{OpReply, Range, RangeGrant};
 
-/// Ids of this shard's slot. The capability has no MAC and no expiry: the leader, which has a clock, adds
-/// both to the answer.
+/// Grants ids in this shard's slot. The leader, which has a clock, adds the capability's MAC and expiry to the reply.
 ///
 /// # Errors
-/// `Invalid` for a count that can not be, `NotFound` for an unknown pool, `TooFewDisks` if a group of it has
-/// fewer members than it needs for a write when the first range is given, `Overloaded` for too many ranges.
+/// `Invalid` for a bad count, `NotFound` for an unknown pool, `TooFewDisks` if a group has too few members for a write
+/// when the pool's first range is granted, `Overloaded` for too many ranges.
 pub fn grant_range(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -30,7 +29,7 @@ pub fn grant_range(
         return Err(Refusal::PoolMissing { pool: pool_id }.into());
     }
     copies::use_pool(txn, pool_id)?;
-    // One id more than is given: the mark at the end of a range is then never the start of the next.
+    // Allocate one spare id, so that the mark at the end of a range is never the start of the next.
     let first = txn.new_chunk_ids(txn.shard().slot(), count + 1)?;
     session::add_range(txn, actor.session, pool_id, first, count)?;
     let capability = Capability {

@@ -68,7 +68,7 @@ impl Access {
         Ok(kept)
     }
 
-    /// Gives a new file this access, instead of what it has inherited. The caller writes the record.
+    /// Gives a new file this access, instead of the inherited one. The caller writes the record.
     pub(super) fn give(
         &self,
         txn: &mut Txn<'_>,

@@ -105,7 +105,7 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
-/// The contents of a new file.
+/// Writes the contents of a new file.
 fn fill(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -128,7 +128,7 @@ fn fill(
     edit.finish()
 }
 
-/// An unnamed file of the session, with the mode that a new file in that directory would have.
+/// Takes an unnamed file from the session, and gives it the mode of a new file in `parent`.
 fn take(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -182,7 +182,7 @@ mod tests {
             assert_eq!(
                 world.extents(old.inode).extents.len(),
                 1,
-                "who has it open still reads it"
+                "an open handle still reads it"
             );
             assert_eq!(faults(&*world.kv), Vec::<String>::new());
             assert_eq!(
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_not_be_replaced_stays() {
+    fn a_refused_replacement_keeps_the_old_inode() {
         on_both(|world| {
             let shared = world
                 .mkdir(&root(), InodeId::ROOT, "tmp", 0o1777)
@@ -239,14 +239,14 @@ mod tests {
             assert_eq!(
                 world.lookup(shared, "a").unwrap().size,
                 1,
-                "what is refused has changed nothing"
+                "a refusal changes nothing"
             );
             assert_eq!(faults(&*world.kv), Vec::<String>::new());
         });
     }
 
     #[test]
-    fn contents_are_for_those_who_may() {
+    fn access_to_contents_needs_permission() {
         on_both(|world| {
             let (ann, bob) = (user(1000, &[1000]), user(1001, &[1001]));
             let home = world.lookup(InodeId::ROOT, "home").unwrap().inode;
@@ -258,7 +258,7 @@ mod tests {
                 receipts: Vec::new(),
                 len: 3,
             };
-            // The owner writes through what it opened when it made the file.
+            // The owner writes through the handle with which it created the file.
             assert!(matches!(
                 world.op(&ann, append.clone()),
                 Ok(OpReply::Appended { .. })

@@ -1,6 +1,6 @@
 //! Write leases: one leased writer per file, fenced by a generation.
 //!
-//! Nothing here depends on time. Whoever finds that a holder has been silent for too long revokes its lease.
+//! Nothing here depends on time. A gateway that finds that a holder has been silent for too long revokes its lease.
 
 use crate::engine::txn::{Actor, Txn, load, stale};
 use crate::format::access_mask::AccessMask;
@@ -89,7 +89,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
             holder,
             call,
         } => {
-            if let Some(reply) = make_room(txn, actor, (*parent, name), *replace, *call)? {
+            if let Some(reply) = unlink_replaced(txn, actor, (*parent, name), *replace, *call)? {
                 return Ok(reply);
             }
             let inode = make(txn, actor, (*parent, name), *mode, *layout)?;
@@ -142,7 +142,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &LeaseOp) -> OpResult<OpRep
 }
 
 /// Unlinks a file that is to be replaced. Returns the first reply if this call created that file.
-fn make_room(
+fn unlink_replaced(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
     (parent, name): (InodeId, &[u8]),

@@ -11,7 +11,7 @@ fn key(number: u8) -> CallKey {
     CallKey([number; 20])
 }
 
-/// Returns a world and a directory that everybody may write.
+/// Returns a world and a world-writable directory.
 fn world() -> (World, InodeId) {
     let mut world = World::in_memory();
     world.act(Action::RaiseFeatureLevel(2)).unwrap();
@@ -116,7 +116,7 @@ fn a_revoked_lease_commits_nothing() {
 }
 
 #[test]
-fn leased_writes_may_repeat_but_leave_no_hole_and_overwrite_nobody() {
+fn leased_writes_may_repeat_but_leave_no_hole_and_overwrite_no_other_writer() {
     let ((mut world, dir), anna) = (world(), user(5, &[5]));
     let (inode, lease) = leased(&mut world, &anna, create(dir, 0o444, false, 1)).unwrap();
     world.op(&anna, write(inode, &lease, 0, 4)).unwrap();

@@ -25,7 +25,7 @@ const PATHS_MAX: usize = 8;
 /// A directory and the number of its schedule.
 pub type Key = (InodeId, Version);
 
-/// `backups/`: more about a schedule that makes backups.
+/// `backups/`: the additional state of a schedule that makes backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
     /// The paths that the directory had when the schedule was added or changed, and at its backups.

@@ -45,7 +45,7 @@ pub fn purge_removed(
         let why = "only its owner, the owner of its directory or an admin may do that";
         return refuse(Code::NotPermitted, why);
     }
-    // Whatever is below a directory goes with it, without a permission check of its own.
+    // The entries below a directory are purged with it, without their own permission checks.
     if record.is_directory() && record.links > 0 && !actor.caller.superuser {
         let why = "an admin removed this tree in one step, and only an admin may purge it";
         return refuse(Code::NotPermitted, why);

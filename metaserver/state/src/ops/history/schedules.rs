@@ -25,17 +25,17 @@ use serde::{Deserialize, Serialize};
 /// `schedules`: a schedule. The key has its directory and its number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleRecord {
-    /// What it does.
+    /// Its settings.
     pub plan: Plan,
-    /// It takes no snapshots for now.
+    /// Whether it is paused.
     pub paused: bool,
-    /// It is to take one as soon as possible.
+    /// Whether an immediate run was requested.
     pub wanted: bool,
-    /// The time for which it ran last; that of its making before.
+    /// The time for which it last ran, or its creation time before the first run.
     pub ran_for: Nanos,
-    /// The last of its snapshots that has a whole backup; the schedule's number before the first.
+    /// Its latest snapshot with a complete backup, or the schedule's number before the first backup.
     pub backed_up: Version,
-    /// What people are to know: why the last run took no snapshot, or else what was wrong with the last backup.
+    /// The message for users: why the last run took no snapshot, or else why the last backup failed.
     pub failed: Option<String>,
 }
 
@@ -47,7 +47,7 @@ impl Record for ScheduleRecord {
     const WHAT: &'static str = "a schedule";
 }
 
-/// Schedules, of a directory or all, with their numbers.
+/// The schedules of one directory or of all, with their numbers.
 pub fn schedules(
     state: &dyn KvRead,
     dir: Option<InodeId>,
@@ -60,7 +60,7 @@ pub fn schedules(
 }
 
 impl ScheduleRecord {
-    /// As clients see it.
+    /// Converts the record to its form in replies.
     pub fn told(self, dir: InodeId, number: Version) -> Schedule {
         Schedule {
             dir,
@@ -130,7 +130,7 @@ pub(crate) fn set(
         others.map(|(.., other)| &*other.plan.keep),
         txn.level(),
     )?;
-    // A change of nothing confirms the directory's current path.
+    // Setting the same plan confirms the directory's current path.
     if *plan == schedule.plan {
         backups::update(txn, (dir, number), &schedule, |record| record.paths.clear())?;
     }
@@ -179,7 +179,8 @@ fn check_may_end(txn: &Txn<'_>, actor: &Actor<'_>, schedule: &ScheduleRecord) ->
     Err(Error::new(Code::NotPermitted, text))
 }
 
-/// Refuses to keep more snapshots than a directory can have, together with its other schedules: no more would be taken.
+/// Refuses a retention rule that, with the directory's other schedules, would exceed the limit on snapshots and so
+/// block new ones.
 fn check_keep<'a>(
     keep: &str,
     others: impl Iterator<Item = &'a str>,
@@ -194,7 +195,7 @@ fn check_keep<'a>(
         count(keep),
         others.map(count).fold(0, usize::saturating_add),
     );
-    // One is taken before another one is dropped for it.
+    // A new snapshot is taken before the old one is dropped.
     let limit = SNAPSHOTS_PER_DIRECTORY_MAX - 1;
     if own.saturating_add(others) <= limit {
         return Ok(());
@@ -254,7 +255,7 @@ pub fn change(
     Ok(OpReply::Nothing)
 }
 
-/// Runs a schedule. That its snapshot can not be taken is noted; a directory that was removed is passed over.
+/// Runs a schedule, and records a failure to take its snapshot. A removed directory is skipped.
 pub fn run(txn: &mut Txn<'_>, (dir, number): (InodeId, Version), run: &Run) -> OpResult<()> {
     if run_in_owner(txn, (dir, number), run)? {
         crossing::check_directory_unshadowed(txn, dir)?;
@@ -305,7 +306,7 @@ fn is_of_backup(failed: &str) -> bool {
     !failed.starts_with(NOT_TAKEN)
 }
 
-/// A snapshot of a schedule was backed up, or could not be.
+/// Records the result of a scheduled backup.
 pub fn note_backup(
     txn: &mut Txn<'_>,
     (dir, number): (InodeId, Version),
@@ -328,7 +329,7 @@ pub fn note_backup(
     Ok(())
 }
 
-/// A directory goes for good.
+/// Deletes the schedules of a directory that is being purged.
 pub fn forget(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<()> {
     for (_, number, _) in schedules(txn.state(), Some(dir)).map_err(OpError::Broken)? {
         txn.delete(Family::Schedules, keys::snapshot(dir, number));
@@ -439,7 +440,7 @@ mod tests {
                 drop: Vec::new(),
             },
         };
-        // As a run notes that it was refused.
+        // The text that a refused run records.
         let not_taken = format!("{NOT_TAKEN}there are too many");
         for (action, expected) in [
             (failed("no target"), Some("no target")),
@@ -460,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_takes_a_snapshot_and_drops_those_that_nobody_needs() {
+    fn a_run_takes_a_snapshot_and_drops_the_unneeded_ones() {
         let mut world = World::in_memory();
         let dir = world
             .mkdir(&root(), InodeId::ROOT, "d", 0o755)

@@ -24,7 +24,7 @@ use quarry_common::wire::meta::{OpReply, SnapshotChange};
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::Family;
 
-/// Whatever is below the directory costs nothing: the snapshot is its number and the version.
+/// Takes a snapshot. It is only a directory and a version, so its cost is independent of the size of the tree.
 pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
     if let Some((cursor, name)) = CursorName::from_request(name)
         && txn.level() >= FeatureLevel::V5
@@ -64,7 +64,7 @@ fn check_is_live(txn: &Txn<'_>, dir: InodeId, record: &InodeRecord) -> OpResult<
     Ok(())
 }
 
-/// Like [`take`], for a schedule: a name that is taken gets a number behind it.
+/// Like [`take`], for a schedule. A name that is taken gets a numeric suffix.
 pub fn take_scheduled(
     txn: &mut Txn<'_>,
     dir: InodeId,
@@ -80,7 +80,7 @@ pub fn take_scheduled(
     put(txn, dir, &name, Some(schedule)).map(drop)
 }
 
-/// The other snapshots, if a directory may have one more.
+/// Checks that a directory may have another snapshot, and returns the existing ones.
 fn check_may_have_more(
     txn: &Txn<'_>,
     dir: InodeId,
@@ -150,7 +150,7 @@ fn check_free(
     Err(Refusal::SnapshotExists { dir, name }.into())
 }
 
-/// For the owner of the directory. The owner of a cursor may delete its snapshots too.
+/// Changes or deletes a snapshot for the directory's owner. The owner of a cursor may delete its snapshots too.
 pub fn change(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -196,20 +196,20 @@ pub fn change(
             snapshot.name = name.clone();
             ("snapshot_rename", ("name", Value::Text(name)))
         }
-        SnapshotChange::Hold(word) => {
-            if !snapshot.holds.contains(word) {
-                hold(&mut snapshot, word)?;
+        SnapshotChange::Hold(label) => {
+            if !snapshot.holds.contains(label) {
+                hold(&mut snapshot, label)?;
             }
-            ("snapshot_hold", ("name", Value::Text(word.as_bytes())))
+            ("snapshot_hold", ("name", Value::Text(label.as_bytes())))
         }
-        SnapshotChange::LetGo(word) => {
-            if !snapshot.holds.contains(word) {
+        SnapshotChange::LetGo(label) => {
+            if !snapshot.holds.contains(label) {
                 let name = Name::of(&snapshot.name);
-                let hold = word.clone();
+                let hold = label.clone();
                 return Err(Refusal::HoldMissing { name, hold }.into());
             }
-            snapshot.holds.retain(|known| known != word);
-            ("snapshot_release", ("name", Value::Text(word.as_bytes())))
+            snapshot.holds.retain(|known| known != label);
+            ("snapshot_release", ("name", Value::Text(label.as_bytes())))
         }
         SnapshotChange::LockUntil(until) => {
             if *until < snapshot.locked_until {
@@ -232,19 +232,19 @@ pub fn change(
     Ok(OpReply::Nothing)
 }
 
-fn hold(snapshot: &mut SnapshotRecord, word: &str) -> Result<()> {
-    if word.is_empty() || word.len() > usize::from(u8::MAX) {
+fn hold(snapshot: &mut SnapshotRecord, label: &str) -> Result<()> {
+    if label.is_empty() || label.len() > usize::from(u8::MAX) {
         return Err(Refusal::InvalidHoldName.into());
     }
     if snapshot.holds.len() >= SNAPSHOT_HOLDS_MAX {
         let name = Name::of(&snapshot.name);
         return Err(Refusal::TooManyHolds { name }.into());
     }
-    snapshot.holds.push(word.to_owned());
+    snapshot.holds.push(label.to_owned());
     Ok(())
 }
 
-/// Admins lock for as long as they like.
+/// Limits the duration of a lock, except for admins.
 fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> {
     // Whole days: a client's clock may be a little ahead.
     let days = until.0.saturating_sub(txn.time().0) / 86_400_000_000_000;
@@ -254,11 +254,11 @@ fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> 
     Err(Refusal::SnapshotLockTooLong.into())
 }
 
-/// Refuses to delete what somebody needs: `Busy`, `NotPermitted`.
+/// Fails with `Busy` for a held snapshot, and with `NotPermitted` for a locked one.
 fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
     let name = Name::of(&snapshot.name);
-    if let Some(word) = snapshot.holds.first() {
-        let hold = word.clone();
+    if let Some(label) = snapshot.holds.first() {
+        let hold = label.clone();
         return Err(Refusal::SnapshotHeld { name, hold }.into());
     }
     if snapshot.locked_until > txn.time() {
@@ -288,7 +288,7 @@ fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version, name: &[u8]) -> OpResult
     erase(txn, dir, at)
 }
 
-/// A directory is to be removed with all that is in it. If there are snapshots of directories in it they go too, or it is refused.
+/// Deletes the snapshots inside a tree that is being removed, or refuses the removal without `with_snapshots`.
 pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpResult<()> {
     let table = txn.snapshots()?;
     for dir in inside(txn, &table, top)? {
@@ -326,7 +326,7 @@ fn inside(txn: &mut Txn<'_>, table: &Table, top: InodeId) -> OpResult<Vec<InodeI
     Ok(found)
 }
 
-/// Whether the way up from a directory leads to `top`.
+/// Whether `top` is `dir` or one of its ancestors.
 fn is_below(txn: &Txn<'_>, dir: InodeId, top: InodeId) -> OpResult<bool> {
     let mut at = Some(dir);
     while let Some(dir) = at {
@@ -351,7 +351,7 @@ mod tests {
     use quarry_common::wire::meta::Op;
 
     #[test]
-    fn who_is_no_admin_locks_a_snapshot_for_a_month_at_most() {
+    fn only_an_admin_locks_a_snapshot_for_more_than_a_month() {
         let mut world = World::in_memory();
         let ann = user(1000, &[1000]);
         let home = world.lookup(InodeId::ROOT, "home").unwrap().inode;

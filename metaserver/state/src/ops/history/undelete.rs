@@ -17,7 +17,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::OpReply;
 use quarry_metaserver_store::Family;
 
-/// Whoever may remove a name may have it back, and elsewhere whoever might have moved it there.
+/// Restores a removed name. The caller needs the permission to remove it, and to move it if it is restored elsewhere.
 pub fn undelete(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -70,7 +70,7 @@ pub fn undelete(
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
-/// How long what is removed from now on is kept; what was removed before stays as long as it was told.
+/// Sets the undelete period for future removals. Earlier ones keep their expiry times.
 pub fn set_period(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
@@ -141,7 +141,7 @@ mod tests {
         world.op(caller, op)
     }
 
-    /// How many bytes were let go.
+    /// Returns the bytes that were freed.
     fn purge(world: &mut World, room: u64) -> u64 {
         let purge = Action::Purge {
             orphans: Vec::new(),
@@ -178,8 +178,8 @@ mod tests {
         assert_eq!(faults(&*world.kv), Vec::<String>::new());
         back(&mut world, &root(), InodeId::ROOT, &kept[0]).unwrap();
         assert_eq!(world.stat(inodes[0]).unwrap().links, 1);
-        let there = back(&mut world, &root(), InodeId::ROOT, &kept[1]);
-        assert_eq!(refusal(there), Code::Exists);
+        let occupied = back(&mut world, &root(), InodeId::ROOT, &kept[1]);
+        assert_eq!(refusal(occupied), Code::Exists);
         world.op(&root(), unlink).unwrap();
         let gone = back(&mut world, &root(), InodeId::ROOT, &kept[0]);
         assert_eq!(refusal(gone), Code::NotFound);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_remove_a_name_does_not_get_it_back() {
+    fn undelete_needs_permission_to_remove_the_name() {
         let mut world = keeping(60);
         world.create(&root(), InodeId::ROOT, "f", 0o666).unwrap();
         let name = b"f".to_vec();
@@ -202,14 +202,14 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_move_a_directory_does_not_get_it_back_elsewhere() {
+    fn undeleting_a_directory_elsewhere_needs_permission_to_move_it() {
         let mut world = keeping(60);
         let (ann, bob) = (user(1000, &[1000]), user(5, &[5]));
         let home = world.lookup(InodeId::ROOT, "home").unwrap().inode;
         let own = world.lookup(home, "ann").unwrap().inode;
         let shared = world.mkdir(&root(), InodeId::ROOT, "shared", 0o777);
         let shared = shared.unwrap().inode;
-        // One goes as a tree, one when it is empty.
+        // One is removed as a tree, and one as an empty directory.
         for name in ["d", "e"] {
             world.mkdir(&bob, shared, name, 0o755).unwrap();
         }
@@ -231,7 +231,7 @@ mod tests {
                 to_name: b"x".to_vec(),
             };
             assert_eq!(refusal(world.op(&ann, back(own))), Code::AccessDenied);
-            // As she may rename it there.
+            // She may restore it where she could rename it.
             world.op(&ann, back(shared)).unwrap();
             world.rmdir(&root(), shared, "x").unwrap();
         }
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_directory_stays_as_long_as_what_was_removed_from_it() {
+    fn a_removed_directory_outlives_its_removed_entries() {
         let mut world = keeping(10);
         let dir = world
             .mkdir(&root(), InodeId::ROOT, "d", 0o755)
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(removed(&world, InodeId::ROOT), []);
     }
 
-    /// Bytes below `/`: of files, and of those that were removed.
+    /// The bytes of live and of removed files below `/`.
     fn bytes(world: &World) -> (u64, u64) {
         let (view, dir) = (View::Live, InodeId::ROOT);
         let usage = Read::Usage { view, dir };
@@ -357,7 +357,7 @@ mod tests {
             assert_eq!(faults(&*world.kv), Vec::<String>::new());
         }
         assert_eq!(bytes(&world), (0, 100));
-        // The name that counts is the last one: first another one comes back, then that, then all go again.
+        // The last removed name is charged. Restore another name first, then that one, and then remove all again.
         let kept = removed(&world, dir.inode);
         back(&mut world, &root(), dir.inode, &kept[0]).unwrap();
         assert_eq!(bytes(&world), (100, 0));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_open_file_gains_after_its_removal_is_counted() {
+    fn the_growth_of_an_open_file_after_its_removal_is_counted() {
         let mut world = keeping(60);
         let dir = world.mkdir(&root(), InodeId::ROOT, "d", 0o755).unwrap();
         let files = ["alone", "in a tree"].map(|name| world.put(dir.inode, name, b"log").inode);
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_emptied_directory_counts_what_is_left_of_what_was_in_it() {
+    fn an_emptied_directory_counts_its_remaining_removed_entries() {
         let mut world = keeping(60);
         let dir = world.mkdir(&root(), InodeId::ROOT, "d", 0o755).unwrap();
         for name in ["a", "b"] {
@@ -444,7 +444,7 @@ mod tests {
         assert_eq!((faults(&*world.kv), bytes(&world)), (Vec::new(), (0, 100)));
     }
 
-    /// What counts for the tree would count in it.
+    /// The tree would otherwise contain its own usage.
     #[test]
     fn a_directory_does_not_come_back_in_a_tree_that_was_removed_from_it() {
         let mut world = keeping(60);
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_first_when_room_is_needed() {
+    fn the_oldest_are_purged_first_when_space_is_needed() {
         let mut world = keeping(1_000);
         for name in [b"a", b"b", b"c"] {
             world

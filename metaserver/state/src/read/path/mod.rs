@@ -193,7 +193,7 @@ enum Way {
 }
 
 impl Reader<'_> {
-    /// The last name of a path, its directory, and what it leads to.
+    /// The last name of a path, its directory, and its inode.
     pub(super) fn resolve(&self, walk: Walk<'_>, last: Last) -> Result<Reached<Resolved>> {
         let End { at, way } = match self.walk(walk, last)? {
             Reached::Here(end) => end,

@@ -2,7 +2,7 @@
 //!
 //! [`prepare`] checks the facts of the plan, runs the steps and rolls them back. It locks whatever they read or wrote,
 //! and stores the part. [`commit`] runs the steps again, and the locks ensure that they succeed. The writes cannot be
-//! staged instead, because the keys of history and of removed names contain the version of the commit.
+//! stored in advance, because the keys of history and of removed names contain the version of the commit.
 //!
 //! Nothing here waits. A prepare or a local command that meets a lock is rolled back, and its leader tries again. The
 //! commit protocols decide which of the three functions runs, and run each at most once.

@@ -1,11 +1,10 @@
 //! Records which keys of the cluster map each recent epoch has changed, from feature level 4 on.
 //!
-//! Whoever has an older map then needs only the current values of those keys. An epoch without a record, such as that of
-//! a split or a restore, makes its readers fall back to the whole map.
+//! A server with an older map then needs only the current values of those keys. An epoch without a record, such as that
+//! of a split or a restore, makes its readers fall back to the whole map.
 //!
-//! | Key in `system` | Record |
-//! | --- | --- |
-//! | `map_journal/` and the epoch modulo 1,024, as two big-endian bytes | [`JournalRecord`] |
+//! | Key in `system` | Record | | --- | --- | | `map_journal/` and the epoch modulo 1,024, as two big-endian bytes |
+//! [`JournalRecord`] |
 
 #[cfg(test)]
 mod tests;

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 const KEY: &[u8] = b"pools/settings";
 
-/// `system` of shard 0: what the topology cannot hold about pools and disks.
+/// `system` of shard 0: the settings of pools and disks that the topology cannot hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolsRecord {
     /// The device classes.

@@ -1,12 +1,13 @@
 //! The leader's in-memory index of pending deletes, by placement group and age.
 //!
-//! The state orders them by chunk, so finding a disk's due chunks there means reading all that are pending in its groups.
-//! With this index a disk's request reads only the records that are due and that it has not been seen to confirm.
+//! The state orders them by chunk, so finding a disk's due chunks there means reading all that are pending in its
+//! groups. With this index a disk's request reads only the records that are due and that it has not been seen to
+//! confirm.
 //!
-//! The index only says where to look. Every chunk that is handed out is checked against its record in the state, so a wrong
+//! The index is only a hint. Every chunk that is handed out is checked against its record in the state, so a wrong
 //! index can delay a deletion but never cause one.
 
-use super::query::{ChunkPage, LOOKED_AT_MAX, read};
+use super::query::{ChunkPage, SCANNED_MAX, read};
 use crate::engine::txn::load;
 use crate::format::data_records::DoomedRecord;
 use crate::format::keys;
@@ -23,7 +24,7 @@ type Group = (PoolId, PgId);
 /// When a chunk was marked for deletion, and the chunk.
 type Entry = (Version, ChunkId);
 
-/// The index of pending deletes. It must be told of every chunk that is marked after it was loaded.
+/// The index of pending deletes. It must be notified of every chunk that is marked after it was loaded.
 #[derive(Debug, Default)]
 pub struct DeleteQueue {
     pg_counts: BTreeMap<PoolId, u32>,
@@ -178,7 +179,7 @@ impl DeleteQueue {
                     queue.confirmed.insert(disk, entry);
                 }
                 (last, reads) = (Some(entry), reads + 1);
-                if page.chunks.len() == GC_CHUNKS_MAX || reads == LOOKED_AT_MAX {
+                if page.chunks.len() == GC_CHUNKS_MAX || reads == SCANNED_MAX {
                     page.next = Some(chunk);
                     self.page_ends.insert(disk, entry);
                     break;

@@ -79,7 +79,7 @@ impl Leader {
         self.queue.handle_marked(&state, &chunks).unwrap();
     }
 
-    /// All pages of what is due if the disk is announced, checked against the scan.
+    /// All pages of the disk's due chunks if it is announced, checked against the scan.
     fn due(&mut self, disk: DiskId, until: Version) -> Vec<ChunkId> {
         let map = self.world.map();
         let state = Counted(&*self.world.kv, &self.reads);
@@ -95,7 +95,7 @@ impl Leader {
         due
     }
 
-    /// Every disk deletes what is due.
+    /// Every disk deletes its due chunks.
     fn round(&mut self, until: Version) {
         for disk in DISKS {
             for page in self.due(disk, until).chunks(GC_CHUNKS_MAX) {
@@ -120,7 +120,7 @@ impl Leader {
         self.world.act(place).unwrap();
     }
 
-    /// Forgets what no longer waits for any member, as the leader does after the map changed.
+    /// Forgets the chunks that no longer wait for any member, as the leader does after a map change.
     fn sweep(&mut self, since: Epoch) {
         let (state, map) = (Counted(&*self.world.kv, &self.reads), self.world.map());
         let page = gc::forgettable_since(&state, &map, since, None).unwrap();

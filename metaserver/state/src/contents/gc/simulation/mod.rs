@@ -17,13 +17,13 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A client: its session, and what it holds of its range.
+/// A client's session, and the remainder of its id range.
 struct Client {
     session: SessionId,
-    /// The next id that it has not taken, and the end of its range.
+    /// The next unused id, and the end of the range.
     next: ChunkId,
     end: ChunkId,
-    /// Receipts that it has not given up.
+    /// The receipts that it may still commit.
     receipts: BTreeMap<ChunkId, Receipt>,
 }
 
@@ -31,15 +31,15 @@ struct Simulation {
     random: StdRng,
     world: World,
     clients: Vec<Client>,
-    /// Of clients whose session has ended, or that gave the chunk up: they try all the same.
+    /// The receipts of ended sessions and abandoned chunks, which clients try to commit anyway.
     late_receipts: Vec<Receipt>,
     files: Vec<(String, InodeId)>,
     orphans: Vec<InodeId>,
     disks: BTreeMap<DiskId, BTreeSet<ChunkId>>,
-    /// Candidates that somebody read and has not proposed yet; words of disks on their way.
+    /// Candidates that were read but not yet proposed, and the disks' reports in flight.
     read_before: Vec<Vec<ChunkId>>,
-    words: Vec<(DiskId, Vec<ChunkId>)>,
-    /// Every chunk that was ever doomed.
+    reports: Vec<(DiskId, Vec<ChunkId>)>,
+    /// Every chunk that was ever marked for deletion.
     dead: BTreeSet<ChunkId>,
     names: u32,
     splits: u32,
@@ -65,7 +65,7 @@ impl Simulation {
                 .map(|disk| (DiskId(disk), BTreeSet::new()))
                 .collect(),
             read_before: Vec::new(),
-            words: Vec::new(),
+            reports: Vec::new(),
             dead: BTreeSet::new(),
             names: 0,
             splits: 0,
@@ -119,9 +119,9 @@ impl Simulation {
         let both: Vec<_> = referenced.intersection(&self.dead).collect();
         assert!(
             both.is_empty(),
-            "{doing}: {both:?} are referred to and were doomed"
+            "{doing}: {both:?} are referenced and were marked"
         );
-        // What is referred to and was written everywhere stays where it was: see `delete`.
+        // `delete` checks that no disk deletes a referenced chunk.
         assert_eq!(miscounts(&*self.world.kv), Vec::<String>::new(), "{doing}");
         let count = self
             .world
@@ -150,7 +150,7 @@ impl Simulation {
         act(self, at);
     }
 
-    /// A chunk is written: to all members, or to some, of which no receipt comes.
+    /// Writes a chunk to all members, or to only some and without a receipt.
     fn write(&mut self) {
         self.with_client(|this, at| {
             let client = &mut this.clients[at];
@@ -176,7 +176,7 @@ impl Simulation {
     fn commit_to_new_file(&mut self, receipt: Receipt) -> bool {
         self.names += 1;
         let name = format!("f{}", self.names);
-        // The file is there in any case.
+        // The file exists even if the commit fails.
         let inode = self.world.put(InodeId::ROOT, &name, b"").inode;
         let (chunk, len) = (receipt.chunk, receipt.len);
         let done = self
@@ -204,7 +204,7 @@ impl Simulation {
         });
     }
 
-    /// A receipt comes from whoever was not to bring it any more.
+    /// Commits the receipt of an ended session or an abandoned chunk, which must fail.
     fn publish_late(&mut self) {
         if self.late_receipts.is_empty() {
             return;
@@ -212,7 +212,7 @@ impl Simulation {
         let at = self.random.random_range(0..self.late_receipts.len());
         let receipt = self.late_receipts[at].clone();
         self.with_client(|this, _| {
-            assert!(!this.commit_to_new_file(receipt), "it is nobody's");
+            assert!(!this.commit_to_new_file(receipt), "no session owns it");
         });
     }
 
@@ -234,7 +234,7 @@ impl Simulation {
         self.world.purge(orphans, 1000);
     }
 
-    /// A renewal: what the client gave up goes below the mark, some stay open.
+    /// Renews a session. The mark passes the abandoned chunks, and the others stay open.
     fn renew(&mut self) {
         self.with_client(|this, at| {
             let Simulation {
@@ -270,7 +270,7 @@ impl Simulation {
         self.world.end_session(client.session);
     }
 
-    /// Somebody names candidates: what it reads now, or any chunks at all; it may propose them much later.
+    /// Reads candidates, either real or arbitrary ones. They may be proposed much later.
     fn read_candidates(&mut self) {
         let chunks = match self.random.random_range(0..3) {
             0 => (0..200).map(ChunkId).collect(),
@@ -291,7 +291,7 @@ impl Simulation {
         }
     }
 
-    /// A disk deletes what is due, or asks about what it has and no member needs; its word travels.
+    /// A disk deletes its due chunks, and sends its report.
     fn delete(&mut self, disk: DiskId) {
         let due = self.world.due(disk);
         let referenced = self.referenced();
@@ -302,10 +302,10 @@ impl Simulation {
             );
             self.disks.get_mut(&disk).unwrap().remove(chunk);
         }
-        self.words.push((disk, due));
+        self.reports.push((disk, due));
     }
 
-    /// What a disk has that it is no member of the group of, it deletes as soon as it is doomed.
+    /// A disk reports its chunks, and deletes the marked ones of groups in which it has no role.
     fn ask(&mut self, disk: DiskId) {
         let chunks: Vec<ChunkId> = self.disks[&disk].iter().copied().collect();
         self.doom(&chunks);
@@ -319,12 +319,12 @@ impl Simulation {
     }
 
     fn deliver(&mut self) {
-        if !self.words.is_empty() {
-            let at = self.random.random_range(0..self.words.len());
+        if !self.reports.is_empty() {
+            let at = self.random.random_range(0..self.reports.len());
             let (disk, chunks) = match self.random.random() {
-                true => self.words.swap_remove(at),
-                // And will come once more.
-                false => self.words[at].clone(),
+                true => self.reports.swap_remove(at),
+                // The report will be delivered again.
+                false => self.reports[at].clone(),
             };
             self.gone(Some(disk), &chunks);
         }
@@ -336,7 +336,7 @@ impl Simulation {
         self.move_group_of(POOL, pg);
     }
 
-    /// A group's members change; the newcomer fetches what another disk has, whatever it is.
+    /// Changes a group's members. The new member copies all chunks of the group, including garbage.
     fn move_group_of(&mut self, pool: PoolId, pg: PgId) {
         let map = self.world.map();
         let row = &map.rows[&pool][pg.0 as usize];
@@ -409,13 +409,13 @@ impl Simulation {
             self.ask(disk);
             self.delete(disk);
         }
-        while !self.words.is_empty() {
+        while !self.reports.is_empty() {
             self.deliver();
         }
         self.forget();
     }
 
-    /// Faults end and clients end; then everything that can happen does.
+    /// Ends all sessions, and runs garbage collection until it is idle.
     fn settle(&mut self) {
         while !self.clients.is_empty() {
             self.end();
@@ -443,19 +443,19 @@ impl Simulation {
                 known.insert(keys::parse_chunk(key).unwrap().1);
             }
         });
-        // A record that never had a reference and is on no disk any more is nobody's to ask about.
+        // Only the records of referenced chunks may remain.
         let referenced = self.referenced();
         assert_eq!(known, referenced, "records are left");
         let held = |chunk: &ChunkId| self.disks.values().any(|disk| disk.contains(chunk));
         assert!(
             referenced.iter().all(held),
-            "something referred to is nowhere"
+            "a referenced chunk is on no disk"
         );
     }
 }
 
 #[test]
-fn no_referenced_chunk_is_doomed_and_in_the_end_nothing_else_stays() {
+fn no_referenced_chunk_is_deleted_and_no_garbage_remains() {
     let (mut doomed, mut referenced, mut splits) = (0, 0, 0);
     for seed in 0..60 {
         let mut simulation = Simulation::new(seed);
