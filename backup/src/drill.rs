@@ -26,10 +26,10 @@ use std::sync::Arc;
 #[allow(deprecated)]
 pub use crate::deprecated::Drilled;
 
-/// Files that are compared at a time.
+/// Number of files that are compared concurrently.
 const AT_ONCE: usize = 16;
 
-/// The bits of a mode that are not the kind of the file.
+/// The bits of a mode other than the file type.
 const PERMISSIONS: u32 = 0o7777;
 
 /// The result of a restore drill.
@@ -71,10 +71,10 @@ fn reopen_all(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Restores a backup into a directory of its own below `scratch`, and compares it with its snapshot if `client` has that.
+/// Restores a backup into a new directory below `scratch`, and compares it with its snapshot if `client` has that.
 ///
 /// # Errors
-/// Those of the repository, of the cluster and of the disk.
+/// Repository, cluster and local I/O errors.
 pub async fn drill(
     repository: &Arc<Repository>,
     manifest: &Manifest,
@@ -107,7 +107,7 @@ pub async fn drill(
         let filter = Filter::of(manifest.patterns());
         report.wrong = compare(&snapshot, manifest.root.inode, top, filter, preserved).await?;
     }
-    // Why something is not there says more than that it is not.
+    // The error of a failed restore says more than that the entry is missing.
     for (path, error) in failures {
         report.wrong.insert(path, error.text);
     }
@@ -123,7 +123,7 @@ struct Preserved {
     xattrs: bool,
 }
 
-/// Something in the cluster, and its copy.
+/// An entry in the cluster, and its copy.
 struct Pair {
     attr: Attr,
     copy: Metadata,
@@ -131,7 +131,7 @@ struct Pair {
     path: Vec<u8>,
 }
 
-/// Which copies belong to which files of several names.
+/// Maps hard-linked files to their copies.
 #[derive(Default)]
 struct Links {
     /// By the file in the cluster: the inode of its copy, and its first path.
@@ -143,16 +143,16 @@ struct Links {
 /// The result of checking one hard link.
 #[derive(Debug, PartialEq, Eq)]
 enum Link {
-    /// Something that had no name so far.
+    /// The first name of a file.
     New,
     /// Another name of a file already seen, as in the cluster.
     Known,
-    /// Something else than in the cluster.
+    /// The links differ from those in the cluster.
     Wrong(String),
 }
 
 impl Links {
-    /// A name of a file, which is `inode` in the cluster and `copy` here.
+    /// Checks one name of a file, which is `inode` in the cluster and `copy` here.
     fn handle(&mut self, inode: InodeId, copy: u64, path: &[u8]) -> Link {
         if let Some((first, name)) = self.copies.get(&inode) {
             return match *first == copy {
@@ -201,7 +201,7 @@ fn compare(
                 let entry = match entries.next().await {
                     Ok(Some(entry)) => entry,
                     Ok(None) => break,
-                    // The others are compared.
+                    // Skip it, and compare the other entries.
                     Err(error) if error.code == Code::AccessDenied => {
                         wrong.insert(path.clone(), not_compared(&error));
                         left.clear();
@@ -227,7 +227,7 @@ fn compare(
                 } else if attr.links > 1 || copy.nlink() > 1 {
                     match links.handle(attr.inode, copy.ino(), &path) {
                         Link::New => {}
-                        // It was compared by its first name.
+                        // The file was compared under its first name.
                         Link::Known => continue,
                         Link::Wrong(why) => {
                             wrong.insert(path, why);
@@ -348,7 +348,7 @@ fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
             format!("{}:{}", attr.uid, attr.gid),
         );
     }
-    // A symbolic link has none of its own.
+    // A symbolic link has no mode of its own.
     if attr.kind != FileKind::Symlink {
         let mut mode = local::permissions(attr, copy).mode();
         // A restore narrows the mode of a copy that cannot have its group.

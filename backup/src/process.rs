@@ -10,7 +10,7 @@ pub fn this() -> String {
     name(std::process::id()).unwrap_or_default()
 }
 
-/// Whether a process is known to be no more. One on another machine, or in another container, never is.
+/// Whether a process is known to have exited. Always false for one on another machine or in another container.
 pub fn is_gone(process: &str) -> bool {
     let words: Vec<&str> = process.split(' ').collect();
     let [boot, space, number, _] = words[..] else {
@@ -42,7 +42,7 @@ fn here() -> Option<(String, String)> {
 fn name(number: u32) -> Option<String> {
     let (boot, space) = here()?;
     let stat = fs::read_to_string(format!("/proc/{number}/stat")).ok()?;
-    // The name of the program is in parentheses and may have anything in it.
+    // The program's name is in parentheses and may contain any character.
     let (_, after) = stat.rsplit_once(") ")?;
     let started = after.split(' ').nth(19)?;
     Some(format!("{boot} {space} {number} {started}"))

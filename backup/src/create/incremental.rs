@@ -48,7 +48,7 @@ impl Plan {
 /// A query that the planner needs answered.
 #[derive(Debug, PartialEq)]
 pub enum PlanQuery {
-    /// In which directories these are now.
+    /// The current parent directories of these inodes.
     Parents(Vec<InodeId>),
     /// The entries of these directories in the backup.
     Entries(Vec<(InodeId, Contents)>),
@@ -59,7 +59,7 @@ pub struct Planner {
     touched: HashSet<Touched>,
     top: InodeId,
     plan: Plan,
-    /// Whose directories are not known yet.
+    /// Inodes whose parents are not known yet.
     orphans: Vec<InodeId>,
     /// Directories of the backup to be read, once all dirty ones are known.
     unread: Vec<(InodeId, Contents)>,
@@ -104,7 +104,7 @@ impl Planner {
         }
     }
 
-    /// Tells in which directory an inode is. One that is gone is in none: that its name went has touched its directory.
+    /// Supplies the parent of a queried inode. A deleted inode needs none: removing its name touched its directory.
     pub fn handle_parent(&mut self, parent: InodeId) {
         self.mark(parent);
     }
@@ -128,7 +128,7 @@ impl Planner {
         }
     }
 
-    /// The result.
+    /// Returns the plan.
     pub fn finish(self) -> Plan {
         self.plan
     }
@@ -143,7 +143,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
     use std::collections::{BTreeMap, BTreeSet};
 
-    /// A tree: which names are in which directory, and a number that stands for what an inode is otherwise.
+    /// A model tree: the names in each directory, and a number that stands for the rest of each inode's state.
     #[derive(Clone, Default)]
     struct Tree {
         folders: BTreeMap<u64, BTreeMap<u8, u64>>,
@@ -167,7 +167,7 @@ mod tests {
             }
         }
 
-        /// As it is backed up: the contents of a directory are named by its inode.
+        /// The entry as a backup stores it. A directory's contents are identified by its inode.
         fn entry(&self, name: u8, inode: u64) -> Entry {
             let node = match self.folders.get(&inode) {
                 None => Node::Fifo,
@@ -197,7 +197,7 @@ mod tests {
                 .collect()
         }
 
-        /// All below a directory, with nothing that says where a directory is stored.
+        /// The tree below a directory, without the storage locations of directories.
         fn shown(&self, folder: u64) -> Vec<(u8, u64, u32, Vec<u8>)> {
             let mut shown = Vec::new();
             for (name, inode) in &self.folders[&folder] {
@@ -211,7 +211,7 @@ mod tests {
             shown
         }
 
-        /// Something that people do.
+        /// Applies one random change.
         fn change(&mut self, random: &mut SmallRng, next: &mut u64) {
             let folders: Vec<u64> = self.folders.keys().copied().collect();
             let folder = folders[random.random_range(0..folders.len())];
@@ -245,7 +245,7 @@ mod tests {
                 }
                 (5, Some(_)) => {
                     self.folders.get_mut(&folder).unwrap().remove(&name);
-                    // What is in nothing any more goes.
+                    // Drop inodes that no directory links any more.
                     while let Some(gone) = self
                         .folders
                         .keys()
@@ -259,7 +259,7 @@ mod tests {
             }
         }
 
-        /// What snapshots tell.
+        /// The changes that a snapshot diff would report.
         fn touched(&self, before: &Tree) -> HashSet<Touched> {
             let mut touched = HashSet::new();
             let all = before.folders.values().flat_map(|names| names.values());
@@ -287,7 +287,7 @@ mod tests {
         }
     }
 
-    /// Walks the new tree as a backup does: what is not listed is taken from the old one.
+    /// Walks the new tree as a backup does, and takes unlisted directories from the old tree.
     fn walk(new: &Tree, old: &Tree, plan: &Plan, folder: u64, listed: &mut usize) {
         *listed += 1;
         let before = old.folders.get(&folder);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_again_is_as_it_was() {
+    fn directories_that_the_plan_skips_are_unchanged() {
         let (mut listed, mut there) = (0, 0);
         for seed in 0..3_000 {
             let mut random = SmallRng::seed_from_u64(seed);
@@ -325,7 +325,7 @@ mod tests {
                 match wanted {
                     PlanQuery::Parents(inodes) => {
                         for inode in inodes {
-                            // The cluster knows of one, which stays as long as it can.
+                            // The cluster records one parent, and keeps it for as long as it is valid.
                             let (before, now) = (old.parents(inode.0), new.parents(inode.0));
                             let stays = before.iter().find(|parent| now.contains(parent));
                             if let Some(parent) = stays.or(now.first()) {

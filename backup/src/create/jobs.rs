@@ -20,11 +20,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
-/// Files longer than this take part in the limit of long files: each reads ahead and has a blob in the making.
+/// Longer files count against `LONG_FILES_MAX`, because each prefetches and buffers a partial blob.
 const LONG_FILE_LEN: u64 = 4 << 20;
 const LONG_FILES_MAX: usize = 3;
 
-/// More things than this that cannot be read are no accident.
+/// More unreadable entries than this indicate a general failure.
 const UNREAD_MAX: usize = 1_000;
 
 /// A name in a directory of the snapshot.
@@ -78,7 +78,7 @@ pub struct Listed {
 
 /// State shared by all jobs.
 pub struct Jobs {
-    /// Sees the snapshot.
+    /// Reads from the snapshot.
     client: Client,
     writer: Arc<Writer>,
     blobs: Blobs,
@@ -123,7 +123,8 @@ impl Jobs {
         unread
     }
 
-    /// What was read of the cluster; `None` if it cannot be, and that is a matter of this one thing: then it is noted and left out.
+    /// Passes on the result of a read. If the error affects only this entry, records it as unreadable and returns
+    /// `None`.
     fn or_leave_out<T>(&self, path: &[u8], read: Result<T>) -> Result<Option<T>> {
         let error = match read {
             Ok(read) => return Ok(Some(read)),
@@ -184,7 +185,7 @@ impl Jobs {
         let mut earlier = Vec::new();
         for contents in &versions {
             earlier.push(match self.blobs.entries(contents).await {
-                // Then all is read again.
+                // Without the old listing, every entry is read again.
                 Err(error) if is_unreadable(&error) => Vec::new(),
                 entries => entries?,
             });
@@ -235,14 +236,14 @@ impl Jobs {
             && !(self.old_lacks_xattrs && attr.has_xattrs)
             && self.has_all(&same.node).await?
         {
-            self.handle_taken_over(&same.node);
+            self.count_reused(&same.node);
             let same = same.clone();
             return Ok(Some(Entry { name, ..same }));
         }
         let node = match attr.kind {
             FileKind::File => self.file(path, attr, old).await?,
             FileKind::Directory => old.map(|old| {
-                self.handle_taken_over(&old.node);
+                self.count_reused(&old.node);
                 old.node
             }),
             FileKind::Symlink => {
@@ -269,7 +270,7 @@ impl Jobs {
     }
 
     /// Counts an entry that is reused without reading it.
-    fn handle_taken_over(&self, node: &Node) {
+    fn count_reused(&self, node: &Node) {
         let (files, bytes) = match node {
             Node::File { len, .. } => (0, *len),
             Node::Directory { below, .. } => (below.files, below.bytes),
@@ -300,7 +301,7 @@ impl Jobs {
             && (*len, *data_version) == (attr.size, attr.data_version)
             && self.has_all(&old.node).await?
         {
-            self.handle_taken_over(&old.node);
+            self.count_reused(&old.node);
             return Ok(Some(old.node));
         }
         let _turn = match attr.size > LONG_FILE_LEN {
@@ -341,7 +342,7 @@ impl Jobs {
         }))
     }
 
-    /// Stores a directory, of which everything is stored.
+    /// Stores a directory after all of its entries have been stored.
     ///
     /// # Errors
     /// Store errors.

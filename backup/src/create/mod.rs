@@ -47,7 +47,7 @@ const PATTERNS_LEN_MAX: usize = 1 << 20;
 /// Backs up a directory from the snapshot `at`, or from a new snapshot. The manifest lists unreadable entries.
 ///
 /// # Errors
-/// Those of the store and of the cluster: then there is no backup, and the next one uses what was stored.
+/// Store and cluster errors. No backup is created, but the next one reuses the stored data.
 pub async fn create(
     repository: &Arc<Repository>,
     client: &Client,
@@ -188,7 +188,7 @@ async fn make(
     };
     let settings = current_settings(source, top.inode, &mut notes).await?;
     let cluster = source.client.file().cluster;
-    // Nobody removes a backup that is there now before this run has ended. Its packs are looked for after it.
+    // No prune deletes a backup that exists now until this run has ended. Packs are listed after the backups.
     let earlier = predecessors(
         repository.readable(cluster).await?,
         source,
@@ -249,7 +249,7 @@ async fn make(
         unread: Unread::rules(filter).chain(jobs.unread()).collect(),
         has_all_xattrs,
     };
-    // Everything that it names is on stable storage by now.
+    // Everything that the manifest refers to is durable by now.
     run.commit(&manifest).await?;
     Ok(Created {
         id: run.id.clone(),
@@ -259,7 +259,7 @@ async fn make(
     })
 }
 
-/// Notes patterns that cannot have been meant.
+/// Warns about patterns that are probably mistakes.
 fn check_patterns(source: &Source, filter: &Filter, root: &Entry, notes: &mut Notes) {
     let has_no_files = matches!(&root.node, Node::Directory { below, .. } if below.files == 0);
     notes.excludes_all = has_no_files && !filter.is_empty() && source.snapshot.files > 0;
@@ -305,7 +305,7 @@ async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Opt
                     for attr in source.client.stat_inodes(some).await? {
                         match attr {
                             Ok(attr) => planner.handle_parent(attr.parent),
-                            // It is not in this snapshot.
+                            // The inode is not in this snapshot.
                             Err(error) if error.code == Code::Stale => {}
                             Err(error) => return Err(error),
                         }

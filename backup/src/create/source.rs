@@ -15,7 +15,7 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Snapshot, SnapshotChange, Touched};
 use std::collections::HashSet;
 
-/// How the names of snapshots begin that backups take; the id of the backup follows.
+/// The name prefix of the snapshots that backups take. The backup id follows.
 const NAME: &str = "backup-";
 
 /// With more changes than this, a full walk is just as fast.
@@ -23,7 +23,7 @@ const TOUCHED_MAX: usize = 1 << 20;
 
 /// The snapshot that is being backed up.
 pub struct Source {
-    /// Sees the directory as it was.
+    /// Reads from the snapshot.
     pub client: Client,
     /// The directory.
     pub path: Vec<u8>,
@@ -43,7 +43,7 @@ fn holder(hold: &str, hold_prefix: &str) -> Option<BackupId> {
     BackupId::parse(hold.strip_prefix(hold_prefix)?.trim_start())
 }
 
-/// Whether a backup has taken a snapshot, and not a person.
+/// Whether a backup took the snapshot, rather than a user.
 fn is_taken_for_backup(snapshot: &Snapshot) -> bool {
     let name = std::str::from_utf8(&snapshot.name).ok();
     let id = name.and_then(|name| name.strip_prefix(NAME));
@@ -74,7 +74,7 @@ impl Source {
     /// Places a hold on the selected snapshot of a directory, or on a new one.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` if the caller may take none.
+    /// `NotFound`; `NotPermitted` if the caller may not take a snapshot.
     pub async fn take(
         run: &Run,
         client: &Client,
@@ -113,7 +113,7 @@ impl Source {
             }
             Err(error) => {
                 if at.is_none() {
-                    // The first error is the one to tell.
+                    // The first error is the one to report.
                     let _ = client
                         .change_snapshot(&snapshot, SnapshotChange::Delete)
                         .await;
@@ -234,7 +234,7 @@ async fn release(
     for snapshot in all {
         for change in changes(&snapshot, hold_prefix, &needs_it) {
             match client.change_snapshot(&snapshot, change).await {
-                // Another backup has done it.
+                // Another backup has deleted the snapshot.
                 Err(error) if error.code == Code::NotFound => break,
                 changed => changed?,
             }
@@ -243,7 +243,7 @@ async fn release(
     Ok(())
 }
 
-/// A client that sees the snapshot that a backup is of; `None` if that is gone.
+/// A client that reads from a backup's source snapshot; `None` if that was deleted.
 ///
 /// # Errors
 /// Cluster errors.
@@ -267,7 +267,7 @@ mod tests {
     use quarry_common::ids::Version;
 
     #[test]
-    fn a_snapshot_is_let_go_by_those_backups_alone_that_are_done_with_it() {
+    fn only_the_holds_of_finished_backups_are_released() {
         let [one, other] = [1, 2].map(|seconds| BackupId::new(Nanos::from_parts(seconds, 0)));
         let hold = |backup: &BackupId| format!("backup r {backup}");
         let changes = |name: &str, holds: Vec<String>, needing: &[&BackupId]| {

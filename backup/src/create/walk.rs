@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Jobs under way at a time: most wait for answers.
+/// Number of concurrent jobs. Most of them wait for replies.
 const JOBS: usize = 48;
 
 /// A directory whose entries are being stored.
@@ -29,7 +29,7 @@ struct Folder {
     pending: usize,
 }
 
-/// Something to be done for a directory.
+/// A unit of work for a directory.
 enum Job {
     List(usize),
     Store {
@@ -44,7 +44,7 @@ enum Done {
     Listed(usize, Option<Listed>),
     /// An entry, unless it could not be read.
     Stored(usize, Option<Entry>),
-    /// All of a directory.
+    /// A completed directory.
     Closed(Option<usize>, Entry),
 }
 
@@ -151,7 +151,7 @@ impl Walk {
         }
     }
 
-    /// A directory that cannot be read is in the backup as it was in the last one, or empty.
+    /// An unreadable directory keeps its contents from the previous backup, or is stored empty.
     fn handle_unread(&mut self, number: usize) {
         let folder = self.folders.get(&number);
         let old =
@@ -174,10 +174,10 @@ impl Walk {
         };
         folder.xattrs = listed.xattrs;
         folder.entries.reserve(listed.entries.len());
-        // One more, so that it is not closed before all are counted.
+        // The extra count keeps the directory open until all entries are queued.
         folder.pending = 1 + listed.entries.len();
         let (above, has_same_path) = (folder.path.clone(), folder.has_same_path);
-        // The first is to come first.
+        // Reversed, so that the stack yields them in order.
         for found in listed.entries.into_iter().rev() {
             let path = [&above[..], b"/", &found.name].concat();
             let is_directory = found.attr.kind == FileKind::Directory;

@@ -22,7 +22,7 @@ use icu_normalizer::{ComposingNormalizer, DecomposingNormalizer};
 use quarry_common::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// The version of everything in a repository.
+/// The format version of the whole repository.
 const FORMAT: u32 = 1;
 
 /// Argon2 cost of one password guess: 64 MiB and about 0.2 s.
@@ -72,7 +72,7 @@ impl Encryption {
 }
 
 impl Configuration {
-    /// Of a new repository.
+    /// Creates the configuration and the keys of a new repository.
     ///
     /// # Errors
     /// `Bug`: the secret cannot be sealed.
@@ -154,7 +154,7 @@ impl Configuration {
     /// Decrypts the keys with `password`, which is ignored for an unencrypted repository.
     ///
     /// # Errors
-    /// `AccessDenied`: it is the wrong one.
+    /// `AccessDenied` for a wrong password.
     pub fn unlock(&self, password: &[u8]) -> Result<Keys> {
         let Some(encryption) = &self.encryption else {
             return Ok(Keys::none());

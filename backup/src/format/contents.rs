@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The version of a [`Span`] in a list.
 pub const SPAN_VERSION: u8 = 1;
 
-/// Bytes that stand where they are referred to.
+/// The limit on contents that are stored inline.
 pub const INLINE_LEN_MAX: usize = quarry_common::limits::INLINE_LEN_MAX;
 
 /// More parts than this become a list, which is stored as blobs itself.
@@ -36,7 +36,7 @@ impl Span {
         }
     }
 
-    /// The blob, if it is one.
+    /// The blob's id, unless this is a hole.
     pub fn blob(&self) -> Option<BlobId> {
         match self {
             Span::Blob { id, .. } => Some(*id),
@@ -50,12 +50,12 @@ impl Span {
 pub enum Contents {
     /// These bytes.
     Inline(Vec<u8>),
-    /// These parts, if `depth` is 0; else the bytes of these parts are a list of parts (each a version byte and a [`Span`]),
-    /// for which `depth - 1` counts.
+    /// If `depth` is 0, the data. Otherwise these spans hold a list of spans (each a version byte and a [`Span`]) of
+    /// depth `depth - 1`.
     Spans {
-        /// How many lists are between here and the bytes.
+        /// The levels of indirection above the data.
         depth: u8,
-        /// In their order.
+        /// The spans, in order.
         spans: Vec<Span>,
     },
 }

@@ -15,7 +15,7 @@ pub const ENTRY_VERSION: u8 = 1;
 /// A name in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The name; of the top of a backup, nothing.
+    /// The name; empty for the root of a backup.
     pub name: Vec<u8>,
     /// The inode in the cluster. Entries with the same inode are hard links.
     pub inode: InodeId,
@@ -31,7 +31,7 @@ pub struct Entry {
     pub gid: Gid,
     /// Last change of the contents.
     pub mtime: Nanos,
-    /// Extended attributes, access control lists among them.
+    /// Extended attributes, including access control lists.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// The type and type-specific data.
     pub node: Node,
@@ -56,15 +56,15 @@ pub enum Node {
         /// Totals for its descendants.
         below: Below,
     },
-    /// A symbolic link, and where it leads.
+    /// A symbolic link and its target.
     Symlink(Vec<u8>),
     /// A named pipe.
     Fifo,
     /// A Unix socket.
     Socket,
-    /// A character device with its numbers as Linux packs them.
+    /// A character device, with its device number as Linux encodes it.
     CharDevice(u64),
-    /// A block device with its numbers as Linux packs them.
+    /// A block device, with its device number as Linux encodes it.
     BlockDevice(u64),
 }
 
@@ -154,7 +154,7 @@ impl Entry {
 
 #[cfg(test)]
 impl Entry {
-    /// One of a test, with nothing of its own but these.
+    /// An entry for tests, with defaults in all other fields.
     pub fn plain(name: impl Into<Vec<u8>>, modified_at: Version, node: Node) -> Entry {
         Entry {
             name: name.into(),

@@ -30,7 +30,8 @@ macro_rules! hash {
 }
 
 hash!(
-    /// Up to a few MiB of a file, of a directory or of a list: the BLAKE3 of its bytes, keyed where the repository is encrypted.
+    /// Identifies up to a few MiB of a file, a directory or a list: the BLAKE3 of its bytes, keyed in an encrypted
+    /// repository.
     BlobId
 );
 hash!(
@@ -46,7 +47,7 @@ impl PackId {
     }
 }
 
-/// Bytes of hexadecimal digits.
+/// Decodes hexadecimal digits.
 pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits = text.as_bytes().chunks(2);
     let byte = |pair: &[u8]| match pair {
@@ -58,7 +59,7 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     digits.map(byte).collect()
 }
 
-/// Hexadecimal digits of bytes.
+/// Encodes bytes as hexadecimal digits.
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -72,14 +73,14 @@ pub struct BackupId(String);
 /// The shape of an id: `0` stands for a digit, `x` for a hexadecimal one.
 const SHAPE: &str = "00000000-000000-xxxxxxxx";
 
-/// How much of an id names a backup, if no other begins so.
+/// The shortest prefix that can select a backup.
 const SHORTEST: usize = 4;
 
 impl BackupId {
     /// Creates an id for a run that starts at `now`.
     pub fn new(now: Nanos) -> BackupId {
         let (seconds, nanos) = now.parts();
-        // A clock beyond the calendar gives the first day of it.
+        // A time outside the calendar's range falls back to 1970.
         let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
         let time = time.strftime("%Y%m%d-%H%M%S");
         let random = rand::random::<u16>() >> 4;
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_says_when_and_is_found_by_its_beginning() {
+    fn an_id_holds_its_time_and_is_found_by_a_prefix() {
         let id = BackupId::new(Nanos(1_766_107_233_999_999_999));
         assert!(id.as_str().starts_with("20251219-012033-f423f"), "{id}");
         assert_eq!(BackupId::parse(id.as_str()), Some(id.clone()));

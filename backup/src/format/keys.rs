@@ -30,7 +30,7 @@ struct Derived {
 }
 
 impl Keys {
-    /// Of a repository that is not encrypted.
+    /// The keys of an unencrypted repository.
     pub fn none() -> Keys {
         Keys(None)
     }
@@ -56,7 +56,7 @@ impl Keys {
         self.0.is_some()
     }
 
-    /// The name of some bytes.
+    /// Computes the id of a blob.
     pub fn name(&self, bytes: &[u8]) -> BlobId {
         let hash = match &self.0 {
             None => blake3::hash(bytes),
@@ -103,7 +103,7 @@ fn cipher(secret: &Secret, salt: &[u8]) -> Result<LessSafeKey> {
     Ok(LessSafeKey::new(key))
 }
 
-/// The key is used once.
+/// A constant nonce is safe, because each key is used once.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sealed_opens_for_its_purpose_and_secret_alone_and_shows_every_flipped_bit() {
+    fn sealed_bytes_open_only_intact_and_with_their_purpose_and_secret() {
         let keys = Keys::of(&[7; 32]);
         let sealed = keys.seal("a", b"text".to_vec()).unwrap();
         assert_eq!(sealed.len(), 4 + SEAL_LEN);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_hashes_and_keyed_ones_tell_nothing() {
+    fn names_are_hashes_and_keyed_ones_reveal_nothing() {
         let plain = Keys::none().name(b"text");
         assert_eq!(plain.0, *blake3::hash(b"text").as_bytes());
         let keyed = Keys::of(&[7; 32]).name(b"text");

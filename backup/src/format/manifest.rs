@@ -22,13 +22,13 @@ const RULE: &str = "filter rule";
 /// A backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The cluster that it is of.
+    /// The source cluster.
     pub cluster: ClusterId,
     /// The path of the directory in that cluster.
     pub path: Vec<u8>,
     /// The snapshot of it that was read.
     pub snapshot: Snapshot,
-    /// When the backup was begun.
+    /// When the backup started.
     pub begun: Nanos,
     /// When it ended.
     pub ended: Nanos,
@@ -36,7 +36,7 @@ pub struct Manifest {
     pub root: Entry,
     /// Bytes that it added to the repository.
     pub added: u64,
-    /// What the backup lacks: the [unreadable entries](Manifest::unreadable) and the [patterns](Manifest::patterns).
+    /// The backup's omissions: the [unreadable entries](Manifest::unreadable) and the [patterns](Manifest::patterns).
     pub unread: Vec<Unread>,
     /// Whether an admin made the backup. Other users cannot see `trusted.` extended attributes.
     pub has_all_xattrs: bool,

@@ -21,10 +21,10 @@ pub use crate::deprecated::{Filling, Full};
 
 const MAGIC: &[u8; 8] = b"QRYPACK\x01";
 
-/// Before the first blob.
+/// The length of the header before the first blob.
 pub const HEAD_LEN: u64 = 24;
 
-/// After the list.
+/// The length of the trailer after the list.
 const TAIL_LEN: usize = 4;
 
 /// Associated data for encrypting the blob list.
@@ -36,10 +36,10 @@ const BLOB: &str = "blob";
 /// The version of the list.
 const LIST_VERSION: u8 = 1;
 
-/// How hard blobs are compressed: harder levels take more time than they save.
+/// The zstd level. Higher levels take more time than they save.
 const LEVEL: i32 = 3;
 
-/// The most that a blob can have.
+/// The maximum length of a blob.
 pub const BLOB_LEN_MAX: u32 = 16 << 20;
 
 /// A pack is full at this many bytes.
@@ -47,7 +47,7 @@ const LEN_FULL: u64 = if cfg!(test) { 64 << 10 } else { 32 << 20 };
 /// A pack is full at this many blobs.
 pub const SLOTS_FULL: usize = 1 << 16;
 
-/// The most that a [`Slot`] takes in a list.
+/// The maximum encoded length of a [`Slot`].
 pub const SLOT_LEN_MAX: usize = 32 + 2 * 5;
 
 const _: () = assert!(SLOTS_FULL * SLOT_LEN_MAX < record::LEN_MAX);
@@ -57,14 +57,14 @@ const _: () = assert!(SLOTS_FULL * SLOT_LEN_MAX < record::LEN_MAX);
 pub struct Slot {
     /// The blob's id.
     pub id: BlobId,
-    /// Bytes of it.
+    /// Its uncompressed length.
     pub len: u32,
-    /// Bytes that it takes in the pack.
+    /// Its stored length in the pack.
     pub stored_len: u32,
 }
 
 thread_local! {
-    /// Made once a thread: it has memory to set up.
+    /// One per thread, because setting up its memory is expensive.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
 }
 
@@ -78,20 +78,20 @@ fn compress(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     })
 }
 
-/// A blob as it is stored.
+/// Compresses and encrypts a blob.
 ///
 /// # Errors
 /// `Bug`: zstd refuses to compress.
 pub fn store(keys: &Keys, id: BlobId, bytes: Bytes) -> Result<(Slot, Bytes)> {
     let len = bytes.len() as u32;
-    let mut packed =
+    let mut compressed =
         compress(&bytes).map_err(|error| Error::bug("compression failed").with_source(error))?;
-    let stored = match packed.len() < bytes.len() {
-        true if keys.is_encrypted() => keys.seal(BLOB, packed)?.into(),
+    let stored = match compressed.len() < bytes.len() {
+        true if keys.is_encrypted() => keys.seal(BLOB, compressed)?.into(),
         true => {
             // The worst-case capacity would otherwise stay allocated until the pack is uploaded.
-            packed.shrink_to_fit();
-            packed.into()
+            compressed.shrink_to_fit();
+            compressed.into()
         }
         false if keys.is_encrypted() => keys.seal(BLOB, bytes.into())?.into(),
         false => bytes,
@@ -104,7 +104,7 @@ pub fn store(keys: &Keys, id: BlobId, bytes: Bytes) -> Result<(Slot, Bytes)> {
     Ok((slot, stored))
 }
 
-/// The bytes of a blob, checked.
+/// Decrypts, decompresses and verifies a blob.
 ///
 /// # Errors
 /// `ChecksumMismatch`.
@@ -127,7 +127,7 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
     let bytes = match opened.len() == len {
         true => opened,
         false => Decompressor::new()
-            .and_then(|mut unpack| unpack.decompress(&opened, len))
+            .and_then(|mut zstd| zstd.decompress(&opened, len))
             .map_err(|error| damaged(&error.to_string()).with_source(error))?
             .into(),
     };
@@ -167,7 +167,7 @@ impl PackBuilder {
         }
     }
 
-    /// Whether it is to be stored.
+    /// Whether the pack is ready to upload.
     pub fn is_full(&self) -> bool {
         self.len >= LEN_FULL || self.slots.len() >= SLOTS_FULL
     }
@@ -179,7 +179,7 @@ impl PackBuilder {
         self.pieces.push(stored);
     }
 
-    /// Ends it.
+    /// Appends the blob list and completes the pack.
     ///
     /// # Errors
     /// `Bug`: its list cannot be written.
@@ -201,10 +201,10 @@ impl PackBuilder {
     }
 }
 
-/// How many of the last bytes of a pack are needed to read its list, as its last bytes say; at most all of it.
+/// The number of trailing bytes that hold a pack's list, according to its trailer. At most the pack's length.
 ///
 /// # Errors
-/// `ChecksumMismatch` if it is no whole pack.
+/// `ChecksumMismatch` if it is not a complete pack.
 pub fn tail_len(len: u64, last: &[u8]) -> Result<u64> {
     let damaged = || {
         Error::new(
@@ -229,7 +229,7 @@ pub fn list(keys: &Keys, tail: &[u8]) -> Result<Vec<Slot>> {
     record::read(keys, LIST, LIST_VERSION, list)
 }
 
-/// The same from all bytes of a pack.
+/// Reads the list from a whole pack.
 ///
 /// # Errors
 /// `ChecksumMismatch`.

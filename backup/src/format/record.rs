@@ -7,16 +7,16 @@ use serde::{Serialize, de::DeserializeOwned};
 use zstd::bulk::{Compressor, Decompressor};
 use zstd::zstd_safe::CParameter;
 
-/// The most that a record may have unpacked.
+/// The maximum uncompressed length of a record.
 pub const LEN_MAX: usize = 16 << 20;
 
-/// How hard records are compressed.
+/// The zstd level of records.
 const LEVEL: i32 = 3;
 
 /// Encodes a record, with `purpose` as the associated data of its encryption.
 ///
 /// # Errors
-/// `Bug`: it is longer than anything that is written.
+/// `Bug`: it exceeds [`LEN_MAX`].
 pub fn write<T: Serialize>(keys: &Keys, purpose: &str, version: u8, value: &T) -> Result<Vec<u8>> {
     let encoded = codec::encode_record(version, value);
     if encoded.len() > LEN_MAX {
@@ -25,13 +25,14 @@ pub fn write<T: Serialize>(keys: &Keys, purpose: &str, version: u8, value: &T) -
             encoded.len()
         )));
     }
-    let pack = || {
+    let compress = || {
         let mut compressor = Compressor::new(LEVEL)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true))?;
         compressor.compress(&encoded)
     };
-    let packed = pack().map_err(|error| Error::bug("compression failed").with_source(error))?;
-    keys.seal(purpose, packed)
+    let compressed =
+        compress().map_err(|error| Error::bug("compression failed").with_source(error))?;
+    keys.seal(purpose, compressed)
 }
 
 /// Reads a record.
@@ -52,8 +53,8 @@ pub fn read<T: DeserializeOwned>(
 /// # Errors
 /// `ChecksumMismatch` if it is damaged.
 pub fn unpack(keys: &Keys, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
-    let packed = keys.open(purpose, bytes)?;
-    let encoded = Decompressor::new().and_then(|mut unpack| unpack.decompress(&packed, LEN_MAX));
+    let compressed = keys.open(purpose, bytes)?;
+    let encoded = Decompressor::new().and_then(|mut zstd| zstd.decompress(&compressed, LEN_MAX));
     encoded.map_err(|error| {
         let text = format!("is damaged: {error}");
         Error::new(Code::ChecksumMismatch, text).with_source(error)
@@ -81,7 +82,7 @@ pub fn encode_all<T: Serialize>(version: u8, all: &[T]) -> Vec<u8> {
     encoded.collect::<Vec<_>>().concat()
 }
 
-/// Reads them.
+/// Decodes the output of [`encode_all`].
 ///
 /// # Errors
 /// `Malformed`, `TooNew`.
@@ -112,7 +113,7 @@ mod tests {
             for at in 0..bytes.len() * 8 {
                 let mut damaged = bytes.clone();
                 damaged[at / 8] ^= 1 << (at % 8);
-                // One bit of a frame's head says nothing that is needed: then the value is right.
+                // One bit of the zstd frame header is unused. Flipping it leaves the value intact.
                 let found = read::<Vec<u64>>(&keys, "it", 1, &damaged);
                 assert!(found.is_err() || found.is_ok_and(|found| found == value));
             }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The version of an announcement.
 pub const RUNNING_VERSION: u8 = 1;
 
-/// The version of a list of garbage.
+/// The version of a garbage list.
 pub const GARBAGE_VERSION: u8 = 1;
 
 /// The announcement of an active run, which may depend on existing packs.
@@ -18,7 +18,7 @@ pub struct Running {
     pub task: Task,
     /// When it announced itself, by the clock of the store.
     pub since: Option<Nanos>,
-    /// The lists of garbage that it has read. It relies on nothing that they name.
+    /// The garbage lists that it has read. It depends on nothing that they name.
     pub read: Vec<String>,
     /// The process, as `process::this` names it.
     pub process: String,

@@ -29,10 +29,10 @@ const WINDOW_LEN: u64 = 4 << 20;
 /// Number of cached windows.
 const WINDOWS_MAX: usize = 24;
 
-/// Blobs that take more are read by themselves.
+/// Larger blobs are fetched individually.
 const SHORT_LEN_MAX: u32 = 256 << 10;
 
-/// Blobs of a file that are read ahead.
+/// Number of blobs of a file that are prefetched.
 const AHEAD: usize = 6;
 
 /// A pack or its tree copy: the folder and the name.
@@ -123,10 +123,10 @@ impl Blobs {
         read_lock(&self.index).clone()
     }
 
-    /// All bytes of a blob.
+    /// Reads a blob.
     ///
     /// # Errors
-    /// `ChecksumMismatch` if it is damaged or lost, naming the pack; `NotYet` if the pack is archived; those of the store.
+    /// `ChecksumMismatch` if it is damaged or lost, naming the pack; `NotYet` if the pack is archived; store errors.
     pub async fn read(&self, id: &BlobId) -> Result<Bytes> {
         let mut found = self.index().locate(id)?;
         while let Some((pack, place)) = found {
@@ -134,7 +134,7 @@ impl Blobs {
                 Err(mut error) if error.code == Code::NotFound => {
                     found = self.find_again(id, pack).await?;
                     if found.is_none() {
-                        // It is a matter of this pack.
+                        // The error affects only this pack.
                         error.code = Code::ChecksumMismatch;
                         return Err(error);
                     }
@@ -149,7 +149,7 @@ impl Blobs {
         Err(Error::new(Code::ChecksumMismatch, text))
     }
 
-    /// Where a blob is whose pack has gone: a prune has copied it before.
+    /// Locates a blob whose pack has disappeared. A prune copies live blobs before it deletes a pack.
     #[inline(never)]
     fn find_again<'a>(
         &'a self,
@@ -218,14 +218,14 @@ impl Blobs {
         if let Some((next, window)) = next {
             let repository = self.repository.clone();
             task::spawn(async move {
-                // Whoever wants it asks again, and hears why it cannot be had. There may be no more.
+                // A reader that needs this window fetches it again and gets the error. The pack may also end before it.
                 let fetched = window.get_or_try_init(|| fetch(&repository, pack, whole(next)));
                 fetched.await.map(drop).ok();
             });
         }
         let fetched = window.get_or_try_init(|| fetch(&self.repository, pack, whole(first)));
         let bytes = match fetched.await {
-            // Something beside it cannot be read.
+            // The damage may be in another blob of the window.
             Err(error) if is_damage(&error) => return fetch(&self.repository, pack, range).await,
             fetched => fetched?,
         };
@@ -233,7 +233,7 @@ impl Blobs {
         Ok(bytes.slice(at(range.start)..at(range.end)))
     }
 
-    /// The parts that something is made of, lists resolved.
+    /// The spans of `contents`, with indirect lists resolved.
     ///
     /// # Errors
     /// As [`Blobs::read`].
@@ -242,7 +242,7 @@ impl Blobs {
         Ok(spans)
     }
 
-    /// The same, with the blobs of the lists.
+    /// Like [`Blobs::spans`], and also returns the blobs that hold the lists.
     ///
     /// # Errors
     /// As [`Blobs::read`].
@@ -260,7 +260,7 @@ impl Blobs {
         Ok((spans, lists))
     }
 
-    /// All bytes of something that is not long.
+    /// Reads short contents into memory.
     ///
     /// # Errors
     /// As [`Blobs::read`].
@@ -279,7 +279,7 @@ impl Blobs {
         for span in spans {
             match span {
                 Span::Blob { id, .. } => bytes.extend_from_slice(&self.read(id).await?),
-                // Lists and directories have none.
+                // Lists and directories have no holes.
                 Span::Hole(_) => {
                     let text = "unexpected hole in a directory or span list";
                     return Err(Error::new(Code::ChecksumMismatch, text));
@@ -298,7 +298,7 @@ impl Blobs {
         record::decode_all("a directory entry", ENTRY_VERSION, &bytes)
     }
 
-    /// The bytes of a file in their order, read ahead.
+    /// Opens a file for sequential reading with prefetch.
     ///
     /// # Errors
     /// As [`Blobs::read`].
@@ -341,7 +341,7 @@ async fn fetch(
     let name = format!("{folder}/{pack}");
     let fetched = repository.store.get(&name, Some(range)).await;
     fetched.map_err(|mut error| {
-        // It is a matter of this pack.
+        // The error affects only this pack.
         if error.code == Code::Io {
             error.code = Code::ChecksumMismatch;
         }

@@ -33,10 +33,10 @@ const BLOBS_FULL: usize = 50_000;
 
 const _: () = assert!((BLOBS_FULL + SLOTS_FULL) * (SLOT_LEN_MAX + 1) < record::LEN_MAX);
 
-/// The end of a pack that is read first: the list of most packs.
+/// How much of a pack's end is read first. This covers the blob list of most packs.
 const TAIL_LEN: u64 = 64 << 10;
 
-/// A pack as an index has it.
+/// A pack's entry in an index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Indexed {
     /// The pack's id.
@@ -52,7 +52,7 @@ pub struct Indexed {
 pub struct Pack {
     /// The pack's id.
     pub id: PackId,
-    /// Its length, as it should be.
+    /// Its expected length.
     pub len: u64,
     /// When it was stored, by the clock of the store.
     pub stored: Nanos,
@@ -65,7 +65,7 @@ pub struct Pack {
 /// The damage to a pack.
 #[derive(Clone, Debug)]
 pub struct Damage {
-    /// In words.
+    /// A description for the user.
     pub why: String,
     /// Its blobs that cannot be read.
     pub bad: HashSet<BlobId>,
@@ -112,12 +112,12 @@ pub struct Catalogue {
     pub lost: Vec<BlobId>,
     /// All indexes that can be read.
     pub indexes: Vec<String>,
-    /// Those that cannot. They cost nothing but time.
+    /// Unreadable indexes. They cost time but no data.
     pub damaged_indexes: Vec<(String, Error)>,
 }
 
 impl Catalogue {
-    /// Looks at all packs.
+    /// Loads the blob lists of all packs.
     ///
     /// # Errors
     /// Store errors.
@@ -207,7 +207,7 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
     let name = format!("{PACKS}/{}", pack.id);
     let bytes = match repository.store.get(&name, None).await {
         Ok(bytes) => bytes,
-        // It was removed just now, since nobody needs it.
+        // A prune has just deleted the pack as garbage.
         Err(error) if error.code == Code::NotFound => {
             pack.damage = None;
             return Ok(pack);
@@ -229,7 +229,7 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
     checked.await.map_err(failed_task)
 }
 
-/// Of what a disk cannot read as a whole it may read most.
+/// Checks the blobs one by one. A disk that fails to read the whole pack may still read most of them.
 async fn check_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
     let name = format!("{PACKS}/{}", pack.id);
     let (mut bad, mut at) = (HashSet::new(), HEAD_LEN);
@@ -248,7 +248,7 @@ async fn check_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
 }
 
 fn check(repository: &Repository, mut pack: Pack, bytes: &Bytes) -> Pack {
-    // With an empty list it would seem that nobody needs anything of it.
+    // An empty list would make the pack look unreferenced.
     if pack.slots.is_empty() {
         pack.slots = pack::list_of(&repository.keys, bytes).unwrap_or_default();
     }
@@ -272,7 +272,7 @@ fn check(repository: &Repository, mut pack: Pack, bytes: &Bytes) -> Pack {
     pack
 }
 
-/// Notes all blobs that backups need and that are nowhere.
+/// Records the blobs that backups need and that no pack holds.
 ///
 /// # Errors
 /// Store errors.
@@ -293,7 +293,7 @@ pub(super) async fn marks(
         let name = format!("{DAMAGED}/{}", object.name);
         let blobs: Vec<BlobId> = match repository.read(&name, DAMAGED_VERSION).await {
             Ok(blobs) => blobs,
-            // It was removed just now, or what it says has to be found anew.
+            // The record was just deleted, or is damaged itself, so the damage must be detected again.
             Err(error) if error.code == Code::NotFound || is_damage(&error) => continue,
             Err(error) => return Err(error),
         };
@@ -308,7 +308,7 @@ pub(super) async fn marks(
 /// Writes the index of `packs`, in as many objects as needed.
 ///
 /// # Errors
-/// Those of the store. If it is full, nothing of this stays.
+/// Store errors. If the store is full, the objects written so far are removed.
 pub async fn write_index(
     repository: &Repository,
     run: &BackupId,

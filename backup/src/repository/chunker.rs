@@ -4,18 +4,19 @@
 use crate::format::keys::Secret;
 use std::sync::Arc;
 
-/// Blobs are no shorter, but for the last of a file.
+/// The minimum length of a blob, except for the last one of a file.
 const LEN_MIN: usize = 256 << 10;
 
 /// Cuts are rare before this length and frequent after it.
 const LEN_USUAL: usize = 1 << 20;
 
-/// Blobs are no longer.
+/// The maximum length of a blob.
 const LEN_MAX: usize = 4 << 20;
 
-/// A cut is after a byte where these bits of the rolling hash are zero: the uppermost, which most bytes before it had a say in.
-const RARELY: u64 = !0 << (64 - 22);
-const FREQUENTLY: u64 = !0 << (64 - 18);
+/// A boundary follows a byte where these bits of the rolling hash are zero. The top bits depend on the most input
+/// bytes.
+const MASK_STRICT: u64 = !0 << (64 - 22);
+const MASK_LOOSE: u64 = !0 << (64 - 18);
 
 const _: () = assert!(LEN_MAX <= crate::format::pack::BLOB_LEN_MAX as usize);
 
@@ -40,7 +41,7 @@ impl GearTable {
 pub struct Chunker {
     table: GearTable,
     hash: u64,
-    /// Since the last cut.
+    /// Bytes since the last boundary.
     len: usize,
 }
 
@@ -59,7 +60,7 @@ impl Chunker {
     pub fn cut(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = bytes.len().min(LEN_MIN.saturating_sub(self.len));
         self.len += at;
-        for (until, mask) in [(LEN_USUAL, RARELY), (LEN_MAX, FREQUENTLY)] {
+        for (until, mask) in [(LEN_USUAL, MASK_STRICT), (LEN_MAX, MASK_LOOSE)] {
             let end = bytes.len().min(at + until.saturating_sub(self.len));
             let seen = self.scan(&bytes[at..end], mask);
             let passed = seen.unwrap_or(end - at);
@@ -103,7 +104,7 @@ mod tests {
     use rand::{Rng, RngCore, SeedableRng};
     use std::collections::HashSet;
 
-    /// The blobs of some bytes that come in pieces.
+    /// Splits `bytes` into blobs, feeding the chunker in pieces.
     fn blobs(secret: u8, bytes: &[u8], pieces: u64) -> Vec<Vec<u8>> {
         let mut chunker = Chunker::new(GearTable::new(&[secret; 32]));
         let mut random = SmallRng::seed_from_u64(pieces);
@@ -143,7 +144,7 @@ mod tests {
         let after = blobs(0, &bytes, 3);
         let new = after.iter().filter(|blob| !known.contains(*blob));
         assert!(new.count() <= 2);
-        // What has no places for cuts is cut all the same.
+        // Data without natural boundaries is cut at the maximum length.
         assert_eq!(blobs(0, &[0; 9 << 20], 4)[0].len(), LEN_MAX);
     }
 }

@@ -23,7 +23,7 @@ pub enum DrillState {
 /// Replaces the record of a directory's last drill.
 ///
 /// # Errors
-/// Those of the store, which may be read-only or full.
+/// Store errors. The store may be read-only or full.
 pub async fn record(store: &dyn Store, source: Source, drill: &DrillRecord) -> Result<()> {
     let name = format!("{DRILLS}/{}", DrillRecord::name(source.0, source.1));
     store.put(&name, vec![drill.write()?.into()]).await
@@ -33,7 +33,7 @@ pub async fn record(store: &dyn Store, source: Source, drill: &DrillRecord) -> R
 /// differences takes precedence.
 ///
 /// # Errors
-/// `NotFound` if the store holds no repository; those of the store.
+/// `NotFound` if the store holds no repository; store errors.
 pub async fn state(store: &dyn Store, source: Option<Source>) -> Result<DrillState> {
     let backups = store.list(BACKUPS).await?;
     // An empty object fences a run that never finished.

@@ -64,31 +64,31 @@ pub const TREES: &str = "trees";
 /// Folder of the index objects.
 pub const INDEX: &str = "index";
 
-/// Where it says which blobs of them are damaged.
+/// Folder of the records of damaged blobs.
 pub const DAMAGED: &str = "damaged";
 
-/// Where the manifests are.
+/// Folder of the manifests.
 pub const BACKUPS: &str = "backups";
 
 /// Folder of the announcements of active runs.
 pub const RUNNING: &str = "running";
 
-/// Where the lists of garbage are.
+/// Folder of the garbage lists.
 pub const GARBAGE: &str = "garbage";
 
 /// Folder of the records of restore drills.
 pub const DRILLS: &str = "drills";
 
-/// Small objects that are read at a time.
+/// Number of small objects that are read concurrently.
 pub const AT_ONCE: usize = 16;
 
 /// A repository.
 pub struct Repository {
-    /// Where it is.
+    /// Its store.
     pub store: Arc<dyn Store>,
     /// Its keys.
     pub keys: Keys,
-    /// Tells it from others.
+    /// Its unique id.
     pub id: String,
 }
 
@@ -96,15 +96,15 @@ pub struct Repository {
 pub struct ListedBackup {
     /// Its id.
     pub id: BackupId,
-    /// What it is, or why that cannot be read.
+    /// Its manifest, or the error from reading it.
     pub manifest: Result<Manifest>,
 }
 
 impl Repository {
-    /// Makes a repository, encrypted if there is a password.
+    /// Creates a repository, encrypted if there is a password.
     ///
     /// # Errors
-    /// `Exists` if there is one; those of the store.
+    /// `Exists` if the store already has one; store errors.
     pub async fn init(store: Arc<dyn Store>, password: Option<&[u8]>) -> Result<Repository> {
         let exists = || {
             let text = "a repository already exists here and was left unchanged";
@@ -113,14 +113,14 @@ impl Repository {
         let (configuration, keys) = Configuration::new(password)?;
         let text = Bytes::from(configuration.to_text());
         let [first, copy] = CONFIGURATIONS;
-        // With one of them lost it is a repository all the same.
+        // A repository that has lost one copy of its configuration still exists.
         match store.get(copy, None).await {
             Ok(_) => return Err(exists()),
             Err(error) if error.code == Code::NotFound => {}
             Err(error) => return Err(error),
         }
         match store.create(first, text.clone()).await {
-            // Unless it was made by this request, whose first answer was lost.
+            // This request may have created it, if the first response was lost.
             Err(error) if error.code == Code::Exists => {
                 if store.get(first, None).await? != text {
                     return Err(exists());
@@ -139,7 +139,8 @@ impl Repository {
     /// Opens a repository; the password is only asked for if it needs one.
     ///
     /// # Errors
-    /// `NotFound` if there is none, `AccessDenied` for a wrong password, `ChecksumMismatch`; those of the store and of `password`.
+    /// `NotFound` if there is none, `AccessDenied` for a wrong password, `ChecksumMismatch`; errors of the store and of
+    /// `password`.
     pub async fn open(
         store: Arc<dyn Store>,
         password: impl FnOnce() -> Result<Vec<u8>>,
@@ -184,12 +185,12 @@ impl Repository {
         Ok(ids)
     }
 
-    /// The ids of all backups, in the order in which they were begun.
+    /// The ids of all backups, in start order.
     ///
     /// # Errors
     /// Store errors.
     pub async fn ids(self: &Arc<Self>) -> Result<Vec<BackupId>> {
-        // In this order: what is forgotten and gone meanwhile is not listed either.
+        // With this order, a backup that is forgotten and deleted in between is not listed either.
         let lists = self.garbage().await?;
         let forgotten: HashSet<&BackupId> = lists.iter().flat_map(GarbageList::backups).collect();
         let mut ids = self.all_ids().await?;
@@ -197,7 +198,7 @@ impl Repository {
         Ok(ids)
     }
 
-    /// All backups, in the order in which they were begun. One that is damaged is listed as such.
+    /// All backups, in start order. A damaged one is listed with its error.
     ///
     /// # Errors
     /// Store errors.
@@ -230,7 +231,7 @@ impl Repository {
     /// Reads a manifest.
     ///
     /// # Errors
-    /// `NotFound`, `ChecksumMismatch`; those of the store.
+    /// `NotFound`, `ChecksumMismatch`; store errors.
     pub async fn manifest(&self, id: &BackupId) -> Result<Manifest> {
         let name = format!("{BACKUPS}/{id}");
         let bytes = self.store.get(&name, None).await?;
@@ -308,7 +309,7 @@ async fn read_configuration(store: &dyn Store) -> Result<(Configuration, Option<
     })
 }
 
-/// Whether an error of reading says that what was stored is damaged, and not that it cannot be had now.
+/// Whether a read failed because the object is damaged, rather than temporarily unavailable.
 pub fn is_damage(error: &Error) -> bool {
     matches!(
         error.code,
@@ -331,7 +332,7 @@ pub fn is_retained(error: &Error) -> bool {
     error.code == Code::Locked
 }
 
-/// Whether an error of storing says that the store is full.
+/// Whether a write failed because the store is full.
 pub fn is_full(error: &Error) -> bool {
     matches!(error.code, Code::DiskFull | Code::ClusterFull) || error.code.is_quota()
 }
@@ -339,7 +340,7 @@ pub fn is_full(error: &Error) -> bool {
 /// Runs `work` on each item, at most `at_once` concurrently. The results are in no particular order.
 ///
 /// # Errors
-/// The first; the others are given up.
+/// The first error. The remaining work is cancelled.
 pub async fn each<T, R, F>(
     things: impl IntoIterator<Item = T>,
     at_once: usize,
@@ -365,7 +366,7 @@ where
     }
 }
 
-/// A task of ours that has no answer.
+/// The error for a task that panicked or was cancelled.
 pub fn failed_task(error: tokio::task::JoinError) -> Error {
     Error::bug("a backup task failed").with_source(error)
 }

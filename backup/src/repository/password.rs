@@ -21,7 +21,7 @@ impl PasswordChange {
     /// Reads the configuration. Call this before opening the repository, so that any change since then is detected.
     ///
     /// # Errors
-    /// `Invalid` if the repository is not encrypted; those of [`Repository::open`].
+    /// `Invalid` if the repository is not encrypted; otherwise as [`Repository::open`].
     pub async fn begin(store: &dyn Store) -> Result<PasswordChange> {
         let (old, _) = read_configuration(store).await?;
         if !old.is_encrypted() {

@@ -12,19 +12,19 @@ use quarry_common::error::Result;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Paths that are named; the others are counted.
+/// At most this many paths are reported. The others are only counted.
 const PATHS_MAX: usize = 1_000;
 
 /// The data lost below a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Files of which bytes are lost.
+    /// Files that have lost data.
     pub files: u64,
-    /// Directories that cannot be read: nobody knows what was in them.
+    /// Unreadable directories, whose contents are unknown.
     pub folders: u64,
-    /// Those of both of which nobody knows what they need: directories, and long files whose list of parts cannot be read.
+    /// Entries whose references are unknown: directories, and long files whose list of parts is unreadable.
     pub unknown: u64,
-    /// Some of them.
+    /// A sample of the affected paths.
     pub paths: Vec<Vec<u8>>,
 }
 
@@ -56,7 +56,7 @@ impl Lost {
         }
     }
 
-    /// A whole directory.
+    /// The loss of a whole directory.
     pub fn folder() -> Lost {
         Lost {
             files: 0,
@@ -112,7 +112,7 @@ enum Noted {
     Whole,
     /// Some are lost.
     Damaged,
-    /// Its list of parts cannot be read, so that only some were noted.
+    /// The list of parts is unreadable, so only some blobs were marked.
     Unknown,
 }
 
@@ -213,7 +213,7 @@ impl Marker {
     ) -> Result<Frame> {
         let noted = Marker::note(blobs, &contents, Kind::Tree, sink).await?;
         let entries = match blobs.entries(&contents).await {
-            // Also if its list could not be read just before: then its blobs were not noted.
+            // Entries do not count if the list of parts was just unreadable, because its blobs were then not marked.
             Ok(entries) if noted != Noted::Unknown => entries,
             Err(error) if !is_damage(&error) => return Err(error),
             Ok(_) | Err(_) => {
@@ -240,7 +240,7 @@ impl Marker {
                 _ => {}
             }
         }
-        // In the order in which they were stored.
+        // Visit them in storage order.
         below.reverse();
         Ok(Frame {
             name,

@@ -63,7 +63,7 @@ pub struct ActiveRun {
     pub name: String,
     /// When it began, by the clock of the store.
     pub since: Nanos,
-    /// The lists of garbage that it has read.
+    /// The garbage lists that it has read.
     pub read: Vec<String>,
 }
 
@@ -139,7 +139,7 @@ impl Run {
         Ok((since, lists))
     }
 
-    /// The packs that are not to be relied on.
+    /// The packs pending deletion, on which this run must not depend.
     pub fn garbage(&self) -> HashSet<PackId> {
         let packs = self.lists.iter().flat_map(GarbageList::packs);
         packs.copied().collect()
@@ -159,9 +159,9 @@ impl Run {
             let name = format!("{RUNNING}/{id}");
             let announcement: Running = match repository.read(&name, RUNNING_VERSION).await {
                 Ok(announcement) => announcement,
-                // It has ended.
+                // The run has ended.
                 Err(error) if error.code == Code::NotFound => continue,
-                // It may be anybody's.
+                // A damaged announcement may belong to any run.
                 Err(error) if is_damage(&error) => Running {
                     task: Task::Create,
                     since: None,
@@ -182,7 +182,7 @@ impl Run {
             if announcement.task == Task::Create {
                 let backup = format!("{BACKUPS}/{id}");
                 match repository.store.create(&backup, Bytes::new()).await {
-                    // It is a backup already.
+                    // The run has already committed its backup.
                     Err(error) if error.code == Code::Exists => {}
                     ended => ended?,
                 }
@@ -198,14 +198,14 @@ impl Run {
     /// Commits the backup atomically by writing its manifest. The backup is invisible until then.
     ///
     /// # Errors
-    /// `SessionLost` if this run was taken for dead: its packs may be gone.
+    /// `SessionLost` if this run was fenced, so its packs may have been deleted.
     pub async fn commit(&self, manifest: &Manifest) -> Result<()> {
         let name = format!("{BACKUPS}/{}", self.id);
         let repository = &self.repository;
         let bytes = record::write(&repository.keys, &name, MANIFEST_VERSION, manifest)?;
         let created = repository.store.create(&name, bytes.clone().into()).await;
         match created {
-            // It may have been stored by a request whose answer was lost.
+            // The manifest may have been stored by a request whose response was lost.
             Err(error) if error.code == Code::Exists => {
                 match repository.store.get(&name, None).await? == bytes {
                     true => Ok(()),
@@ -220,7 +220,7 @@ impl Run {
         }
     }
 
-    /// Ends the work, however it went.
+    /// Ends the run, whether it succeeded or failed.
     pub async fn end(self) {
         let Run {
             repository,
@@ -236,7 +236,7 @@ impl Run {
 /// Removes an announcement. One that is left behind only delays garbage collection, by at most a day.
 async fn withdraw(repository: &Arc<Repository>, name: String) {
     let repository = repository.clone();
-    // It goes on though nobody waits for it any more.
+    // The task continues after the timeout.
     let removing = task::spawn(async move {
         if let Err(error) = repository.store.remove(&name).await {
             tracing::info!("cannot remove {name}: {error}");
@@ -260,7 +260,7 @@ async fn renew(repository: Arc<Repository>, name: String, announcement: Running)
 }
 
 impl Repository {
-    /// All lists of garbage.
+    /// Reads all garbage lists.
     ///
     /// # Errors
     /// Store errors.
@@ -272,9 +272,9 @@ impl Repository {
                 let name = format!("{GARBAGE}/{}", object.name);
                 let garbage = match repository.read(&name, GARBAGE_VERSION).await {
                     Ok(garbage) => Some(garbage),
-                    // What it names went before it.
+                    // The objects in a list are deleted before the list.
                     Err(error) if error.code == Code::NotFound => return Ok(None),
-                    // Not so if it can only not be read now: others may have read it.
+                    // An I/O error may be temporary, and other runs may have read the list.
                     Err(error) if is_damage(&error) && error.code != Code::Io => {
                         tracing::warn!("{error}; ignoring this garbage list");
                         None

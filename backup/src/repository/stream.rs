@@ -21,19 +21,19 @@ enum Part {
     Queued(u32, JoinHandle<Result<BlobId>>),
 }
 
-/// A run of bytes that is being stored.
+/// A byte stream that is being stored.
 pub struct Stream {
     writer: Arc<Writer>,
     kind: Kind,
     chunker: Chunker,
     blob: Vec<u8>,
-    /// Bytes that are still to come, as far as is known.
+    /// The expected number of remaining bytes.
     expected: u64,
     parts: Vec<Part>,
 }
 
 impl Stream {
-    /// At its beginning; `expected` is how long it will be, if that is known.
+    /// Starts a stream. `expected` is its length, if that is known.
     pub fn new(writer: Arc<Writer>, kind: Kind, expected: u64) -> Stream {
         Stream {
             chunker: Chunker::new(writer.table.clone()),
@@ -68,7 +68,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Adds zeros that take no space.
+    /// Appends a hole.
     ///
     /// # Errors
     /// Store errors.
@@ -97,7 +97,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends it.
+    /// Finishes the stream and returns its contents.
     ///
     /// # Errors
     /// Store errors.

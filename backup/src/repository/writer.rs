@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
-/// Packs that are stored at a time.
+/// Number of concurrent pack uploads.
 const UPLOADS_MAX: usize = 3;
 
 /// Larger blobs are hashed and compressed on the blocking pool.
@@ -35,9 +35,9 @@ pub enum Kind {
 /// ones.
 pub struct Writer {
     shared: Arc<Shared>,
-    /// Where files are cut.
+    /// The table for content-defined chunking.
     pub table: GearTable,
-    /// Blobs that are worked on.
+    /// Limits the blobs that are processed concurrently.
     pub turns: Arc<Semaphore>,
     turns_max: u32,
     uploads: Arc<Semaphore>,
@@ -95,7 +95,7 @@ impl State {
         inserted.map(|()| true)
     }
 
-    /// Adds a blob to its pack; returns one that is full.
+    /// Adds a blob to the open pack of its kind. Returns the pack if it is full.
     fn push(&mut self, kind: Kind, slot: Slot, stored: Bytes) -> Option<PackBuilder> {
         let open = match kind {
             Kind::Data => &mut self.data,
@@ -161,7 +161,7 @@ impl Shared {
 }
 
 impl Writer {
-    /// Relies on the blobs that an index keeps.
+    /// Creates a writer that deduplicates against the blobs in `known`.
     pub fn new(repository: Arc<Repository>, known: Arc<Index>) -> Writer {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
         let turns_max = cores as u32 + 2;
@@ -182,7 +182,7 @@ impl Writer {
     /// Stores a blob unless it is already stored. It is durable once [`Writer::finish`] returns. Not cancel-safe.
     ///
     /// # Errors
-    /// Those of the store, also of what was given before.
+    /// Store errors, including those of earlier blobs.
     pub async fn store(&self, kind: Kind, bytes: Bytes) -> Result<BlobId> {
         let (id, full) = match bytes.len() <= SHORT_LEN_MAX {
             true => self.shared.put(kind, bytes)?,
@@ -202,7 +202,7 @@ impl Writer {
     fn upload(&self, kind: Kind, builder: PackBuilder, turn: Option<OwnedSemaphorePermit>) {
         let shared = self.shared.clone();
         let mut uploading = lock(&self.uploading);
-        // What became of them is in the state.
+        // Finished uploads have recorded their results in the state.
         while uploading.try_join_next().is_some() {}
         uploading.spawn(async move {
             let _turn = turn;
@@ -212,7 +212,7 @@ impl Writer {
         });
     }
 
-    /// Waits until everything is stored, and writes down where it is. Returns how many bytes were added.
+    /// Waits for all uploads and writes the index. Returns the number of bytes added.
     ///
     /// # Errors
     /// Store errors.
@@ -224,7 +224,7 @@ impl Writer {
         Ok(added)
     }
 
-    /// Waits until everything is stored. Returns where it is.
+    /// Waits for all uploads. Returns the index entries.
     ///
     /// # Errors
     /// Store errors.
@@ -237,7 +237,7 @@ impl Writer {
 
     /// Uploads the open packs and waits for all uploads.
     pub(super) async fn flush(&self) -> Result<StoredPacks> {
-        // Blobs of files that were given up may be on their way still, and others count on them.
+        // Blobs of abandoned files may still be in flight, and other files may be deduplicated against them.
         let turns = self.turns.acquire_many(self.turns_max).await;
         drop(turns.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?);
         let rest = {

@@ -89,7 +89,7 @@ impl Cluster {
     /// Refuses a destination that is the repository of `blobs` or lies inside it. The parent of `path` must exist.
     ///
     /// # Errors
-    /// `Invalid`; those of the cluster.
+    /// `Invalid`; cluster errors.
     pub async fn check_is_outside(&self, blobs: &Blobs, path: &[u8]) -> Result<()> {
         let mut at = match self.client.stat(path).await {
             Err(error) if error.code == Code::NotFound => {
@@ -126,7 +126,7 @@ impl Cluster {
     /// Creates or opens the root directory of the restore.
     ///
     /// # Errors
-    /// `NotDirectory`; those of the cluster.
+    /// `NotDirectory`; cluster errors.
     pub async fn top(&self, path: &[u8]) -> Result<Folder> {
         match self.client.stat(path).await {
             Err(error) if error.code == Code::NotFound => {
@@ -140,7 +140,7 @@ impl Cluster {
     /// directory.
     ///
     /// # Errors
-    /// `NotFound`; those of the cluster.
+    /// `NotFound`; cluster errors.
     pub async fn new_name(&self, to: &[u8], entry: &mut Entry) -> Result<Folder> {
         let place = self.client.resolve_parent(to).await?;
         match place.attr {

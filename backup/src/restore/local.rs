@@ -473,19 +473,19 @@ mod tests {
             }
             assert_eq!((mode(&own), mode(&shared)), (0o750, 0o1777));
         }
-        // Else it could not be removed.
+        // Otherwise the directories could not be removed.
         for top in [own, shared] {
             reopen(&top.join("read-only")).unwrap();
         }
     }
 
     #[tokio::test]
-    async fn what_others_write_just_now_is_not_tidied_away() {
+    async fn the_temporary_files_of_active_writers_are_kept() {
         let scratch = tempfile::tempdir().unwrap();
         let top = scratch.path();
         let left = top.join(".quarry-0123abcd.part");
         fs::write(&left, "of a killed process").unwrap();
-        // So much that it is on its way to the disk.
+        // Large enough that the write has started.
         let piece = Piece::Data(vec![7; 2 << 20].into());
         let writing = NewFile::new(&top.join("file")).write(piece).await.unwrap();
         Disk::of_caller().top(top).unwrap();
@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_disk_does_not_take_costs_nothing_else() {
+    async fn metadata_that_the_disk_refuses_affects_nothing_else() {
         let scratch = tempfile::tempdir().unwrap();
         let repository = Repository::init(Arc::new(Memory::empty()), None).await;
         let blobs = Arc::new(Blobs::new(Arc::new(repository.unwrap()), Arc::default()));
@@ -509,7 +509,7 @@ mod tests {
             };
             entry(name, 0o640, node)
         };
-        // Longer than any file system takes it.
+        // Too long for any file system.
         let large = (b"user.large".to_vec(), vec![7; 100_000]);
         let small = (b"user.small".to_vec(), b"value".to_vec());
         let with_large = |name| Entry {

@@ -37,7 +37,7 @@ const JOBS: usize = 32;
 const RUN_FILES_MAX: usize = 64;
 const RUN_LEN_MAX: u64 = 1 << 20;
 
-/// Files longer than this take part in the limit of long files: each reads ahead.
+/// Longer files count against `LONG_FILES_MAX`, because each prefetches.
 const LONG_FILE_LEN: u64 = 4 << 20;
 const LONG_FILES_MAX: usize = 4;
 
@@ -105,7 +105,7 @@ pub trait Destination: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Takes the access that `entry` does not grant from a directory, before it is filled and finished.
+    /// Removes from a directory the access that `entry` does not grant, before it is filled and finished.
     fn restrict(
         &self,
         _folder: &Self::Folder,
@@ -145,7 +145,7 @@ pub type Failures = Vec<(Vec<u8>, Error)>;
 /// Looks up a path in a backup.
 ///
 /// # Errors
-/// `NotFound`; those of reading.
+/// `NotFound`; errors from reading the repository.
 pub async fn find(blobs: &Blobs, root: &Entry, path: &[u8]) -> Result<Entry> {
     let mut found = root.clone();
     for name in path
@@ -184,7 +184,7 @@ fn affects_one_entry(error: &Error) -> bool {
         | Code::NoAttribute
         | Code::TooBig
         | Code::FileTooBig => true,
-        // File systems refuse names, lengths and kinds of files that others take, each in its own words.
+        // File systems differ in the names, lengths and file types that they refuse, and in the errno for that.
         Code::Io => local_errno(error).is_some_and(|errno| !affects_whole_disk(errno)),
         _ => false,
     }
@@ -234,7 +234,7 @@ fn affects_whole_disk(errno: Errno) -> bool {
 /// Restores one non-directory entry into an existing directory.
 ///
 /// # Errors
-/// Those of the repository and of the destination.
+/// Errors of the repository and of the destination.
 pub async fn restore_one<D: Destination>(
     blobs: &Arc<Blobs>,
     entry: &Entry,
@@ -307,7 +307,7 @@ struct Context<D: Destination> {
     long_files: Semaphore,
 }
 
-/// Something that is to be made.
+/// An entry to restore.
 struct Job<D: Destination> {
     parent: D::Folder,
     path: Vec<u8>,
@@ -320,7 +320,7 @@ type Name<D> = (<D as Destination>::Folder, Vec<u8>);
 /// A created directory, its path in the backup, and the entry with its final attributes.
 type Unfinished<D> = (<D as Destination>::Folder, Vec<u8>, Entry);
 
-/// Things that were made, or not.
+/// Finished jobs with their results.
 type Made<D> = Vec<(Job<D>, Result<()>)>;
 
 struct Restoring<D: Destination> {
@@ -331,7 +331,7 @@ struct Restoring<D: Destination> {
     /// Hard-linked files that were started, with their location once they exist.
     first_names: HashMap<InodeId, Option<Name<D>>>,
     second_names: Vec<Job<D>>,
-    /// By their depth: a directory may not be entered any more when it is finished.
+    /// By depth, because a finished directory may no longer be searchable.
     folders: BTreeMap<usize, Vec<Unfinished<D>>>,
     failed: Failures,
 }
@@ -393,7 +393,7 @@ impl<D: Destination> Restoring<D> {
                 }
             }
             self.end_run().await?;
-            // In the order in which they were stored, which is that of the packs.
+            // Visit them in storage order, so that packs are read sequentially.
             stack.extend(below);
         }
         Ok(())
@@ -479,7 +479,7 @@ impl<D: Destination> Restoring<D> {
             self.reap().await?;
         }
         for job in std::mem::take(&mut self.second_names) {
-            // One whose first name could not be made becomes the first.
+            // If the first name could not be created, this one takes its place.
             let done = match self.first_names.get(&job.entry.inode) {
                 Some(Some(first)) => self.context.link(first, &job).await,
                 _ => self.context.make(&job).await,

@@ -12,7 +12,7 @@ use quarry_common::ids::Uid;
 /// next run that the mode is temporary.
 pub(super) const UNFINISHED: u16 = 0o1700;
 
-/// Takes the access that an existing directory does not grant from `entry`, which has `entries`.
+/// Removes from `entry`, which has `entries`, the access that an existing directory does not grant.
 ///
 /// # Errors
 /// `Exists` if the saved owner would get another user's private files.

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_stored_in_the_place_of_what_is_not_mounted_any_more() {
+    async fn nothing_is_stored_on_a_bare_mount_point() {
         let folder = tempfile::tempdir().unwrap();
         let store = Directory::new(folder.path());
         let error = store.put("a/b", Vec::new()).await.unwrap_err();

@@ -18,17 +18,17 @@ struct State {
     objects: BTreeMap<String, (Bytes, Nanos)>,
     now: Nanos,
     random: Option<SmallRng>,
-    /// So many more calls go well.
+    /// Number of calls that succeed before all fail.
     calls_left: Option<u32>,
     /// Capacity in bytes.
     capacity: Option<usize>,
     /// Bytes of an object that cannot be read.
     unreadable: Option<(String, Range<u64>)>,
-    /// They can be again after the first try.
+    /// Only the first read of those bytes fails.
     once: bool,
-    /// Calls never end.
+    /// Calls hang.
     is_silent: bool,
-    /// So many folders were listed.
+    /// Number of folder listings.
     lists: u32,
 }
 
@@ -47,7 +47,7 @@ impl State {
 }
 
 impl Memory {
-    /// An empty one, whose calls end in the order in which they were made.
+    /// Creates an empty store, whose calls complete in order.
     pub fn empty() -> Memory {
         Memory(Arc::new(Mutex::new(State {
             objects: BTreeMap::new(),
@@ -62,17 +62,17 @@ impl Memory {
         })))
     }
 
-    /// From now on calls of several tasks come in an order that the seed gives.
+    /// Reorders the calls of concurrent tasks from now on, as `seed` determines.
     pub fn shuffle(&self, seed: u64) {
         self.0.lock().unwrap().random = Some(SmallRng::seed_from_u64(seed));
     }
 
-    /// Moves the clock.
+    /// Advances the clock.
     pub fn pass(&self, hours: i64) {
         self.0.lock().unwrap().now.0 += hours * 3_600 * 1_000_000_000;
     }
 
-    /// After so many calls all others fail, as if the store had vanished; `None`: it is back.
+    /// Fails all calls after the next `calls`, as if the store had vanished. `None` ends the outage.
     pub fn fail_after(&self, calls: Option<u32>) {
         self.0.lock().unwrap().calls_left = calls;
     }
@@ -83,29 +83,29 @@ impl Memory {
         self.0.lock().unwrap().capacity = Some(len + left);
     }
 
-    /// Some bytes of an object cannot be read; `None`: all can be again.
+    /// Makes a range of an object unreadable. `None` clears the fault.
     pub fn spoil(&self, bytes: Option<(String, Range<u64>)>) {
         let mut state = self.0.lock().unwrap();
         (state.unreadable, state.once) = (bytes, false);
     }
 
-    /// The first try to read some bytes of an object fails.
+    /// Fails the first read of a range of an object.
     pub fn spoil_once(&self, name: &str, bytes: Range<u64>) {
         let mut state = self.0.lock().unwrap();
         (state.unreadable, state.once) = (Some((name.to_owned(), bytes)), true);
     }
 
-    /// From now on no call ends.
+    /// Makes all further calls hang.
     pub fn fall_silent(&self) {
         self.0.lock().unwrap().is_silent = true;
     }
 
-    /// How many folders were listed since the last time.
+    /// The number of folder listings since the last call of this method.
     pub fn lists(&self) -> u32 {
         std::mem::take(&mut self.0.lock().unwrap().lists)
     }
 
-    /// Names and bytes of all.
+    /// The names and contents of all objects.
     pub fn objects(&self) -> BTreeMap<String, Bytes> {
         let state = self.0.lock().unwrap();
         let objects = state.objects.iter();
@@ -114,7 +114,7 @@ impl Memory {
             .collect()
     }
 
-    /// Changes bytes behind everybody's back.
+    /// Corrupts an object, bypassing the store's interface.
     pub fn damage(&self, name: &str, damage: impl FnOnce(&mut Vec<u8>)) {
         let mut state = self.0.lock().unwrap();
         let (bytes, _) = state.objects.get_mut(name).unwrap();
@@ -123,7 +123,7 @@ impl Memory {
         *bytes = changed.into();
     }
 
-    /// Removes an object behind everybody's back.
+    /// Removes an object, bypassing the store's interface.
     pub fn remove_behind(&self, name: &str) {
         self.0.lock().unwrap().objects.remove(name).unwrap();
     }

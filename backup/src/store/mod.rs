@@ -23,7 +23,7 @@ use std::pin::Pin;
 /// The future that a store operation returns.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// An object as a list shows it.
+/// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// Its name in its folder.

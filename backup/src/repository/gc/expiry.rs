@@ -54,7 +54,7 @@ pub struct DirectoryPreview {
     pub backups: Vec<BackupPreview>,
 }
 
-/// What a prune does with one backup.
+/// A prune's decision for one backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupPreview {
     /// The backup.
@@ -227,7 +227,7 @@ fn select<'a>(
     for &id in ids.iter().filter(|id| !times.contains_key(id)) {
         kept.insert(id.clone(), vec!["time in the future"]);
     }
-    // The newest stays whatever any clock said.
+    // The newest backup is kept regardless of any clock.
     if let Some(&newest) = ids.last() {
         kept.entry(newest.clone()).or_insert(vec!["newest"]);
     }
@@ -357,6 +357,6 @@ fn times(group: &[&Backup], now: Nanos) -> HashMap<BackupId, Nanos> {
         };
         (id.clone(), at)
     });
-    // One that is ahead was made when both clocks were wrong, or this one is.
+    // A time in the future means that both clocks were wrong then, or that this clock is wrong now.
     times.filter(|(_, at)| !is_ahead(*at, now)).collect()
 }

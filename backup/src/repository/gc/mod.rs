@@ -83,7 +83,7 @@ pub struct PruneReport {
     pub at_work: Vec<String>,
 }
 
-/// What a prune would do.
+/// The result of a dry run of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrunePreview {
     /// The directories that the policy applies to.
@@ -130,8 +130,8 @@ pub fn explain<'a>(
 /// period.
 ///
 /// # Errors
-/// Those of the store; `ChecksumMismatch` if a backup cannot be read that may need anything: then nothing is removed. `NotFound` if
-/// there are no backups of the one directory that is meant.
+/// Store errors. `ChecksumMismatch` if an unreadable backup may need any blob, in which case nothing is deleted.
+/// `NotFound` if the selected directory has no backups.
 pub async fn prune(
     repository: &Arc<Repository>,
     keep: Option<&PrunePolicy>,
@@ -232,7 +232,7 @@ pub(crate) async fn repair_configuration(repository: &Repository) -> Result<()> 
 /// Deletes the garbage that is due and lists new garbage.
 async fn pass(run: &Run, now: bool, deleter: &mut Deleter) -> Result<PruneReport> {
     let repository = &run.repository;
-    // The order of these is rule 2.
+    // Rule 2 requires this order.
     let lists = repository.garbage().await?;
     let others = run.others().await?;
     let is_read = |list: &&GarbageList| others.iter().all(|other| other.read.contains(&list.name));

@@ -23,7 +23,7 @@ const NEEDED_PART: u64 = 2;
 const SHORT_LEN: u64 = if cfg!(test) { 16 << 10 } else { 8 << 20 };
 const SHORT_MAX: usize = 32;
 
-/// More indexes are merged.
+/// Index objects are merged if there are more than this.
 const INDEXES_MAX: usize = 64;
 
 /// Maximum number of packs or blobs in one list. The rest go into the next list.

@@ -70,7 +70,7 @@ async fn a_second_backup_adds_what_changed_and_both_read_back() {
 }
 
 #[tokio::test]
-async fn a_backup_that_was_interrupted_at_any_call_is_none_and_the_next_goes_on() {
+async fn an_interrupted_backup_is_invisible_and_the_next_one_succeeds() {
     let tree = tree(2, 8, 20_000);
     let mut least = u64::MAX;
     for calls in 0.. {
@@ -85,7 +85,7 @@ async fn a_backup_that_was_interrupted_at_any_call_is_none_and_the_next_goes_on(
             );
             return;
         }
-        // The answer to the last call may have been lost, but not what it did.
+        // The last call may have taken effect although its response was lost.
         let there = repository.ids().await.unwrap();
         assert!(there.is_empty(), "after {calls} calls: {there:?}");
         let (id, added) = back_up(&repository, &tree).await.unwrap();
@@ -98,7 +98,7 @@ async fn a_backup_that_was_interrupted_at_any_call_is_none_and_the_next_goes_on(
 async fn a_prune_that_was_interrupted_at_any_call_has_lost_nothing() {
     let mut kept = tree(3, 8, 20_000);
     let first = kept.clone();
-    // Most of each pack is needed no more.
+    // Most of each pack is garbage.
     for files in kept.values_mut() {
         files.retain(|name, _| name == "3");
     }
@@ -117,7 +117,7 @@ async fn a_prune_that_was_interrupted_at_any_call_has_lost_nothing() {
             kept,
             "after {calls} calls"
         );
-        // It is this process, which lives: nobody knows that it does not prune any more.
+        // The prune's process is still alive, so its announcement counts until it expires.
         memory.pass(25);
         let last = prune(&repository, None, true).await.unwrap();
         assert_eq!(last.waiting, 0);
@@ -140,7 +140,7 @@ async fn a_prune_that_was_interrupted_at_any_call_has_lost_nothing() {
     }
 }
 
-/// Nobody waits for who reads: a prune moves what it needs.
+/// A prune does not wait for readers, and moves the blobs that they need.
 #[tokio::test]
 async fn a_restore_finds_what_a_prune_has_moved_and_looks_for_it_once() {
     let (memory, repository) = new(None).await;
@@ -167,7 +167,7 @@ async fn a_restore_finds_what_a_prune_has_moved_and_looks_for_it_once() {
     let read = read_from(&blobs, &repository, &id).await.unwrap();
     assert!(read == kept, "something is not there any more");
     assert_eq!(memory.lists(), once);
-    // What is nowhere is lost, and is not looked for again and again.
+    // A blob that no pack holds is lost, and does not reload the index each time.
     for _ in 0..3 {
         let mut reachability = Reachability::default();
         let lost = reachability.add(&others, &root).await.unwrap();
@@ -181,7 +181,7 @@ async fn first_pack(repository: &Arc<Repository>, id: &BackupId) -> String {
     first_blob(repository, id).await.0
 }
 
-/// Where the first blob is that the entry of the file `0/0` names.
+/// The location of the first blob that the entry of the file `0/0` refers to.
 async fn first_blob(repository: &Arc<Repository>, id: &BackupId) -> (String, Range<u64>) {
     let blobs = Blobs::load(repository).await.unwrap();
     let root = repository.manifest(id).await.unwrap().root;
@@ -202,7 +202,7 @@ async fn first_blob(repository: &Arc<Repository>, id: &BackupId) -> (String, Ran
 
 /// A file with so many holes that a list of its parts is stored.
 #[tokio::test]
-async fn nothing_is_removed_while_nobody_knows_the_parts_of_a_long_file() {
+async fn nothing_is_deleted_while_the_parts_of_a_long_file_are_unknown() {
     let (memory, repository) = new(None).await;
     let mut random = SmallRng::seed_from_u64(12);
     let mut long = vec![0; 600 * HOLE_LEN];
@@ -220,7 +220,7 @@ async fn nothing_is_removed_while_nobody_knows_the_parts_of_a_long_file() {
     prune(&repository, None, true).await.unwrap();
     assert_eq!(read_back(&repository, &id).await.unwrap(), tree);
 
-    // One that is lost for good is stored again by the next backup.
+    // The next backup stores a permanently lost list again.
     memory.damage(&pack, |bytes| bytes[list.start as usize] ^= 1);
     prune(&repository, None, true).await.unwrap_err();
     let found = verify(&repository, true, &Arc::default()).await.unwrap();
@@ -233,7 +233,7 @@ async fn nothing_is_removed_while_nobody_knows_the_parts_of_a_long_file() {
     assert!(found.is_clean(), "{found:?}");
 }
 
-/// Who was at work when it was listed needs it.
+/// A run that was active when the pack was listed needs it.
 #[tokio::test]
 async fn a_pack_whose_list_could_not_be_read_once_is_copied_before_it_goes() {
     let (memory, repository) = new(None).await;
@@ -264,7 +264,7 @@ async fn a_verify_beside_a_prune_finds_no_damage() {
         let (memory, repository) = new(None).await;
         let mut kept = tree(14, 4, 20_000);
         let (forgotten, _) = back_up(&repository, &kept).await.unwrap();
-        // Of the packs with directories little is needed as well.
+        // The tree packs are mostly garbage too.
         kept.retain(|folder, _| folder == "3");
         back_up(&repository, &kept).await.unwrap();
         repository.forget(vec![forgotten]).await.unwrap();
@@ -284,7 +284,7 @@ async fn a_verify_beside_a_prune_finds_no_damage() {
 }
 
 #[tokio::test]
-async fn a_run_ends_though_the_store_has_fallen_silent() {
+async fn a_run_ends_although_the_store_hangs() {
     let (memory, repository) = new(None).await;
     let run = Run::begin(&repository, Task::Create).await.unwrap();
     memory.fall_silent();
@@ -293,7 +293,7 @@ async fn a_run_ends_though_the_store_has_fallen_silent() {
 }
 
 #[tokio::test]
-async fn damage_is_named_costs_what_it_held_and_is_mended_by_the_next_backup() {
+async fn damage_is_reported_stays_local_and_is_repaired_by_the_next_backup() {
     type Harm = fn(&Memory, &str);
     let harms: [Harm; 3] = [
         |memory, pack| memory.damage(pack, |bytes| bytes[1_000] ^= 1),
@@ -359,11 +359,11 @@ async fn a_bad_sector_costs_what_is_on_it_and_nothing_once_it_can_be_read() {
 }
 
 #[tokio::test]
-async fn a_full_target_is_rid_of_what_goes_without_a_copy_and_then_of_the_rest() {
+async fn a_full_store_deletes_dead_packs_first_and_repacks_afterwards() {
     let (memory, repository) = new(None).await;
     let mut kept = tree(8, 8, 20_000);
     let (forgotten, _) = back_up(&repository, &kept).await.unwrap();
-    // Of half of the packs nothing is needed any more, of the others a quarter.
+    // Half of the packs are all garbage, and a quarter of each other pack is live.
     kept.retain(|folder, _| folder.as_str() >= "4");
     for files in kept.values_mut() {
         files.retain(|name, _| name == "3");
@@ -382,9 +382,9 @@ async fn a_full_target_is_rid_of_what_goes_without_a_copy_and_then_of_the_rest()
     assert!(found.is_clean(), "{found:?}");
 }
 
-/// What goes makes room for the index of what stays, also when this is interrupted at any call.
+/// Deleting garbage frees space for the new index, even if the prune is interrupted at any call.
 #[tokio::test]
-async fn a_target_too_full_for_an_index_is_rid_of_garbage() {
+async fn a_store_too_full_for_an_index_can_be_pruned() {
     let kept = tree(15, 24, 300);
     for calls in 0.. {
         let (memory, repository) = new(None).await;
@@ -412,7 +412,7 @@ async fn a_target_too_full_for_an_index_is_rid_of_garbage() {
     }
 }
 
-/// Makes a backup of a snapshot of some time, begun at another.
+/// Creates a backup with the given snapshot time and start time.
 async fn back_up_at(repository: &Arc<Repository>, snapshot: Nanos, begun: Nanos) -> BackupId {
     let (id, _) = back_up(repository, &tree(9, 1, 1_000)).await.unwrap();
     let mut manifest = repository.manifest(&id).await.unwrap();
@@ -445,7 +445,7 @@ async fn backups_are_kept_by_the_time_of_their_snapshots() {
     assert_eq!(pruned.forgotten, ids[..1]);
 }
 
-/// The same path of another cluster, what was there before, and other directories have backups of their own.
+/// Retention is separate for the same path in another cluster, an earlier directory at the path, and other directories.
 #[tokio::test]
 async fn the_rule_of_one_directory_leaves_the_backups_of_others() {
     let (_, repository) = new(None).await;
@@ -484,7 +484,7 @@ async fn the_rule_of_one_directory_leaves_the_backups_of_others() {
     assert_eq!(pruned.unwrap().forgotten.len(), 3, "of each of the others");
 }
 
-/// The machine that makes backups has been ten days behind for three days.
+/// The backup host's clock has been ten days behind for three days.
 #[tokio::test]
 async fn the_newest_backups_are_kept_though_a_clock_was_behind() {
     let (_, repository) = new(None).await;
@@ -499,7 +499,7 @@ async fn the_newest_backups_are_kept_though_a_clock_was_behind() {
     assert_eq!(pruned.forgotten, ids[..4]);
 }
 
-/// The cluster's was a year ahead, and the machine that makes backups was ten days behind today.
+/// The cluster's clock was a year ahead, and the backup host's clock was ten days behind today.
 #[tokio::test]
 async fn the_newest_backup_stays_whatever_the_clocks_said() {
     let (_, repository) = new(None).await;
@@ -515,10 +515,10 @@ async fn the_newest_backup_stays_whatever_the_clocks_said() {
     assert_eq!(pruned.forgotten, ids[..1]);
 }
 
-/// The cluster's was a year ahead, and on the first day that of the machine that makes backups as well.
+/// The cluster's clock was a year ahead, and so was the backup host's on the first day.
 #[tokio::test]
 async fn after_a_wrong_clock_no_more_backups_are_forgotten_than_before() {
-    // In the days after it, and when the time has come that it showed: then the first one seems to be of yesterday.
+    // Prune in the following days, and a year later, when the first backup seems to be a day old.
     for (days_since, forgotten) in [(0, 1..3), (366, 1..4)] {
         let (_, repository) = new(None).await;
         let then = Nanos::now().0 - days_since * DAY;
@@ -534,9 +534,9 @@ async fn after_a_wrong_clock_no_more_backups_are_forgotten_than_before() {
     }
 }
 
-/// Another file may have the same bytes, and then counts on them.
+/// Another file with the same bytes may be deduplicated against them.
 #[tokio::test]
-async fn what_a_file_has_begun_to_store_is_stored_though_it_is_given_up() {
+async fn the_blobs_of_an_abandoned_file_are_still_stored() {
     let (_, repository) = new(None).await;
     let writer = Arc::new(Writer::new(repository, Arc::default()));
     let mut bytes = vec![0; 6 << 20];
@@ -546,7 +546,7 @@ async fn what_a_file_has_begun_to_store_is_stored_though_it_is_given_up() {
     drop(given_up);
     let stored = writer.finish_without_index().await.unwrap();
     let len: usize = stored.iter().map(|pack| pack.len as usize).sum();
-    // The last blob had no end yet, and none is longer than 4 MiB.
+    // The last blob was incomplete, and no blob is longer than 4 MiB.
     assert!(len > 2 << 20, "{len}");
 }
 
@@ -576,7 +576,7 @@ async fn other_damaged_objects_are_named_and_cost_no_other_backup() {
         listed.unwrap().manifest.is_ok()
     };
     assert!(is_good(&first) && !is_good(&second));
-    // Nobody knows what it needs until a person gives it up.
+    // The backup's references are unknown until the user forgets it.
     memory.pass(1);
     let error = prune(&repository, None, true).await.unwrap_err();
     assert!(
@@ -596,7 +596,7 @@ async fn other_damaged_objects_are_named_and_cost_no_other_backup() {
 
 /// Many backups are made, forgotten and pruned at once, some are killed, and days pass.
 #[tokio::test]
-async fn whoever_is_at_work_at_once_harms_nobody() {
+async fn concurrent_backups_and_prunes_lose_no_data() {
     let seeds = match std::env::var("QUARRY_SEEDS") {
         Ok(seeds) => seeds.parse().unwrap(),
         Err(_) => 60,
@@ -619,7 +619,7 @@ async fn whoever_is_at_work_at_once_harms_nobody() {
             let ids = repository.ids().await.unwrap();
             for id in &ids {
                 let read = read_back(&repository, id).await.unwrap();
-                // One that was killed after its last step is there, and nobody was told.
+                // A run that was killed after its last step has committed without reporting it.
                 if let Some(tree) = made.get(id) {
                     assert!(read == *tree, "seed {seed}: {id} is not as it was");
                 }
@@ -639,7 +639,7 @@ async fn whoever_is_at_work_at_once_harms_nobody() {
     );
 }
 
-/// What one of them does; returns how often it was killed.
+/// Runs one concurrent worker. Returns how often it was killed.
 async fn work(
     seed: u64,
     memory: Memory,
@@ -651,7 +651,7 @@ async fn work(
     for _ in 0..6 {
         match random.random_range(0..10) {
             0..5 => {
-                // Of few kinds, so that they have much in common.
+                // Few seeds, so that the trees share much data.
                 let mut tree = tree(random.random_range(0..2), 3, 3_000);
                 let last = tree_with(random.random_range(0..2));
                 tree.insert("last".into(), last);
@@ -667,7 +667,7 @@ async fn work(
                 }
                 match backup.await {
                     Ok(Ok((id, _))) => drop(made.lock().unwrap().insert(id, tree)),
-                    // It was silent for days, at its beginning or later.
+                    // The run was stalled for days, at its start or later.
                     Ok(Err(error)) => assert!(
                         matches!(error.code, Code::SessionLost | Code::NotSupported),
                         "{error}"
@@ -677,7 +677,7 @@ async fn work(
             }
             5..8 => match prune(&repository, None, random.random()).await {
                 Ok(_) => {}
-                // Another one has removed what this one was looking at, or it was silent for days.
+                // Another prune deleted an object that this one was reading, or this one was stalled for days.
                 Err(error) => assert!(
                     matches!(
                         error.code,

@@ -43,13 +43,13 @@ pub fn tree(seed: u64, folders: usize, len: usize) -> Tree {
     tree
 }
 
-/// A number that tells what was changed.
+/// A version that changes with the contents.
 fn version(bytes: &[u8]) -> Version {
     let hash = blake3::hash(bytes);
     Version(u64::from_le_bytes(hash.as_bytes()[..8].try_into().unwrap()))
 }
 
-/// So many zeros of a file are a hole.
+/// A run of this many zeros is stored as a hole.
 pub const HOLE_LEN: usize = 64;
 
 async fn store(writer: &Arc<Writer>, kind: Kind, bytes: &[u8]) -> Result<Contents> {
@@ -80,7 +80,7 @@ async fn store_folder(
     ))
 }
 
-/// What the last backup has of a directory, by name; nothing of one that is damaged.
+/// The entries of a directory in the previous backup, by name. Empty if the directory is damaged.
 pub async fn old_entries(
     blobs: &Blobs,
     folder: Option<&Entry>,
@@ -97,8 +97,8 @@ pub async fn old_entries(
     }
 }
 
-/// As [`crate::create`] does it: a directory that did not change is taken over without a look if nothing was ever lost, a file if all
-/// of it is there.
+/// Backs up like [`crate::create`]. Reuses an unchanged directory unchecked if no data was ever lost, and a file if all
+/// its blobs exist.
 pub async fn back_up(repository: &Arc<Repository>, tree: &Tree) -> Result<(BackupId, u64)> {
     let run = Run::begin(repository, Task::Create).await?;
     let made = make(&run, tree).await;
@@ -175,13 +175,13 @@ async fn make(run: &Run, tree: &Tree) -> Result<u64> {
     Ok(added)
 }
 
-/// All that a backup has; files that are damaged are left out.
+/// Reads a whole backup, without its damaged files.
 pub async fn read_back(repository: &Arc<Repository>, id: &BackupId) -> Result<Tree> {
     let blobs = Arc::new(Blobs::load(repository).await?);
     read_from(&blobs, repository, id).await
 }
 
-/// The same for who has begun to read before.
+/// Like [`read_back`], for a reader that has already loaded the index.
 pub async fn read_from(
     blobs: &Arc<Blobs>,
     repository: &Arc<Repository>,

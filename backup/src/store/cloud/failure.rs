@@ -19,7 +19,7 @@ pub enum Operation {
     Delete,
 }
 
-/// What a failure means for the caller.
+/// The class of a failure, which decides how the caller reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// The same request may succeed later.
@@ -166,7 +166,7 @@ impl Response<'_> {
                 Class::Unsupported
             }
             _ if !is_read && mentions(&RETENTION_WORDS) => Class::Retained,
-            // A policy that forbids deletion cannot be told from a lock.
+            // A policy that forbids deletion is indistinguishable from a lock.
             (403, _) | (_, "AccessDenied") if operation == Operation::Delete => Class::Retained,
             (403, _) | (_, "AccessDenied") => Class::Denied,
             (409, code) if code.contains("AlreadyExists") => Class::Exists,

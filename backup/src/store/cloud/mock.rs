@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-/// What happens to one request.
+/// A fault injected into one request.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     /// The connection is reset and the request has no effect.
