@@ -42,7 +42,7 @@ fn main() -> Result<()> {
         .build()
         .map_err(|error| Error::bug("no runtime").with_source(error))?;
     println!("workers: {workers} (0: current_thread), {seconds:?} each");
-    // A task, so that it runs on a worker: the main thread of a runtime is none.
+    // Spawned so that it runs on a worker, which the runtime's main thread is not.
     runtime
         .block_on(async move { tokio::spawn(measure(seconds)).await })
         .map_err(|error| Error::bug("the measurement panicked").with_source(error))?
@@ -70,7 +70,7 @@ async fn measure(seconds: Duration) -> Result<()> {
     let begun = Instant::now();
     let connection = client.connect(address, &name).await?;
     println!("connect: {:.1} ms", begun.elapsed().as_secs_f64() * 1e3);
-    // Discovery of the link's datagram size takes a moment, and a moment of traffic.
+    // Path MTU discovery needs some time and traffic.
     bulk(&connection, Duration::from_millis(300)).await?;
 
     for _ in 0..3 {
@@ -99,7 +99,7 @@ async fn measure(seconds: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Of this process, all threads.
+/// The CPU time of all threads of this process.
 fn cpu_seconds() -> f64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
@@ -125,7 +125,7 @@ async fn swallow(mut reader: BulkReader) -> Result<()> {
     Ok(())
 }
 
-/// Writes frames of 1 MiB for so long; the bytes that the peer has.
+/// Writes frames of 1 MiB for `seconds`. Returns the bytes delivered.
 async fn bulk(connection: &Connection, seconds: Duration) -> Result<u64> {
     let (send, _recv) = connection.open(StreamType::WriteChunk).await?;
     let mut writer = BulkWriter::new(send);

@@ -20,7 +20,7 @@ impl Crc {
         Crc(crc32fast::hash(bytes))
     }
 
-    /// The CRC of the pieces as if they were one.
+    /// The CRC of the concatenated pieces.
     pub fn of_pieces<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Crc {
         let mut hasher = crc32fast::Hasher::new();
         pieces.into_iter().for_each(|piece| hasher.update(piece));
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_whole_is_what_its_blocks_say() {
+    fn block_crcs_combine_to_the_crc_of_the_chunk() {
         let bytes: Vec<u8> = (0..200_000u32).map(|i| ((i * 31) >> 3) as u8).collect();
         for len in [0, 1, BLOCK_LEN, BLOCK_LEN + 1, bytes.len()] {
             assert_eq!(

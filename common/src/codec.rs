@@ -176,7 +176,7 @@ mod tests {
         assert!(decode::<Vec<u8>>("list", &bytes).is_err());
     }
 
-    /// All formats are made of these.
+    /// All formats are built from these encodings.
     #[test]
     fn golden_bytes() {
         let number = |number: u64, golden: &[u8]| {

@@ -363,7 +363,7 @@ mod tests {
     use crate::codec;
 
     #[test]
-    fn what_was_being_done_is_said_once() {
+    fn a_context_is_not_repeated() {
         let error = Error::new(Code::DiskFull, "disk is full").context("/b");
         assert_eq!(error.clone().context("/b"), error);
         assert_eq!(error.context("put a").text, "put a: /b: disk is full");

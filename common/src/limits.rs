@@ -14,7 +14,7 @@ pub const FRAME_LEN_MAX: usize = 1 << 20;
 /// A chunk is at most this long, and no extent crosses a multiple of it in its file.
 pub const CHUNK_LEN_MAX: u32 = 64 << 20;
 
-/// A chunk up to this long goes in one message and is packed into a segment.
+/// A chunk up to this long is sent in one message and stored in a segment.
 pub const SMALL_CHUNK_LEN_MAX: usize = BLOCK_LEN;
 
 /// A chunk may be flushed this often before it is sealed; each flush record is a sector of its own.
@@ -106,7 +106,7 @@ pub const MESSAGE_LEN_MAX: usize = RAFT_ENTRY_LEN_MAX + (64 << 10);
 /// A mutation request. It fits in a Raft entry with space for what the leader adds.
 pub const MUTATION_LEN_MAX: usize = 2 << 20;
 
-/// Requests of one connection that a server works on at a time; more wait on the stream.
+/// Concurrent requests that a server handles for one connection; more wait on the stream.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 1_024;
 
 /// Entries of one directory page.

@@ -1,6 +1,6 @@
 //! Decides whether a cluster can move to a higher feature level.
 //!
-//! The leader applies these rules to finalize an upgrade, and the command line to show what is pending.
+//! The leader applies these rules to finalize an upgrade, and the command line to show a pending one.
 
 use crate::error::{Code, Error, Result};
 use crate::ids::ServerId;

@@ -127,7 +127,7 @@ features! {
     Adoption: V5, "write-back in existing directories, below quotas and on client machines";
 }
 
-/// What a program tells its peers about itself when it connects.
+/// The version information that a program sends when it connects.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Build {
     /// The release, such as `0.2.0`.

@@ -84,14 +84,16 @@ impl Authority {
         now: SystemTime,
         replaced_at: Option<Nanos>,
     ) -> Result<Authority> {
-        let key = KeyPair::generate().map_err(can_not_make)?;
+        let key = KeyPair::generate().map_err(cannot_create)?;
         let mut params = authority_params(cluster)?;
         if let Some(Nanos(at)) = replaced_at {
-            let name = format!("{at}{REPLACED}").try_into().map_err(can_not_make)?;
+            let name = format!("{at}{REPLACED}")
+                .try_into()
+                .map_err(cannot_create)?;
             params.subject_alt_names.push(SanType::DnsName(name));
         }
         set_validity(&mut params, backdated(now), now, AUTHORITY_VALID)?;
-        let certificate = params.self_signed(&key).map_err(can_not_make)?;
+        let certificate = params.self_signed(&key).map_err(cannot_create)?;
         Ok(Authority {
             cluster,
             certificate_pem: certificate.pem(),
@@ -110,12 +112,12 @@ impl Authority {
         format!("{}{}", self.certificate_pem, self.key.serialize_pem())
     }
 
-    /// A secret of one purpose that metaservers alone know, since each has this authority.
+    /// Derives a secret for one purpose from the CA's key, which only metaservers hold.
     pub fn secret(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.key.serialize_der())
     }
 
-    /// Reads what [`Authority::to_pem`] wrote.
+    /// Parses the output of [`Authority::to_pem`].
     ///
     /// # Errors
     /// `Configuration`: not a certificate authority's file.
@@ -146,7 +148,7 @@ impl Authority {
             key,
             replaced_at: replacement_time(&certificate),
         };
-        // A key of another authority would sign certificates that nobody accepts.
+        // Peers would reject every certificate that is signed with another authority's key.
         authority
             .issue(
                 &PeerName::new(cluster, Role::Join, "self-check")?,
@@ -176,7 +178,7 @@ impl Authority {
             ))
             .with_source(error)
         })?;
-        // Whoever has this key is every user and every server.
+        // The holder of this key can impersonate every user and every server.
         if let Some(open) =
             file.key_permission_error(format_args!("the certificate authority file {shown}"), path)
         {
@@ -231,7 +233,7 @@ impl Authority {
     /// # Errors
     /// `Configuration`: `host` is not ASCII, or the validity is beyond the calendar.
     pub fn issue_for_web(&self, host: &str, valid: Duration, now: SystemTime) -> Result<String> {
-        let key = KeyPair::generate().map_err(can_not_make)?;
+        let key = KeyPair::generate().map_err(cannot_create)?;
         let mut params = CertificateParams::new(vec![host.to_owned()]).map_err(|_| {
             let text = format!("invalid host '{}' for a certificate", host.escape_debug());
             Error::new(Code::Configuration, text)
@@ -245,7 +247,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         set_validity(&mut params, backdated(now), now, valid)?;
         let issuer = Issuer::new(authority_params(self.cluster)?, &self.key);
-        let certificate = params.signed_by(&key, &issuer).map_err(can_not_make)?;
+        let certificate = params.signed_by(&key, &issuer).map_err(cannot_create)?;
         Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
     }
 
@@ -256,7 +258,7 @@ impl Authority {
         valid: Duration,
         now: SystemTime,
     ) -> Result<Identity> {
-        let key = KeyPair::generate().map_err(can_not_make)?;
+        let key = KeyPair::generate().map_err(cannot_create)?;
         let mut params = peer_params(name, vec![issued_name])?;
         set_validity(&mut params, backdated(now), now, valid)?;
         Identity::from_pem(&format!(
@@ -307,7 +309,7 @@ impl Authority {
             ));
         }
         let issuer = Issuer::new(authority_params(self.cluster)?, &self.key);
-        Ok(params.signed_by(key, &issuer).map_err(can_not_make)?.pem())
+        Ok(params.signed_by(key, &issuer).map_err(cannot_create)?.pem())
     }
 }
 
@@ -340,10 +342,10 @@ fn peer_params(name: &PeerName, dns_names: Vec<String>) -> Result<CertificatePar
     params.distinguished_name = DistinguishedName::new();
     // By default the serial number is derived from the key, which renewals share.
     params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
-    let uri = name.to_string().try_into().map_err(can_not_make)?;
+    let uri = name.to_string().try_into().map_err(cannot_create)?;
     params.subject_alt_names = vec![SanType::URI(uri)];
     for dns_name in dns_names {
-        let dns_name = dns_name.try_into().map_err(can_not_make)?;
+        let dns_name = dns_name.try_into().map_err(cannot_create)?;
         params.subject_alt_names.push(SanType::DnsName(dns_name));
     }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -354,8 +356,7 @@ fn peer_params(name: &PeerName, dns_names: Vec<String>) -> Result<CertificatePar
     Ok(params)
 }
 
-/// What the authority's certificate says: all of it follows from the cluster, so that reading it
-/// back needs no second X.509 parser.
+/// The fields of the CA's certificate. All follow from the cluster id, so loading it needs no second X.509 parser.
 fn authority_params(cluster: ClusterId) -> Result<CertificateParams> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -364,7 +365,7 @@ fn authority_params(cluster: ClusterId) -> Result<CertificateParams> {
         .push(DnType::CommonName, format!("quarry {cluster}"));
     let uri = format!("quarry://{cluster}")
         .try_into()
-        .map_err(can_not_make)?;
+        .map_err(cannot_create)?;
     params.subject_alt_names = vec![SanType::URI(uri)];
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -419,6 +420,6 @@ fn set_validity(
     Ok(())
 }
 
-fn can_not_make(error: rcgen::Error) -> Error {
+fn cannot_create(error: rcgen::Error) -> Error {
     Error::bug("cannot create a certificate").with_source(error)
 }

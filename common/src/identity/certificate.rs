@@ -20,7 +20,7 @@ pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// A process's certificate and private key, and the CA that it trusts.
 ///
-/// As text three PEM sections: certificate, private key, the authority's certificate.
+/// Its text form has three PEM sections: certificate, private key and the CA's certificate.
 pub struct Identity {
     credential: Credential,
     key: Arc<CertifiedKey>,
@@ -30,7 +30,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads what [`Identity::to_pem`] wrote.
+    /// Parses the output of [`Identity::to_pem`].
     ///
     /// # Errors
     /// `Configuration`: a section is missing or cannot be read, or certificate and key do not
@@ -76,7 +76,7 @@ impl Identity {
     /// Reads an identity file. A server that is started with the result keeps the file up to date.
     ///
     /// # Errors
-    /// `Configuration`: the file cannot be read, is readable by others, or is no identity.
+    /// `Configuration`: the file is unreadable, is readable by others, or is not an identity.
     pub fn load(path: &Path) -> Result<Identity> {
         let shown = path.display();
         let io = |error: std::io::Error| {
@@ -187,7 +187,7 @@ impl Identity {
             })
     }
 
-    /// Until when the certificate is valid, to the second.
+    /// When the certificate expires, to the second.
     ///
     /// # Errors
     /// Never fails.

@@ -26,7 +26,7 @@ pub(super) const BACKDATED: Duration = Duration::from_secs(10 * 60);
 /// The contents of a certificate. Parsing does not check its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// Whose it is.
+    /// The holder's name.
     pub name: PeerName,
     /// Binds sessions, capabilities and open-file tokens to the holder. Renewal does not change it.
     pub hash: [u8; 32],

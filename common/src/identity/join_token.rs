@@ -61,7 +61,7 @@ impl JoinToken {
     /// Creates a token for a server of `role`, or of either role, that is valid for [`JOIN_VALID`].
     ///
     /// # Errors
-    /// Those of [`Authority::issue`].
+    /// As [`Authority::issue`].
     pub fn create(
         authority: &Authority,
         metaservers: Vec<(ServerId, String)>,

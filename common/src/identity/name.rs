@@ -9,12 +9,12 @@ use std::str::FromStr;
 /// The longest id of a peer, in bytes.
 pub const ID_LEN_MAX: usize = 64;
 
-/// What a peer is in its cluster.
+/// A peer's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// Keeps the metadata; its id is a [`ServerId`].
+    /// Stores the metadata; its id is a [`ServerId`].
     Metaserver,
-    /// Keeps chunks; its id is a [`ServerId`].
+    /// Stores chunks; its id is a [`ServerId`].
     Dataserver,
     /// A person or a program; its id is the user's name.
     User,
@@ -26,7 +26,7 @@ impl Role {
     /// Every role.
     pub const ALL: [Role; 4] = [Role::Metaserver, Role::Dataserver, Role::User, Role::Join];
 
-    /// The word in a name.
+    /// The role as it is spelled in a name.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Metaserver => "metaserver",
@@ -57,9 +57,9 @@ impl fmt::Display for Role {
 pub struct PeerName {
     /// The cluster, 32 hexadecimal digits in text.
     pub cluster: ClusterId,
-    /// What it is.
+    /// The peer's role.
     pub role: Role,
-    /// Which one: 1 to 64 of `[A-Za-z0-9._-]`; decimal for servers.
+    /// 1 to 64 of `[A-Za-z0-9._-]`; decimal for servers.
     id: String,
 }
 
@@ -121,12 +121,12 @@ impl PeerName {
         PeerName::new(cluster, Role::User, name)
     }
 
-    /// Which one.
+    /// The peer's id within its role.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// The server that this name names.
+    /// The id of the named server.
     ///
     /// # Errors
     /// `WrongRole` for a user or a joiner; `Configuration` for an id that is no decimal number.
@@ -166,7 +166,8 @@ impl FromStr for PeerName {
 
     fn from_str(text: &str) -> Result<PeerName> {
         let refuse = || {
-            // From a stranger's certificate perhaps: neither its length nor its bytes are trusted.
+            // The text may come from an untrusted certificate, so its length and bytes are
+            // arbitrary.
             let shown: String = text.chars().take(128).collect();
             Error::new(
                 Code::Configuration,

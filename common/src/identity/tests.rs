@@ -36,7 +36,7 @@ fn an_authority_and_its_identities_survive_their_files() {
     let authority = Authority::create(OURS, at(0)).unwrap();
     let read = Authority::from_pem(&authority.to_pem()).unwrap();
     assert_eq!(read.cluster(), OURS);
-    // Signed before and after: both trust each other.
+    // Identities issued before and after the reload trust each other.
     let before = server_of(&authority, 1, at(0));
     let after = server_of(&read, 2, at(0));
     assert_eq!(
@@ -108,9 +108,9 @@ fn a_key_that_others_may_read_is_refused_with_the_command() {
 }
 
 #[test]
-fn a_certificate_that_all_would_refuse_is_known_before_anybody_is_dialled() {
+fn an_unusable_certificate_is_detected_before_dialling() {
     let identity = server_of(&Authority::create(OURS, at(0)).unwrap(), 1, at(10));
-    // The clock of who asks may be behind that of the authority.
+    // The caller's clock may be behind the CA's.
     for day in [5, 10, 99] {
         assert_eq!(identity.check_valid(at(day)), Ok(()), "day {day}");
     }
@@ -183,13 +183,13 @@ fn every_wrong_certificate_is_refused_for_its_own_reason() {
         check(&us, theirs.certificate(), at(1)).unwrap_err(),
         foreign
     );
-    // Another authority that says it is ours.
+    // Another CA that claims our cluster id.
     let forged = server_of(&Authority::create(OURS, at(0)).unwrap(), 2, at(0));
     assert_eq!(
         check(&us, forged.certificate(), at(1)).unwrap_err(),
         Refusal::NotSigned(OURS)
     );
-    // The authority itself is nobody's peer.
+    // The CA's own certificate is not a peer certificate.
     assert!(check(&us, us.authority(), at(1)).is_err());
     let garbage = CertificateDer::from(vec![0x30, 3, 1, 1, 1]);
     assert!(matches!(

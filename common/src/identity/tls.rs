@@ -23,8 +23,8 @@ use webpki::KeyUsage;
 /// The ALPN id that every release speaks. [`Revision`] has the newer ones.
 pub const ALPN: &[u8] = Revision::V1.alpn();
 
-/// What stands in the handshake where the name of a host would: names are checked by us, and this
-/// one tells a listener on the way nothing.
+/// The fixed server name (SNI) of every handshake. Quarry checks peer names itself, and this name reveals nothing to an
+/// eavesdropper.
 pub const SERVER_NAME: &str = "quarry.invalid";
 
 /// AES-128-GCM first: ChaCha20 is 2.6 times slower where AES is in hardware (measured). Never
@@ -48,7 +48,7 @@ fn unusable(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::bug(format!("cannot set up TLS ({error})")).with_source(error)
 }
 
-/// The server's side: every peer shows a certificate of this cluster.
+/// The server configuration, which requires a certificate of this cluster from every peer.
 ///
 /// # Errors
 /// `Configuration`, `Bug`: the identity cannot be used.
@@ -66,7 +66,7 @@ pub fn server(identity: &Identity) -> Result<ServerConfig> {
     Ok(config)
 }
 
-/// The client's side, for any peer: [`dial`] makes it one peer's.
+/// The base client configuration. [`dial`] specializes it for one peer.
 ///
 /// # Errors
 /// `Configuration`, `Bug`: the identity cannot be used.
@@ -87,10 +87,10 @@ pub fn client(identity: &Identity) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// Why the peer was refused, once it was.
+/// Receives the reason if the peer is rejected.
 pub type RefusalSlot = Arc<OnceLock<Refusal>>;
 
-/// The client's side for one connection to `expected`; the slot tells afterwards why it was refused.
+/// The client configuration for one connection to `expected`, and the slot for the reason of a rejection.
 ///
 /// # Errors
 /// `Configuration`: the identity cannot be used.
@@ -111,7 +111,7 @@ pub fn dial(
     Ok((config, refusal))
 }
 
-/// What both ends check.
+/// The certificate checks that client and server share.
 #[derive(Debug)]
 struct Checker {
     cluster: ClusterId,
@@ -138,16 +138,16 @@ impl Checker {
     }
 }
 
-/// What rustls puts before our words.
+/// The prefix that rustls adds to our error text.
 const GENERAL: &str = "unexpected error: ";
 
-/// Carries the words of a refusal through rustls and QUIC to the other end: as an "invalid
-/// certificate" they would arrive in Rust's debug format.
+/// Carries the text of a refusal through rustls and QUIC to the peer. As an "invalid certificate" error, it would
+/// arrive in Rust's debug format.
 fn tls_error(refusal: Refusal) -> rustls::Error {
     rustls::Error::General(refusal.to_string())
 }
 
-/// Our words in what arrived of [`Refusal`] at the other end.
+/// Extracts the text of a [`Refusal`] from the error that the peer received.
 pub fn refusal_text(text: &str) -> &str {
     text.strip_prefix(GENERAL).unwrap_or(text)
 }
@@ -156,7 +156,7 @@ fn no_tls12() -> rustls::Error {
     rustls::Error::General("TLS 1.2 is not supported".to_owned())
 }
 
-/// Checks who dials us.
+/// Verifies client certificates.
 #[derive(Debug)]
 struct Acceptor(Checker);
 
@@ -202,7 +202,7 @@ impl ClientCertVerifier for Acceptor {
     }
 }
 
-/// Checks who answers: exactly the peer that was dialled.
+/// Verifies that the server is the peer that was dialled.
 #[derive(Debug)]
 struct Dialler {
     checker: Checker,
@@ -238,8 +238,8 @@ impl ServerCertVerifier for Dialler {
         match self.check(certificate, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(refusal) => {
-                // Only the first is told: a connection has one handshake.
-                let _already_told = self.refusal.set(refusal.clone());
+                // Only the first refusal is recorded: a connection has one handshake.
+                let _already_set = self.refusal.set(refusal.clone());
                 Err(tls_error(refusal))
             }
         }

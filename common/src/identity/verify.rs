@@ -11,15 +11,15 @@ use webpki::{EndEntityCert, KeyUsage};
 /// Why a certificate was refused; its text is for both ends of the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Not DER, not X.509, or cut.
+    /// Not DER, not X.509, or truncated.
     #[error("the certificate cannot be parsed: it is damaged or not a certificate")]
     Unreadable,
-    /// Signed by something else than the cluster's authority.
+    /// Not signed by the cluster's CA.
     #[error(
         "the certificate was not signed by the authority of cluster {0}: check the address and which identity is in use, or get a new one if the CA was replaced"
     )]
     NotSigned(ClusterId),
-    /// Another cluster's.
+    /// Issued for another cluster.
     #[error(
         "the certificate belongs to cluster {found}, but this is cluster {expected}: check the address and which identity is in use"
     )]
@@ -29,27 +29,27 @@ pub enum Refusal {
         /// The cluster that the certificate names.
         found: ClusterId,
     },
-    /// Too old.
+    /// Expired.
     #[error(
         "the certificate expired {} ago: replace it with 'quarry cert issue' (for a user also 'quarry user renew'), or check both clocks",
         text_of(*.0)
     )]
     Expired(Duration),
-    /// From the future.
+    /// Not valid yet.
     #[error("the certificate becomes valid only in {}: check both clocks", text_of(*.0))]
     NotYetValid(Duration),
-    /// No name, two names, or one that is none of ours.
+    /// No name, several names, or one that is not a peer name.
     #[error("the certificate must carry exactly one name quarry://CLUSTER/ROLE/ID: {0}")]
     NoName(String),
-    /// Somebody else of this cluster.
+    /// Another peer of this cluster.
     #[error("expected {expected}, but the certificate belongs to {found}{}: check the server id and the address", role_hint(.expected, .found))]
     OtherPeer {
-        /// Who was dialled.
+        /// The peer that was dialled.
         expected: PeerName,
-        /// Who answered.
+        /// The peer that answered.
         found: PeerName,
     },
-    /// A certificate of this cluster's authority that may not be used like this.
+    /// Signed by this cluster's CA, but not valid for this use.
     #[error("the certificate is not a Quarry server or user certificate")]
     Unusable,
 }
@@ -61,7 +61,7 @@ fn role_hint(expected: &PeerName, found: &PeerName) -> String {
     }
 }
 
-/// A duration as a person says it: its largest unit.
+/// Formats a duration in its largest unit.
 pub(super) fn text_of(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let (count, unit) = match seconds {
@@ -91,8 +91,8 @@ pub fn name_in(certificate: &CertificateDer<'_>) -> Result<PeerName, Refusal> {
 
 /// Checks a peer's certificate and returns the name in it.
 ///
-/// `usage` is [`KeyUsage::server_auth`] for who was dialled and [`KeyUsage::client_auth`] for who
-/// dials. Chains are one certificate long: the authority signs every peer itself.
+/// `usage` is [`KeyUsage::server_auth`] for the accepting peer and [`KeyUsage::client_auth`] for the dialling one.
+/// Chains are one certificate long: the authority signs every peer itself.
 ///
 /// # Errors
 /// Every [`Refusal`] but `OtherPeer`, which is the dialler's to decide.
@@ -135,7 +135,7 @@ fn refusal_of(
     };
     match error {
         webpki::Error::CertExpired { time, not_after } => {
-            // An expired stranger is a stranger first: renewing would not help.
+            // Report a foreign cluster rather than the expiry, because renewing would not help.
             match name_in(certificate) {
                 Ok(name) if name.cluster != cluster => Refusal::ForeignCluster {
                     expected: cluster,

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 use units::Unit;
 
-/// The keys of a configuration file, and what is put over them.
+/// The keys of a configuration file, with their overrides.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConfigFile {
-    /// The file, for messages; `None` when all comes from flags.
+    /// The file, for messages; `None` if all values come from flags.
     path: Option<PathBuf>,
     table: Table,
-    /// The keys whose values are those of flags or environment variables.
+    /// The keys that a flag or an environment variable has overridden.
     set: BTreeSet<String>,
 }
 
@@ -28,8 +28,8 @@ impl ConfigFile {
     /// Reads a file; without one, starts with no keys at all.
     ///
     /// # Errors
-    /// `Configuration`, naming the file: it cannot be read, is no TOML, or has a key that is not
-    /// in `known` (the text lists them).
+    /// `Configuration`, naming the file: it is unreadable, is not TOML, or has a key that is not in `known` (the
+    /// message lists them).
     pub fn read(path: Option<&Path>, known: &[&str]) -> Result<ConfigFile> {
         let Some(path) = path else {
             return Ok(ConfigFile {
@@ -50,7 +50,7 @@ impl ConfigFile {
         let table: Table = text
             .parse()
             .map_err(|error: toml::de::Error| wrong(error.to_string().trim_end().to_owned()))?;
-        // Paths in it are shown elsewhere too: with the whole path.
+        // Paths from the file appear in other messages too, so they must be absolute.
         let absolute = std::path::absolute(path).map_err(|error| wrong(error.to_string()))?;
         let file = ConfigFile {
             path: Some(absolute),
@@ -77,7 +77,7 @@ impl ConfigFile {
         self.table.contains_key(key)
     }
 
-    /// Puts the value of a flag or an environment variable, if it was given, over the file's.
+    /// Overrides a key with the value of a flag or an environment variable, if one was given.
     pub fn set(&mut self, key: &str, value: Option<impl Into<Value>>) {
         if let Some(value) = value {
             self.table.insert(key.to_owned(), value.into());
@@ -93,7 +93,7 @@ impl ConfigFile {
     /// Removes a key that holds a path. A relative path starts at the directory of the file.
     ///
     /// # Errors
-    /// `Configuration` if it is not a text.
+    /// `Configuration` if it is not a string.
     pub fn take_path(&mut self, key: &str) -> Result<Option<PathBuf>> {
         match self.table.remove(key) {
             None => Ok(None),
@@ -105,14 +105,13 @@ impl ConfigFile {
         }
     }
 
-    /// A path as it stands in the file: relative to the file's folder, so that a server's folder
-    /// can be copied to anywhere.
+    /// Resolves a path from the file against the file's directory, so that a server's directory can be moved.
     pub fn resolve(&self, path: &Path) -> PathBuf {
         let folder = self.path.as_deref().and_then(Path::parent);
         folder.map_or_else(|| path.to_path_buf(), |folder| folder.join(path))
     }
 
-    /// The keys as a role's own type. A key that ends in a [`Unit`] also takes a text such as `"10min"`.
+    /// Decodes the keys into a role's type. A key that ends in a [`Unit`] also accepts a string such as `"10min"`.
     ///
     /// # Errors
     /// `Configuration`: a value has the wrong type, or a key is missing or (deeper down) unknown.
@@ -136,8 +135,8 @@ impl ConfigFile {
             })
     }
 
-    /// An error that names where the value came from: flag and variable of the key that `what` begins with, or of the
-    /// one that the TOML library names at its end; the file else.
+    /// An error that names the value's source: the flag and variable of the key that starts `what`, or that the TOML
+    /// library names at its end; otherwise the file.
     pub fn wrong(&self, what: &str) -> Error {
         let at_end = what
             .strip_suffix('`')
@@ -247,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_key_and_a_broken_file_say_what_is_wrong() {
+    fn a_missing_key_and_a_broken_file_are_explained() {
         let (_folder, read) = file("dir = 'state'\n");
         let mut config = read.unwrap();
         config.take_path("dir").unwrap();

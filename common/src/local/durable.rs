@@ -22,7 +22,7 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     };
     create_directory(parent)?;
     match fs::create_dir(path) {
-        // Somebody else made it at the same time.
+        // Another process created it concurrently.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         made => made?,
     }
@@ -30,14 +30,14 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 }
 
 /// Replaces a small file so that after a crash it holds either its old bytes or `bytes`, and holds
-/// `bytes` once this has returned. There must be no two callers at a time for one file.
+/// `bytes` once this has returned. Calls for one file must not overlap.
 ///
 /// The mode of a new file is the umask's; for secrets see [`replace_private`].
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_with_mode(path, bytes, 0o666)
 }
 
-/// As [`replace`], readable by the owner alone from its first moment.
+/// Like [`replace`], but the file is never readable by anyone but its owner.
 pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_with_mode(path, bytes, 0o600)
 }
@@ -55,7 +55,7 @@ fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
         .mode(mode)
         .open(&temporary)?;
     file.write_all(bytes)?;
-    // Before the rename: else the name may survive a crash and the bytes may not.
+    // Sync before the rename: otherwise the name may survive a crash without the bytes.
     file.sync_all()?;
     fs::rename(&temporary, path)?;
     match path.parent() {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_made_with_its_parents_and_twice_is_once() {
+    fn creating_a_directory_with_its_parents_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/c");
         create_directory(&path).unwrap();

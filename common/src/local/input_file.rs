@@ -10,7 +10,7 @@ use std::io::{Error, ErrorKind, Read, Result};
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-/// The longest file that is read, in bytes: a real one has a few thousand.
+/// The size limit of an input file, in bytes. Real ones have a few thousand.
 pub const FILE_LEN_MAX: u64 = 1 << 20;
 
 /// The contents and permissions of an input file.
@@ -18,7 +18,7 @@ pub const FILE_LEN_MAX: u64 = 1 << 20;
 pub struct InputFile {
     /// The text.
     pub text: String,
-    /// The permissions, as of `chmod`.
+    /// The permission bits.
     mode: u32,
 }
 
@@ -26,16 +26,16 @@ pub struct InputFile {
 /// are followed.
 ///
 /// # Errors
-/// Those of the system. For what is no such file the text says what it is instead; it names no path,
-/// that is the caller's, who knows what the file is for.
+/// I/O errors, or an error that says which other kind of file it is. The caller adds the path, because it knows the
+/// file's purpose.
 pub fn read(path: &Path) -> Result<InputFile> {
-    // Before it is opened: opening a device may do something, and a socket cannot be opened.
+    // Check first: opening a device may have side effects, and a socket cannot be opened.
     let found = std::fs::metadata(path).map_err(|error| match super::encryption::is_locked(path) {
         true => Error::other("its directory is encrypted and locked"),
         false => error,
     });
     check_type(found?.file_type())?;
-    // What became a pipe since then must not hang either.
+    // The open must not block if the file has since been replaced by a pipe.
     let file = OpenOptions::new()
         .read(true)
         .custom_flags(OFlags::NONBLOCK.bits() as i32)
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_neither_read_nor_waited_for() {
+    fn special_files_are_refused_without_blocking() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let pipe = rustix::fs::FileType::Fifo;
@@ -152,12 +152,12 @@ mod tests {
         assert_eq!(
             read(&at("none")).unwrap_err().kind(),
             ErrorKind::NotFound,
-            "what is not there is told from what cannot be read"
+            "a missing file is distinguished from an unreadable one"
         );
     }
 
     #[test]
-    fn a_file_is_read_up_to_the_most_and_no_further() {
+    fn a_file_is_read_only_up_to_the_limit() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         let most = "x".repeat(FILE_LEN_MAX as usize);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_others_may_read_is_told_with_the_remedy() {
+    fn a_key_that_others_may_read_is_reported_with_the_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         std::fs::write(&path, "").unwrap();
@@ -199,9 +199,9 @@ mod tests {
         };
         assert_eq!((open(0o600), open(0o400)), (None, None));
         for mode in [0o640, 0o604, 0o620] {
-            let told = open(mode).unwrap();
+            let message = open(mode).unwrap();
             let remedy = format!("(mode {mode:04o}): chmod 600 {}", path.display());
-            assert!(told.contains(&remedy), "{told}");
+            assert!(message.contains(&remedy), "{message}");
         }
     }
 }

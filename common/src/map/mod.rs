@@ -36,7 +36,7 @@ pub fn hash_of(chunk: ChunkId) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&chunk.0.to_be_bytes())
 }
 
-/// Everything a client or a dataserver knows of the cluster at one epoch.
+/// The cluster map at one epoch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterMap {
     /// The newest epoch in it.
@@ -50,7 +50,7 @@ pub struct ClusterMap {
 /// One page of the changes to the map after some epoch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MapUpdate {
-    /// The epoch of the map that this was cut from.
+    /// The epoch of the source map.
     pub epoch: Epoch,
     /// The whole topology, if it changed.
     pub topology: Option<Topology>,
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
     use crate::ids::Slot;
 
-    /// These pairs are in every cluster's data: they never change.
+    /// Stored data depends on these values, so they must never change.
     #[test]
     fn the_hash_of_a_chunk_is_pinned_for_ever() {
         // Computed by another implementation of XXH3 as well (python-xxhash 3.5).

@@ -354,7 +354,7 @@ mod tests {
             .collect()
     }
 
-    /// These rows are on every cluster's disks: they never change.
+    /// Stored data depends on these rows, so they must never change.
     #[test]
     fn targets_are_pinned_for_ever() {
         let (topology, pool) = cluster(5, 2, 1);
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_can_not_be_used_is_replaced_by_one_other_and_nobody_else_moves() {
+    fn an_unusable_disk_is_replaced_and_no_other_member_moves() {
         let (topology, pool) = cluster(6, 1, 1);
         let gone = DiskId(3);
         let mut replaced = 0;

@@ -13,7 +13,7 @@ pub struct Row {
     /// One position per replica, the first is the head; `None` where disks ran out. In an erasure pool, position i
     /// holds fragment i.
     pub members: Vec<Option<Member>>,
-    /// Disks beside the members that cover epochs of this group.
+    /// Disks other than the members that cover epochs of this group.
     pub holders: Vec<Holder>,
 }
 
@@ -22,7 +22,7 @@ pub struct Row {
 pub struct Member {
     /// The disk.
     pub disk: DiskId,
-    /// Whether it has everything.
+    /// Whether it has finished backfill.
     pub state: MemberState,
     /// The epoch at which it joined.
     pub since: Epoch,
@@ -31,9 +31,9 @@ pub struct Member {
 /// Whether a member has all chunks of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It still fetches what was sealed before it joined.
+    /// It is backfilling the chunks that were sealed before it joined.
     Filling,
-    /// It has everything.
+    /// It has all chunks.
     Complete,
 }
 
@@ -42,7 +42,7 @@ pub enum MemberState {
 pub struct Holder {
     /// The disk.
     pub disk: DiskId,
-    /// The epochs, ascending, not touching each other.
+    /// The epoch ranges, ascending and not adjacent.
     pub covers: Vec<EpochRange>,
 }
 
@@ -61,12 +61,12 @@ impl Row {
         self.members.iter().flatten().map(|member| member.disk)
     }
 
-    /// Members there are.
+    /// The number of occupied positions.
     pub fn present(&self) -> usize {
         self.members.iter().flatten().count()
     }
 
-    /// The disk after `disk` in the pipeline; `Err` if `disk` is no member.
+    /// The disk after `disk` in the pipeline; `Err` if `disk` is not a member.
     pub fn next_after(&self, disk: DiskId) -> Result<Option<DiskId>, NotInRow> {
         let mut chain = self.chain();
         chain.find(|member| *member == disk).ok_or(NotInRow)?;
@@ -93,6 +93,6 @@ impl Row {
     }
 }
 
-/// The disk is no member of that row.
+/// The disk is not a member of the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotInRow;

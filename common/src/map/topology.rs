@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// Servers, disks and pools.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Topology {
-    /// The epoch of the last change of anything in here.
+    /// The epoch of the topology's last change.
     pub changed_at: Epoch,
     /// The cluster.
     pub cluster: ClusterId,
@@ -44,7 +44,7 @@ pub struct Disk {
     pub path: String,
     /// Its weight in placement: its share of the file system's capacity, in MiB, at least 1.
     pub weight: u32,
-    /// Whether it takes part.
+    /// Whether it takes part in placement.
     pub state: DiskState,
     /// The open number of its last registered start.
     pub open_number: OpenNumber,
@@ -53,15 +53,15 @@ pub struct Disk {
 /// Whether a disk takes part in placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskState {
-    /// It does.
+    /// Placement uses the disk.
     In,
     /// It stays readable while its groups move.
     Draining,
-    /// It does not.
+    /// Placement does not use the disk.
     Out,
 }
 
-/// What must not hold two members of one group.
+/// The unit that must not hold two members of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureDomain {
     /// One host.
@@ -75,7 +75,7 @@ pub enum Redundancy {
     Replicated {
         /// Members of a group.
         replicas: u8,
-        /// A group takes writes with at least so many.
+        /// The fewest members with which a group accepts writes.
         min_members: u8,
     },
     /// Reed-Solomon fragments, of which the member at position i holds fragment i. Peers of protocol revision 1 cannot
@@ -92,7 +92,7 @@ impl Redundancy {
         }
     }
 
-    /// A group takes writes with at least so many members.
+    /// The fewest members with which a group accepts writes.
     pub fn min_members(self) -> usize {
         match self {
             Redundancy::Replicated { min_members, .. } => usize::from(min_members),
@@ -120,7 +120,7 @@ impl Redundancy {
 /// A redundancy scheme and its placement groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// For people.
+    /// The display name.
     pub name: String,
     /// How it protects its chunks.
     pub redundancy: Redundancy,
@@ -130,7 +130,7 @@ pub struct Pool {
     pub pg_count: u32,
     /// Chunks are at most this long, in bytes.
     pub chunk_len_max: u32,
-    /// Set when the first chunk ids were given out: from then on a member that joins is *filling*.
+    /// Set once the first chunk ids are allocated. From then on, a new member must backfill.
     pub in_use: bool,
     /// The balancer's targets by group. Numbers from `0xffff_0000` on are not groups, and encode placement rules.
     pub exceptions: BTreeMap<u32, Vec<DiskId>>,

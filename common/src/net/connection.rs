@@ -359,7 +359,11 @@ impl Connection {
             && logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL)
         {
             *logged_at = Some(std::time::Instant::now());
-            tracing::warn!("refused by {}: {}", self.peer(), told(&close.reason));
+            tracing::warn!(
+                "refused by {}: {}",
+                self.peer(),
+                printable_reason(&close.reason)
+            );
         }
     }
 
@@ -413,10 +417,13 @@ pub(super) fn stream_failure(error: &dyn std::error::Error) -> String {
 pub(super) fn why(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => {
-            format!("the peer closed it: {}", told(&close.reason))
+            format!("the peer closed it: {}", printable_reason(&close.reason))
         }
         ConnectionError::ConnectionClosed(close) if !close.reason.is_empty() => {
-            format!("the peer refused the connection: {}", told(&close.reason))
+            format!(
+                "the peer refused the connection: {}",
+                printable_reason(&close.reason)
+            )
         }
         ConnectionError::LocallyClosed => "closed locally".to_owned(),
         ConnectionError::TimedOut => "the peer timed out".to_owned(),
@@ -426,7 +433,7 @@ pub(super) fn why(error: &ConnectionError) -> String {
 }
 
 /// Sanitizes a peer's untrusted close reason for a terminal: limits its length and escapes control characters.
-fn told(reason: &[u8]) -> String {
+fn printable_reason(reason: &[u8]) -> String {
     let text = String::from_utf8_lossy(reason);
     let text: String = tls::refusal_text(&text).chars().take(512).collect();
     text.escape_debug().to_string().replace("\\'", "'")

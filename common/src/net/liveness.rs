@@ -27,10 +27,10 @@ use tokio::sync::Mutex as WaitingMutex;
 use tokio::time::{sleep, timeout};
 
 /// The interval between checks for traffic from the peer.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A peer that has been silent for this long is pinged.
-const ASK_AFTER: Duration = Duration::from_millis(150);
+const PING_AFTER: Duration = Duration::from_millis(150);
 
 /// If a ping is unanswered for this long, the peer's address is also probed outside the connection.
 const PROBE_AFTER: Duration = Duration::from_millis(100);
@@ -55,7 +55,7 @@ pub(super) const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// This many datagrams within [`GONE_AFTER`] prove liveness. A link of 25 KB/s delivers them. A peer that receives
 /// nothing from us sends fewer: it retransmits two at a time with exponential backoff (on Ethernet after 27, 81, 189
 /// and 405 ms).
-const DATAGRAMS_OF_LIFE: u64 = 12;
+const LIVENESS_DATAGRAMS: u64 = 12;
 
 /// The interval between checks of the connection's round-trip estimate.
 const ROUND_TRIP_EVERY: Duration = Duration::from_millis(500);
@@ -65,7 +65,7 @@ pub(super) const ROUND_TRIP_LONG: Duration = Duration::from_millis(200);
 
 /// This many acknowledgements within [`ROUND_TRIP_EVERY`] confirm the estimate: the peer is busy, and closing the
 /// connection would only make it repeat its work.
-const ACKS_OF_CONFIRMATION: u64 = 6;
+const CONFIRMATION_ACKS: u64 = 6;
 
 /// How long a confirmed estimate is trusted.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
@@ -88,7 +88,7 @@ impl Heard {
 
     fn is_alive_since(self, before: Heard) -> bool {
         self.acknowledgements != before.acknowledgements
-            || self.datagrams >= before.datagrams + DATAGRAMS_OF_LIFE
+            || self.datagrams >= before.datagrams + LIVENESS_DATAGRAMS
     }
 }
 
@@ -96,9 +96,9 @@ impl Heard {
 #[derive(Debug, Default)]
 pub(super) struct Asking {
     /// Held by the caller that is checking liveness.
-    for_life: WaitingMutex<()>,
+    liveness_check: WaitingMutex<()>,
     /// Held by the caller that is verifying the round-trip estimate.
-    for_round_trip: WaitingMutex<()>,
+    round_trip_check: WaitingMutex<()>,
     /// When a process last answered at the peer's address.
     answered_at: Mutex<Option<Instant>>,
     /// When traffic last confirmed a long round-trip estimate.
@@ -119,7 +119,7 @@ impl Asking {
     /// Whether a long round-trip estimate is confirmed, given the acknowledgements of the last interval.
     fn is_confirmed(&self, acknowledgements: u64) -> bool {
         let mut confirmed_at = self.confirmed_at.lock().expect("the lock is not poisoned");
-        if acknowledgements >= ACKS_OF_CONFIRMATION {
+        if acknowledgements >= CONFIRMATION_ACKS {
             *confirmed_at = Some(Instant::now());
         }
         confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMED_FOR)
@@ -135,10 +135,9 @@ impl Peer {
     /// immediately.
     ///
     /// # Errors
-    /// Those of `work`. `Disconnected` if the peer has not responded at all for 800 ms (more under load),
-    /// its connection has been silent
-    /// for 3 s, or the round-trip estimate is inflated. `Unreachable` if nothing listens at its address. The request
-    /// that `work` sent **may have taken effect**.
+    /// The errors of `work`. `Disconnected` if the peer has not responded at all for 800 ms (more under load), its
+    /// connection has been silent for 3 s, or the round-trip estimate is inflated. `Unreachable` if nothing listens at
+    /// its address. The request that `work` sent **may have taken effect**.
     pub async fn while_alive<T>(
         &self,
         ping: Bytes,
@@ -148,7 +147,7 @@ impl Peer {
             biased;
             done = work => done,
             gone = self.silence(&ping) => Err(gone),
-            out = self.out_of_step(&ping) => Err(out),
+            out = self.inflated_round_trip(&ping) => Err(out),
         }
     }
 
@@ -173,7 +172,7 @@ impl Peer {
             let (before, since) = (Heard::of(&self.connection), Instant::now());
             let is_heard = || Heard::of(&self.connection).is_alive_since(before);
             let lives = || is_heard() || *self.asking.answered_at() > Some(since);
-            sleep(ASK_AFTER).await;
+            sleep(PING_AFTER).await;
             if is_heard() {
                 heard_at = Instant::now();
                 continue;
@@ -187,12 +186,12 @@ impl Peer {
                     if since.elapsed() >= gone_after {
                         return Some(self.gave_no_sign(gone_after));
                     }
-                    sleep(LOOK_EVERY).await;
+                    sleep(CHECK_INTERVAL).await;
                 }
                 None
             };
             let asked = async {
-                let _for_all = self.asking.for_life.lock().await;
+                let _for_all = self.asking.liveness_check.lock().await;
                 match lives() {
                     true => None,
                     false => self.ask(ping, gone_after).await,
@@ -223,7 +222,7 @@ impl Peer {
                         *self.asking.answered_at() = Some(Instant::now());
                         None
                     }
-                    Listener::Nobody(error) => Some(error.context(self.connection.peer())),
+                    Listener::Closed(error) => Some(error.context(self.connection.peer())),
                     // Such a reply is not authenticated, so it does not prove that the peer is dead.
                     Listener::Other => std::future::pending().await,
                 }
@@ -252,19 +251,19 @@ impl Peer {
     }
 
     /// Completes when the connection's round-trip estimate proves to be inflated, and closes the connection.
-    async fn out_of_step(&self, ping: &Bytes) -> Error {
+    async fn inflated_round_trip(&self, ping: &Bytes) -> Error {
         loop {
             let before = Heard::of(&self.connection).acknowledgements;
             sleep(ROUND_TRIP_EVERY).await;
             let acknowledgements = Heard::of(&self.connection).acknowledgements - before;
-            let believed = self.connection.round_trip();
-            if believed < ROUND_TRIP_LONG || self.asking.is_confirmed(acknowledgements) {
+            let estimate = self.connection.round_trip();
+            if estimate < ROUND_TRIP_LONG || self.asking.is_confirmed(acknowledgements) {
                 continue;
             }
-            let Ok(_for_all) = self.asking.for_round_trip.try_lock() else {
+            let Ok(_for_all) = self.asking.round_trip_check.try_lock() else {
                 continue;
             };
-            if !self.answers_sooner(believed, ping).await {
+            if !self.answers_sooner(estimate, ping).await {
                 continue;
             }
             let text = format!(
@@ -272,7 +271,7 @@ impl Peer {
                  estimate to {} ms",
                 self.connection.peer(),
                 self.connection.remote_address(),
-                believed.as_millis()
+                estimate.as_millis()
             );
             self.connection.close("the round-trip estimate is too high");
             return Error::new(Code::Disconnected, text);
@@ -283,16 +282,16 @@ impl Peer {
     /// reply nor an acknowledgement within half of it. If the estimate only reflects a queue that has since drained,
     /// the ping is as fast as the probe.
     #[inline(never)]
-    fn answers_sooner<'a>(&'a self, believed: Duration, ping: &'a Bytes) -> SyncFuture<'a, bool> {
+    fn answers_sooner<'a>(&'a self, estimate: Duration, ping: &'a Bytes) -> SyncFuture<'a, bool> {
         Box::pin(async move {
             let address: SocketAddr = self.connection.remote_address();
-            let answer = timeout(believed / 4, who_listens(address, believed / 8)).await;
+            let answer = timeout(estimate / 4, who_listens(address, estimate / 8)).await;
             if !matches!(answer, Ok(Listener::Quic)) {
                 return false;
             }
             let acknowledged = || self.connection.stats().frame_rx.acks;
             let before = acknowledged();
-            let pinged = timeout(believed / 2, self.requests.call(ping.clone(), believed)).await;
+            let pinged = timeout(estimate / 2, self.requests.call(ping.clone(), estimate)).await;
             pinged.is_err() && acknowledged() == before
         })
     }

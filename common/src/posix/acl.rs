@@ -7,23 +7,23 @@
 use crate::error::{Code, Error, Result};
 use crate::ids::{Gid, Uid};
 
-/// The attribute with the list that says who may do what with a file.
+/// The extended attribute that holds a file's access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
 
-/// The attribute with the list that what is made in a directory gets.
+/// The extended attribute that holds a directory's default ACL, which new entries inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 /// The version of the layout, in its first four bytes. Everything is little-endian.
 const LAYOUT: u32 = 2;
 
-/// Of the version, and of an entry: its tag, its permissions, its id.
+/// The lengths of the header (the version) and of an entry (tag, permissions and id).
 const HEAD_LEN: usize = 4;
 const ENTRY_LEN: usize = 8;
 
 /// The id of entries without one.
 const NO_ID: u32 = u32::MAX;
 
-/// Whom an entry is about.
+/// The subject of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whose {
     /// The owner.
@@ -34,9 +34,9 @@ pub enum Whose {
     Group,
     /// Another group.
     NamedGroup(Gid),
-    /// The most that users, the group and groups may.
+    /// The upper bound on the permissions of named users and of all groups.
     Mask,
-    /// Everybody else.
+    /// All other users.
     Other,
 }
 
@@ -64,7 +64,7 @@ impl Whose {
         }
     }
 
-    /// Where it stands in a list.
+    /// The position of such entries in an ACL.
     fn rank(self) -> u8 {
         match self {
             Whose::Owner => 0,
@@ -81,17 +81,17 @@ impl Whose {
     }
 }
 
-/// What somebody may.
+/// An ACL entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Who.
+    /// Its subject.
     pub whose: Whose,
-    /// The bits of `rwx` as in a class of a mode.
+    /// Its `rwx` permission bits.
     pub may: u16,
 }
 
-/// An access control list that makes sense: owner, users, group, groups, mask and others, in this order. Owner, group and others
-/// are there once, and so is the mask if anybody is named.
+/// A valid ACL: owner, users, group, groups, mask and others, in this order. Owner, group and others appear exactly
+/// once, and so does the mask if there are named entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
@@ -140,10 +140,10 @@ impl AclFault {
 }
 
 impl Acl {
-    /// Reads the value of an attribute; one without entries is no list.
+    /// Parses the value of an attribute. Returns `None` if it has no entries.
     ///
     /// # Errors
-    /// `NotSupported` for another layout; `Invalid` for entries that make no sense, as Linux has it.
+    /// `NotSupported` for another version; `Invalid` for invalid entries, as in Linux.
     pub fn parse(value: &[u8]) -> Result<Option<Acl>> {
         Acl::decode(value).map_err(|fault| Error::new(fault.code(), fault.to_string()))
     }
@@ -241,18 +241,18 @@ impl Acl {
         &self.0
     }
 
-    /// The most that anybody but owner and others may.
+    /// The upper bound on the permissions of all entries except the owner and others.
     pub fn mask(&self) -> u16 {
         let mask = self.0.iter().find(|entry| entry.whose == Whose::Mask);
         mask.map_or(7, |mask| mask.may)
     }
 
-    /// Whether it says no more than a mode can.
+    /// Whether a mode alone can express this ACL.
     pub fn is_a_mode(&self) -> bool {
         self.0.len() == 3
     }
 
-    /// How far the bits of its class in a mode are to be shifted to be those of an entry, if a mode has them.
+    /// The position of an entry's bits in a mode, if the mode has them.
     fn shift(&self, whose: Whose) -> Option<u32> {
         let has_mask = self.0.iter().any(|entry| entry.whose == Whose::Mask);
         match whose {
@@ -264,7 +264,7 @@ impl Acl {
         }
     }
 
-    /// What a mode says of it: the bits of owner, mask (or group) and others.
+    /// The equivalent mode: the bits of owner, mask (or group) and others.
     pub fn mode(&self) -> u16 {
         let bits = self
             .0
@@ -273,7 +273,7 @@ impl Acl {
         bits.fold(0, |mode, bits| mode | bits)
     }
 
-    /// The same list with what a mode says of it.
+    /// This ACL with the bits of `mode` applied.
     #[must_use]
     pub fn with_mode(&self, mode: u16) -> Acl {
         let entries = self.0.iter().map(|entry| Entry {
@@ -286,7 +286,7 @@ impl Acl {
         Acl(entries.collect())
     }
 
-    /// The same list with other names for users and groups.
+    /// This ACL with its uids and gids mapped.
     #[must_use]
     pub fn with_ids(&self, uid: impl Fn(Uid) -> Uid, gid: impl Fn(Gid) -> Gid) -> Acl {
         let entries = self.0.iter().map(|entry| Entry {
@@ -317,7 +317,7 @@ mod tests {
 
     const NONE: u32 = u32::MAX;
 
-    /// What `setfacl -m u:1000:rwx,g:7:r` makes of mode 0640.
+    /// The result of `setfacl -m u:1000:rwx,g:7:r` on mode 0640.
     const NAMED: [(u16, u16, u32); 6] = [
         (1, 6, NONE),
         (2, 7, 1000),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_acls_are_refused() {
         let without = |at: usize| {
             let mut entries = NAMED.to_vec();
             entries.remove(at);
@@ -383,7 +383,7 @@ mod tests {
         }
         let refused = Acl::parse(&[1, 0, 0, 0]).unwrap_err();
         assert_eq!(refused.code, Code::NotSupported);
-        // The same user twice is a list for the kernel, of which the first entry counts.
+        // The kernel accepts a duplicate user, and uses the first entry.
         let mut twice = NAMED.to_vec();
         twice.insert(1, NAMED[1]);
         assert!(Acl::parse(&bytes(&twice)).is_ok());

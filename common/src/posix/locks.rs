@@ -150,7 +150,7 @@ mod tests {
     proptest! {
         /// The model has a mode for each byte.
         #[test]
-        fn ranges_are_what_was_said_last_of_each_byte(changes in prop::collection::vec(change(), 0..40)) {
+        fn each_byte_has_the_mode_of_its_last_change(changes in prop::collection::vec(change(), 0..40)) {
             let mut ranges = Ranges::default();
             let mut model = [None; 36];
             for (start, end, mode) in changes {

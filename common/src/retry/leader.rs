@@ -27,7 +27,7 @@ pub struct LeaderTracker {
     unresponsive: BTreeSet<ServerId>,
 }
 
-/// What [`LeaderTracker::learn`] changed.
+/// The effect of [`LeaderTracker::learn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Learned {
     /// The server was unknown.

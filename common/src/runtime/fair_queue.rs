@@ -2,8 +2,8 @@
 //!
 //! A queue has a number of *slots*, and a request holds some of them while it is served. Three rules apply:
 //!
-//! - Of the slots that other users leave, a user gets seven eighths and a single client three quarters. Whoever holds
-//!   little therefore rarely waits.
+//! - Of the slots that other users leave, a user gets seven eighths and a single client three quarters. A light user
+//!   therefore rarely waits.
 //! - Freed slots go to the waiting user who holds the fewest, and in turns among equals. The same rule chooses among
 //!   that user's clients.
 //! - A request that cannot be served before its sender gives up is refused with `Overloaded`, before any work is done.

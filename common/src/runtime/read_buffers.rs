@@ -13,8 +13,7 @@ const BUFFER_LEN: usize = FRAME_LEN_MAX + BLOCK_LEN;
 /// from the page cache at a fraction of their speed.
 const ALIGNMENT: usize = 4_096;
 
-/// Buffers kept: those of what a reader has on its way, and of what it is at. More are given back to
-/// the system.
+/// Enough idle buffers for a reader's frames in flight and in progress. Further ones are freed.
 const BUFFERS_KEPT: usize = 40;
 
 /// A pool of buffers.
@@ -33,7 +32,7 @@ impl ReadBuffers {
         lock(&self.0)
     }
 
-    /// A buffer of `len` bytes, with whatever was in it. One longer than a frame is made afresh.
+    /// Takes a buffer of `len` bytes with arbitrary contents. One longer than a frame is newly allocated.
     pub fn take(pool: &Arc<ReadBuffers>, len: usize) -> ReadBuffer {
         let kept = if len > BUFFER_LEN {
             None
@@ -50,14 +49,14 @@ impl ReadBuffers {
         }
     }
 
-    /// Gives the memory of those that nobody uses back to the system.
+    /// Frees the idle buffers.
     pub fn clear(&self) {
         self.kept().clear();
     }
 }
 
 impl ReadBuffer {
-    /// To read into.
+    /// The bytes to read into.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         &mut self.bytes[self.used.clone()]
     }

@@ -31,7 +31,7 @@ pub fn spawn_blocking<T: Send + 'static>(
 
 /// Starts tasks, and stops them all. Cheap to clone.
 ///
-/// A task watches [`Stop::stopped`] and runs to an end of its own: nothing is cut off.
+/// Each task watches [`Stop::stopped`] and ends by itself. None is aborted.
 #[derive(Clone, Debug, Default)]
 pub struct Stop {
     token: CancellationToken,
@@ -39,13 +39,13 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// With no tasks.
+    /// Creates a handle without tasks.
     pub fn new() -> Stop {
         Stop::default()
     }
 
-    /// A part that can be stopped alone, and is stopped with this one. Its tasks are waited for by
-    /// its own [`Stop::stop`] only.
+    /// A child that can be stopped alone, and also stops with this one. Only its own [`Stop::stop`] waits for its
+    /// tasks.
     pub fn part(&self) -> Stop {
         Stop {
             token: self.token.child_token(),
@@ -83,17 +83,17 @@ impl Stop {
         });
     }
 
-    /// Waits until all is to stop. Cancel-safe.
+    /// Waits until a stop is requested. Cancel-safe.
     pub async fn stopped(&self) {
         self.token.cancelled().await;
     }
 
-    /// Whether all is to stop.
+    /// Whether a stop was requested.
     pub fn is_stopped(&self) -> bool {
         self.token.is_cancelled()
     }
 
-    /// Waits for `duration`; `false` at once if all is to stop. Cancel-safe.
+    /// Waits for `duration`. Returns `false` as soon as a stop is requested. Cancel-safe.
     pub async fn sleep(&self, duration: Duration) -> bool {
         self.token
             .run_until_cancelled(tokio::time::sleep(duration))
@@ -114,21 +114,20 @@ impl Stop {
     }
 }
 
-/// Polls with a waker that does nothing: a future that is not ready is to be polled again by a task,
-/// with the task's waker.
+/// Polls with a no-op waker. A task must poll a pending future again with its own waker.
 pub fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
     future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
-/// From now on a panic anywhere ends the process, after it was logged: a server that lost a task
-/// would go on answering with half of its state.
+/// Makes any later panic abort the process after it is logged. A server that lost a task would keep serving from
+/// inconsistent state.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::force_capture();
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("?");
         tracing::error!("internal error: thread {name}: {panic}\n{backtrace}");
-        // Once more without the logger, which may be what panicked or not be there.
+        // Repeat it without the logger, which may have panicked or be missing.
         crate::note!("quarry: internal error, aborting: thread {name}: {panic}");
         std::process::abort();
     }));

@@ -1,10 +1,10 @@
-//! Writes logs and messages to standard error. What cannot be written is dropped, and the process continues.
+//! Writes logs and messages to standard error. If a write fails, the text is dropped and the process continues.
 
 use std::io::{IsTerminal, Write};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// The environment variable that says what is logged, as in `info,quarry_common::net=debug`.
+/// The environment variable with the log filter, such as `info,quarry_common::net=debug`.
 pub const LOG_VARIABLE: &str = "QUARRY_LOG";
 
 /// s3s logs every refused request as an error, and signatures at debug level. It is on only if the variable names it.

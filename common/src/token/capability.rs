@@ -7,7 +7,7 @@ use crate::time::rounded;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// What a capability allows.
+/// The access that a capability grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Access {
@@ -17,12 +17,12 @@ pub enum Access {
     Write = 2,
 }
 
-/// Lets one client read or write a range of chunks of a pool until a time.
+/// Lets one client read or write a range of chunks of a pool until it expires.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capability {
     /// The key of the MAC.
     pub key: KeyNumber,
-    /// What it allows.
+    /// The granted access.
     pub access: Access,
     /// The pool.
     pub pool: PoolId,
@@ -32,12 +32,12 @@ pub struct Capability {
     pub last: ChunkId,
     /// Seconds since 1970.
     pub expires_at: u64,
-    /// Over everything above and the client's certificate.
+    /// Covers all other fields and the client's certificate.
     pub mac: Mac,
 }
 
 impl Capability {
-    /// Makes the MAC.
+    /// Creates a signed capability.
     pub fn issue(
         key: &Key,
         client: &CertificateHash,
@@ -60,8 +60,8 @@ impl Capability {
         token
     }
 
-    /// What a dataserver sends that reads for repair: it allows nothing, since the reader's certificate and its
-    /// place in the map are what counts.
+    /// The placeholder that a dataserver sends when it reads for repair. It grants nothing: the reader's certificate
+    /// and its place in the map authorize the read.
     pub fn none(pool: PoolId, chunk: ChunkId) -> Capability {
         Capability {
             key: KeyNumber(0),
@@ -89,7 +89,7 @@ impl Capability {
     /// Checks that `client` may access the chunk now (seconds since 1970).
     ///
     /// # Errors
-    /// `BadCapability`, with what is wrong.
+    /// `BadCapability`, with the reason.
     pub fn check(
         &self,
         keys: impl Fn(KeyNumber) -> Option<Key>,
@@ -134,7 +134,7 @@ mod tests {
 
     /// Client, dataserver and metaserver may be of different versions.
     #[test]
-    fn what_the_mac_is_over_never_changes() {
+    fn the_mac_input_is_stable() {
         let key = Key {
             number: KeyNumber(0x0102_0304),
             secret: [7; 32],

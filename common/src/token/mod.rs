@@ -55,7 +55,7 @@ fn mac(key: &Key, purpose: &str, bytes: &[u8]) -> Mac {
     mac
 }
 
-/// Compares in constant time, so that a guesser learns nothing from how long it took.
+/// Compares in constant time, so that timing reveals nothing to an attacker.
 fn same(a: &Mac, b: &Mac) -> bool {
     a.iter()
         .zip(b)

@@ -65,7 +65,7 @@ mod tests {
 
     /// Metaservers may be of different versions.
     #[test]
-    fn what_an_opening_is_signed_over_never_changes() {
+    fn the_mac_input_is_stable() {
         let key = Key {
             number: KeyNumber(0),
             secret: [7; 32],
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn an_opening_with_any_field_changed_is_nobodys() {
+    fn a_token_with_any_field_changed_is_refused() {
         let key = |byte| Key {
             number: KeyNumber(0),
             secret: [byte; 32],

@@ -7,7 +7,7 @@ use crate::ids::{ChunkId, DiskId, Epoch, KeyNumber, PoolId};
 use crate::limits::REPLICAS_MAX;
 use serde::{Deserialize, Serialize};
 
-/// What the members of a chunk's group confirm.
+/// The confirmation by all members of a placement group that a chunk is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     /// The pool.
@@ -20,22 +20,22 @@ pub struct Receipt {
     pub len: u32,
     /// The CRC of those bytes.
     pub crc: Crc,
-    /// One MAC a member, in the order of the pipeline.
+    /// One MAC per member, in pipeline order.
     pub macs: Vec<MemberMac>,
 }
 
-/// One member's word, under a key that only its dataserver and the metaservers know.
+/// One member's signature, with a key that only its dataserver and the metaservers know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberMac {
     /// The member.
     pub disk: DiskId,
     /// The key of its dataserver.
     pub key: KeyNumber,
-    /// Over chunk, epoch, length, CRC and disk.
+    /// Covers the chunk, epoch, length, CRC and disk.
     pub mac: Mac,
 }
 
-/// What a MAC of a receipt is over.
+/// The statement that each MAC of a receipt signs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durable {
     /// The pool.
@@ -51,7 +51,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// A member's word for it. To be called only after its bytes are on stable storage.
+    /// Signs the statement as a member. Call this only after the bytes are durable.
     pub fn sign(&self, key: &Key, disk: DiskId) -> MemberMac {
         MemberMac {
             disk,
@@ -72,7 +72,7 @@ impl Durable {
         mac(key, "quarry receipt 1", &bytes)
     }
 
-    /// The receipt that the members' words make.
+    /// Builds the receipt from the members' signatures.
     pub fn receipt(self, macs: Vec<MemberMac>) -> Receipt {
         let Durable {
             pool,
@@ -107,7 +107,7 @@ pub enum ReceiptFault {
 }
 
 impl Receipt {
-    /// What it is about.
+    /// The signed statement.
     pub fn durable(&self) -> Durable {
         Durable {
             pool: self.pool,
@@ -121,7 +121,7 @@ impl Receipt {
     /// Checks that each of `members` signed the receipt; `key_of` finds a disk's key of that number.
     ///
     /// # Errors
-    /// `BadReceipt`, with what is wrong.
+    /// `BadReceipt`, with the reason.
     pub fn check(
         &self,
         members: impl IntoIterator<Item = DiskId>,
@@ -163,7 +163,7 @@ mod tests {
 
     /// Dataserver and metaserver may be of different versions.
     #[test]
-    fn what_a_mac_is_over_never_changes() {
+    fn the_mac_input_is_stable() {
         let key = Key {
             number: KeyNumber(0x3132_3334),
             secret: [7; 32],
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_needs_every_members_own_word() {
+    fn a_receipt_needs_the_signature_of_every_member() {
         let keys = [
             Key {
                 number: KeyNumber(1),
@@ -248,7 +248,7 @@ mod tests {
                 macs: macs[..1].to_vec(),
                 ..good.clone()
             },
-            // One server cannot speak for another.
+            // One server cannot sign for another.
             Receipt {
                 macs: vec![
                     macs[0].clone(),

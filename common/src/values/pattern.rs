@@ -8,7 +8,7 @@ const RAW_BYTE: u32 = 0x11_0000;
 
 const SLASH: u32 = '/' as u32;
 
-/// What [`Pattern::match_path`] found.
+/// The result of [`Pattern::match_path`].
 #[derive(Clone, Copy, Debug)]
 pub struct PathMatch {
     /// Whether the path itself matches.

@@ -10,7 +10,7 @@ use crate::time::{Nanos, parse_zone, zone_name};
 use jiff::tz::TimeZone;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a rule counts: calendar periods, or single snapshots and backups.
+/// The unit that a rule counts: calendar periods, or single snapshots and backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Period {
     Last,
@@ -158,7 +158,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_newest_of_each_stretch_is_kept() {
+    fn the_newest_of_each_period_is_kept() {
         assert_eq!(kept("2h", &TIMES), ["2026-01-02T10:50", "2026-01-02T12:00"]);
         let days = ["2025-12-31T10:00", "2026-01-01T10:00", "2026-01-02T12:00"];
         assert_eq!(kept("3d", &TIMES), days);

@@ -91,12 +91,12 @@ impl From<SystemTime> for Nanos {
 }
 
 /// A read updates the access time of an unchanged file only if the stored one is this old.
-const ACCESS_TIME_GOOD_FOR: i64 = 24 * 3600 * 1_000_000_000;
+const RELATIME_INTERVAL: i64 = 24 * 3600 * 1_000_000_000;
 
 /// Whether reading a file at a time changes its access time (relatime, mount(8)): not if that is newer than the last change, and
 /// less than a day old.
 pub fn read_counts(atime: Nanos, changed_at: Nanos, read_at: Nanos) -> bool {
-    let is_old = read_at.0.saturating_sub(atime.0) >= ACCESS_TIME_GOOD_FOR;
+    let is_old = read_at.0.saturating_sub(atime.0) >= RELATIME_INTERVAL;
     read_at > atime && (changed_at >= atime || is_old)
 }
 
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn reading_counts_after_a_change_and_once_a_day() {
-        const DAY: i64 = ACCESS_TIME_GOOD_FOR;
+        const DAY: i64 = RELATIME_INTERVAL;
         for (atime, changed_at, read_at, counts) in [
             (10, 10, 11, true),
             (10, 9, 11, false),

@@ -11,40 +11,40 @@ use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// What is being decoded.
+/// The decoding context.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Within {
-    /// Something else than a request.
+    /// Anything other than a request.
     Anything,
     /// A request.
     Request,
-    /// A list of operations of a request.
+    /// An operation list in a request.
     List,
 }
 
 thread_local! {
-    /// Decoding is one call, so this is about the innermost thing that is decoded on this thread.
+    /// The innermost context on this thread. Decoding is synchronous, so it never changes threads.
     static WITHIN: Cell<Within> = const { Cell::new(Within::Anything) };
 }
 
-/// Ends with what is decoded, also if that fails.
-struct Until {
+/// Restores the outer context when dropped, even if decoding fails.
+struct ContextGuard {
     before: Within,
 }
 
-impl Drop for Until {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         WITHIN.set(self.before);
     }
 }
 
-fn enter(now: Within) -> Until {
-    Until {
+fn enter(now: Within) -> ContextGuard {
+    ContextGuard {
         before: WITHIN.replace(now),
     }
 }
 
-/// For the body of a request: the bounds hold in it.
+/// Decodes the body of a request, with the limits in force.
 pub(super) fn of_message<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<T, D::Error> {
@@ -52,7 +52,7 @@ pub(super) fn of_message<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     T::deserialize(from)
 }
 
-/// For a field of a request with at most `MAX` elements.
+/// Decodes a request field of at most `MAX` elements.
 pub(super) fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -64,7 +64,7 @@ where
     }
 }
 
-/// For a list of operations, or of their replies, of which none is such a list: at most `MAX`.
+/// Decodes a list of at most `MAX` operations or replies, which must not contain another such list.
 pub(super) fn flat<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,

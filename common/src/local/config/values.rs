@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 /// The longest name of a host, in bytes (RFC 1035).
 const HOST_LEN_MAX: usize = 253;
 
-/// Reads where a server listens, for `#[serde(deserialize_with)]`.
+/// Parses a listen address, for `#[serde(deserialize_with)]`.
 ///
 /// # Errors
-/// It is no `IP:PORT`; the text names the value.
+/// It is not `IP:PORT`. The message names the value.
 pub fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(from)?;
     text.parse().map_err(|_| {
@@ -23,8 +23,8 @@ pub fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error
     })
 }
 
-/// Checks an address that is dialled: `HOST:PORT`, HOST a name, an IPv4 address, or an IPv6 address
-/// in brackets. `what` is whose it is, for the text.
+/// Checks a `HOST:PORT` to dial, where HOST is a name, an IPv4 address, or an IPv6 address in brackets. `what` names
+/// its owner in the error.
 ///
 /// # Errors
 /// `Configuration`, with the address and the wanted form.
@@ -61,8 +61,7 @@ fn is_port(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_digit()) && text.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// Checks the metaservers of a cluster: each has a number from 1 on that no other has, and an address
-/// that can be dialled.
+/// Checks the metaservers of a cluster: each needs a unique id of at least 1, and a valid address.
 ///
 /// # Errors
 /// `Configuration`, naming the metaserver.
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_what_can_be_dialled() {
+    fn only_addresses_that_can_be_dialled_are_accepted() {
         for good in [
             "store-1.example.org:7420",
             "m:1",
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn where_to_listen_is_an_address_of_the_machine() {
+    fn a_listen_address_needs_an_ip_address() {
         #[derive(Debug, Deserialize)]
         struct Sample {
             #[serde(deserialize_with = "listen")]

@@ -20,7 +20,7 @@ impl ClusterMap {
     /// changed topology is sent in full.
     ///
     /// # Errors
-    /// `Malformed` for too many chunks; those of `journal`.
+    /// `Malformed` for too many chunks; the errors of `journal`.
     #[doc(hidden)]
     pub fn diff(&self, query: &MapQuery, journal: Journal<'_>) -> Result<MapDiff> {
         if let Scope::Chunks {

@@ -107,7 +107,7 @@ impl ClusterMap {
     /// rows of earlier pages that changed in between.
     ///
     /// # Errors
-    /// Those of [`ClusterMap::apply`]. The map then keeps its epoch.
+    /// As [`ClusterMap::apply`]. The map then keeps its epoch.
     #[doc(hidden)]
     pub fn apply_pages(&mut self, pages: Vec<MapDiff>) -> Result<()> {
         let epoch = pages.first().map_or(self.epoch, |page| page.update.epoch);

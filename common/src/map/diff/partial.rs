@@ -29,7 +29,7 @@ impl PartialRows {
     /// Applies the answer to the query for `chunks`, here and to `map`.
     ///
     /// # Errors
-    /// Those of [`ClusterMap::apply`].
+    /// As [`ClusterMap::apply`].
     pub fn apply(
         &mut self,
         map: &mut ClusterMap,

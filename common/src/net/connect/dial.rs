@@ -68,8 +68,8 @@ impl Dial {
         self.peers.connected(name)
     }
 
-    /// Ends connections to dataservers that nobody holds or has asked for since the last call, until `kept` are left.
-    /// `release` is first asked to drop its own idle handles to each, and must not use this cache.
+    /// Closes dataserver connections that are not held and were not requested since the last call, until `kept` are
+    /// left. `release` is first asked to drop its own idle handles to each, and must not use this cache.
     #[doc(hidden)]
     pub fn drop_unused(&self, kept: usize, release: &dyn Fn(&PeerName)) {
         self.peers.drop_unused(kept, release);

@@ -37,7 +37,7 @@ const PORT_REUSED_FOR: Duration = Duration::from_secs(30);
 /// The ports from which each address was probed, with the time of their first use.
 static PORTS: Mutex<BTreeMap<(SocketAddr, u16), Instant>> = Mutex::new(BTreeMap::new());
 
-/// What listens at an address.
+/// The kind of service that listens at an address.
 #[derive(Debug)]
 pub(in crate::net) enum Listener {
     /// A live QUIC server, not necessarily Quarry.
@@ -45,7 +45,7 @@ pub(in crate::net) enum Listener {
     /// A service that does not speak QUIC.
     Other,
     /// Nothing: the host reports a closed port.
-    Nobody(Error),
+    Closed(Error),
 }
 
 /// Probes `address` at the interval `every` until a reply arrives. Replies are not authenticated, and prove nothing
@@ -60,7 +60,7 @@ pub(in crate::net) fn who_listens(
             Ok(listener) => listener,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                 let text = "nothing is listening at this address: is the server running?";
-                Listener::Nobody(Error::new(Code::Unreachable, text).with_source(error))
+                Listener::Closed(Error::new(Code::Unreachable, text).with_source(error))
             }
             // Any other failure is inconclusive.
             Err(_) => std::future::pending().await,
@@ -72,7 +72,7 @@ pub(in crate::net) fn who_listens(
 pub async fn nobody_there(address: SocketAddr) -> Error {
     loop {
         match who_listens(address, ASK_EVERY).await {
-            Listener::Nobody(error) => return error,
+            Listener::Closed(error) => return error,
             // The listener may exit at any time, so keep probing.
             Listener::Quic | Listener::Other => sleep(ASK_EVERY).await,
         }

@@ -159,7 +159,7 @@ impl Endpoint {
 async fn not_ours(address: SocketAddr) -> Error {
     loop {
         match who_listens(address, ASK_EVERY).await {
-            Listener::Nobody(error) => return error,
+            Listener::Closed(error) => return error,
             Listener::Other => {
                 let text = "the service at this address is not a quarry server: check the address";
                 return Error::new(Code::OtherServer, text);

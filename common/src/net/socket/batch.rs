@@ -38,7 +38,7 @@ impl Batch {
     /// Adds a transmit, or passes it to `send`. The order of datagrams is kept.
     ///
     /// # Errors
-    /// Those of `send`. The transmit was not taken, and nothing is lost.
+    /// The errors of `send`. The transmit was not taken, and nothing is lost.
     pub(super) fn push(
         &mut self,
         transmit: &Transmit<'_>,
@@ -67,7 +67,7 @@ impl Batch {
     /// Passes the waiting datagrams to `send`.
     ///
     /// # Errors
-    /// Those of `send`. The datagrams stay in the batch.
+    /// The errors of `send`. The datagrams stay in the batch.
     pub(super) fn flush(
         &mut self,
         send: impl FnOnce(&Transmit<'_>) -> io::Result<()>,

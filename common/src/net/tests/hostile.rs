@@ -14,12 +14,12 @@ use tokio::net::UdpSocket;
 async fn served_with(bytes: &[u8], then_finish: bool) -> Result<()> {
     let pair = pair().await;
     let theirs = pair.theirs.clone();
-    let (told, outcome) = tokio::sync::oneshot::channel();
+    let (report, outcome) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         let (_, send, recv) = theirs.accept().await.unwrap();
         tokio::spawn(serve(send, recv, 8, echo));
         let (_, send, recv) = theirs.accept().await.unwrap();
-        told.send(serve(send, recv, 8, echo).await).unwrap();
+        report.send(serve(send, recv, 8, echo).await).unwrap();
     });
     let honest = Requests::new(&pair.ours, StreamType::MetaRequests);
     assert_eq!(

@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 /// A server with a thread of its own, which can be made to hang.
 struct Apart {
     address: SocketAddr,
-    tell: mpsc::Sender<Fate>,
+    fates: mpsc::Sender<Fate>,
 }
 
 enum Fate {
@@ -21,7 +21,7 @@ enum Fate {
 
 impl Apart {
     fn start() -> Apart {
-        let (tell, told) = mpsc::channel();
+        let (fates, received) = mpsc::channel();
         let (say, said) = mpsc::channel();
         std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -36,7 +36,7 @@ impl Apart {
                 }
             });
             loop {
-                match told.try_recv() {
+                match received.try_recv() {
                     Ok(Fate::Hang(time)) => std::thread::sleep(time),
                     Ok(Fate::Die) | Err(mpsc::TryRecvError::Disconnected) => return,
                     Err(mpsc::TryRecvError::Empty) => {
@@ -47,7 +47,7 @@ impl Apart {
             }
         });
         let address = said.recv().unwrap();
-        Apart { address, tell }
+        Apart { address, fates }
     }
 
     async fn peer(&self) -> Peer {
@@ -77,7 +77,7 @@ async fn slow_work_is_awaited_while_the_peer_is_alive() {
 async fn a_hung_peer_is_detected_within_about_a_second() {
     let apart = Apart::start();
     let peer = apart.peer().await;
-    apart.tell.send(Fate::Hang(SOON)).unwrap();
+    apart.fates.send(Fate::Hang(SOON)).unwrap();
     let began = Instant::now();
     let error = peer.while_alive("b".into(), never()).await.unwrap_err();
     assert_eq!(error.code, Code::Disconnected, "{error}");
@@ -93,7 +93,7 @@ async fn a_hung_peer_is_detected_within_about_a_second() {
 async fn a_dead_peer_is_detected_sooner_if_its_host_reports_a_closed_port() {
     let apart = Apart::start();
     let peer = apart.peer().await;
-    apart.tell.send(Fate::Die).unwrap();
+    apart.fates.send(Fate::Die).unwrap();
     let error = peer.while_alive("b".into(), never()).await.unwrap_err();
     assert!(error.text.contains("nothing is listening"), "{error}");
     assert_eq!(error.code, Code::Unreachable, "{error}");
@@ -213,8 +213,8 @@ async fn peer_that_was_slow(aside: bool) -> (Peer, Faulty) {
     let by = Duration::from_millis(500);
     let (peer, faulty) = peer_with(Fault::Late { by, aside }).await;
     calls(&peer, 8).await.unwrap();
-    let believed = peer.connection.round_trip();
-    assert!(believed > 3 * ROUND_TRIP_LONG / 2, "{believed:?}");
+    let estimate = peer.connection.round_trip();
+    assert!(estimate > 3 * ROUND_TRIP_LONG / 2, "{estimate:?}");
     (peer, faulty)
 }
 

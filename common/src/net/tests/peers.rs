@@ -129,7 +129,7 @@ async fn a_slow_handshake_continues_for_later_callers() {
 }
 
 #[tokio::test]
-async fn only_a_surplus_connection_that_nobody_uses_is_dropped() {
+async fn only_an_unused_surplus_connection_is_dropped() {
     let name = PeerName::dataserver(CLUSTER, ServerId(1));
     let (server, address) = server(&name);
     let peers = Peers::new(client());

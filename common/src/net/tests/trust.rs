@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The error that a client with this identity gets when it connects to a valid server.
-async fn told_to(dialler: Identity) -> crate::Error {
+async fn error_for_client(dialler: Identity) -> crate::Error {
     let (server, address) = server(&meta(1));
     let client = Endpoint::client(Arc::new(dialler)).unwrap();
     let connected = soon(client.connect(address, &meta(1))).await;
@@ -20,7 +20,7 @@ async fn told_to(dialler: Identity) -> crate::Error {
 }
 
 /// The error that a valid client gets when it connects to a server with this identity.
-async fn told_about(acceptor: Identity) -> crate::Error {
+async fn error_about_server(acceptor: Identity) -> crate::Error {
     let listen = LOOPBACK.parse().unwrap();
     let server = Endpoint::server(Arc::new(acceptor), listen, |_, _| true).unwrap();
     let address = server.local_addr().unwrap();
@@ -40,9 +40,9 @@ fn of_authority(cluster: ClusterId, name: &PeerName) -> Identity {
 }
 
 /// Combines the first identity's certificate and key with the second one's CA, to claim membership in its cluster.
-fn disguised(shown: &Identity, believed: &Identity) -> Identity {
+fn disguised(shown: &Identity, ca_owner: &Identity) -> Identity {
     let split = |pem: &str| pem.rfind("-----BEGIN CERTIFICATE").unwrap();
-    let (own, authority) = (shown.to_pem(), believed.to_pem());
+    let (own, authority) = (shown.to_pem(), ca_owner.to_pem());
     let pem = format!("{}{}", &own[..split(own)], &authority[split(authority)..]);
     Identity::from_pem(&pem).unwrap()
 }
@@ -65,7 +65,7 @@ async fn peers_of_one_cluster_know_each_other_by_name() {
 #[tokio::test]
 async fn an_expired_client_is_refused_with_the_reason() {
     let now = SystemTime::now();
-    let error = told_to(issued_at(&user("anna"), now - SERVER_VALID - DAY * 3)).await;
+    let error = error_for_client(issued_at(&user("anna"), now - SERVER_VALID - DAY * 3)).await;
     assert_eq!(error.code, Code::Configuration);
     assert!(error.text.contains("expired 3 days ago"), "{error}");
     let with_source = error.clone().text;
@@ -74,7 +74,7 @@ async fn an_expired_client_is_refused_with_the_reason() {
 
 #[tokio::test]
 async fn a_client_certificate_that_is_not_yet_valid_is_refused_with_the_reason() {
-    let error = told_to(issued_at(&user("anna"), SystemTime::now() + DAY * 2)).await;
+    let error = error_for_client(issued_at(&user("anna"), SystemTime::now() + DAY * 2)).await;
     assert_eq!(error.code, Code::Configuration);
     assert!(error.text.contains("becomes valid only in"), "{error}");
 }
@@ -95,7 +95,7 @@ async fn a_client_of_another_cluster_is_refused_with_the_reason() {
 #[tokio::test]
 async fn a_client_of_a_forged_ca_is_refused_with_the_reason() {
     let forged = of_authority(CLUSTER, &user("anna"));
-    let error = told_to(disguised(&forged, &identity(&user("anna")))).await;
+    let error = error_for_client(disguised(&forged, &identity(&user("anna")))).await;
     assert_eq!(error.code, Code::Configuration);
     assert!(
         error.text.contains("was not signed by the authority"),
@@ -103,11 +103,11 @@ async fn a_client_of_a_forged_ca_is_refused_with_the_reason() {
     );
 }
 
-/// Connects with the certificate of `shown`, and verifies the server as `believing` would.
-async fn raw_connect(shown: &Identity, believing: &Identity) -> String {
+/// Connects with the certificate of `shown`, and verifies the server as `verifier` would.
+async fn raw_connect(shown: &Identity, verifier: &Identity) -> String {
     let (server, address) = server(&meta(1));
     let base = tls::client(shown).unwrap();
-    let (config, _) = tls::dial(&base, believing, &meta(1)).unwrap();
+    let (config, _) = tls::dial(&base, verifier, &meta(1)).unwrap();
     let connected = soon(raw_dial(config, address)).await;
     let accepted = tokio::time::timeout(Duration::from_millis(100), server.accept()).await;
     assert!(accepted.is_err(), "the server let it in");
@@ -169,7 +169,7 @@ async fn another_protocol_is_refused() {
 
 #[tokio::test]
 async fn a_server_with_an_unexpected_name_is_refused() {
-    let error = told_about(issued_at(&meta(2), SystemTime::now())).await;
+    let error = error_about_server(issued_at(&meta(2), SystemTime::now())).await;
     assert_eq!(error.code, Code::OtherServer);
     assert!(
         error.text.contains(&format!("belongs to {}", meta(2))),
@@ -181,7 +181,7 @@ async fn a_server_with_an_unexpected_name_is_refused() {
 #[tokio::test]
 async fn a_server_of_the_wrong_role_is_refused_and_the_role_named() {
     for name in [user("1"), PeerName::dataserver(CLUSTER, ServerId(1))] {
-        let error = told_about(issued_at(&name, SystemTime::now())).await;
+        let error = error_about_server(issued_at(&name, SystemTime::now())).await;
         let wanted = format!("wrong role: {} instead of metaserver", name.role);
         assert!(error.text.contains(&wanted), "{error}");
     }
@@ -190,15 +190,15 @@ async fn a_server_of_the_wrong_role_is_refused_and_the_role_named() {
 #[tokio::test]
 async fn servers_with_wrong_certificates_are_refused_with_the_reason() {
     let now = SystemTime::now();
-    let error = told_about(issued_at(&meta(1), now - SERVER_VALID - DAY)).await;
+    let error = error_about_server(issued_at(&meta(1), now - SERVER_VALID - DAY)).await;
     assert!(error.text.contains("expired 1 day ago"), "{error}");
-    let error = told_about(issued_at(&meta(1), now + DAY)).await;
+    let error = error_about_server(issued_at(&meta(1), now + DAY)).await;
     assert!(error.text.contains("becomes valid only in"), "{error}");
-    let error = told_about(of_authority(CLUSTER, &meta(1))).await;
+    let error = error_about_server(of_authority(CLUSTER, &meta(1))).await;
     assert!(error.text.contains("was not signed by"), "{error}");
     let cluster = ClusterId([9; 16]);
     let name = PeerName::metaserver(cluster, ServerId(1));
-    let error = told_about(of_authority(cluster, &name)).await;
+    let error = error_about_server(of_authority(cluster, &name)).await;
     assert_eq!(error.code, Code::Configuration);
     assert!(error.text.contains("belongs to cluster 0909"), "{error}");
 }

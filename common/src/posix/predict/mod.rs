@@ -27,7 +27,7 @@ pub struct Inode {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// What to create.
+/// The kind of inode to create.
 #[derive(Clone, Copy, Debug)]
 pub enum New<'a> {
     /// A regular file.
@@ -177,7 +177,7 @@ impl Inode {
     /// A new inode with one name in this directory. [`Inode::entry_added`] follows.
     ///
     /// # Errors
-    /// Those of [`Inode::check_add`], and those of symlink(2) and mknod(2).
+    /// As [`Inode::check_add`], symlink(2) and mknod(2).
     pub fn child(
         &self,
         caller: &Caller,
@@ -270,7 +270,7 @@ impl Inode {
     /// Sets attributes. `is_open`: the caller has the file open for writing.
     ///
     /// # Errors
-    /// Those of chown(2), chmod(2), utimensat(2) and truncate(2).
+    /// As chown(2), chmod(2), utimensat(2) and truncate(2).
     pub fn set_attr(
         &mut self,
         caller: &Caller,

@@ -40,7 +40,7 @@ impl Inode {
     /// The value of an extended attribute.
     ///
     /// # Errors
-    /// Those of getxattr(2).
+    /// As getxattr(2).
     pub fn get_xattr(&self, caller: &Caller, name: &[u8]) -> Result<Vec<u8>> {
         match namespace(name)? {
             Namespace::Trusted if !caller.superuser => return Err(self.no_attribute()),
@@ -65,7 +65,7 @@ impl Inode {
     /// Sets an extended attribute.
     ///
     /// # Errors
-    /// Those of setxattr(2).
+    /// As setxattr(2).
     pub fn set_xattr(
         &mut self,
         caller: &Caller,
@@ -119,7 +119,7 @@ impl Inode {
     /// Removes an extended attribute. Removing an ACL that does not exist succeeds.
     ///
     /// # Errors
-    /// Those of removexattr(2).
+    /// As removexattr(2).
     pub fn remove_xattr(&mut self, caller: &Caller, name: &[u8], time: Nanos) -> Result<()> {
         if name == DEFAULT && !self.is_directory() {
             return Ok(());

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn short_waits_and_old_congestion_name_nobody() {
+    fn short_waits_and_old_congestion_name_no_user() {
         let (mut backlog, now) = (Backlog::default(), Instant::now());
         backlog.add_wait(Uid(1), Duration::from_secs(1), now);
         assert!(named(&mut backlog, now).is_empty());

@@ -10,7 +10,7 @@ use crate::wire::meta::admin::DiskStatus;
 use crate::wire::meta::usage::scale;
 use std::collections::BTreeMap;
 
-/// What the loss of one host would mean for a pool.
+/// The predicted effect of one host's loss on a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostLoss {
     /// A disk or a shard has not reported yet.

@@ -31,9 +31,9 @@ pub fn counts(disk: &DiskStatus) -> bool {
 pub struct Raw {
     /// The capacity.
     pub total: u64,
-    /// What is not free.
+    /// The used bytes.
     pub used: u64,
-    /// What is free, including the trash.
+    /// The free bytes, including the trash.
     pub free: u64,
     /// Deleted chunks, which the disks drop when they need the space.
     pub trash: u64,
@@ -135,7 +135,7 @@ pub struct PoolCapacity {
     pub stored: Breakdown,
     /// The host with the smallest share of its space left.
     pub fullest_host: Option<String>,
-    /// What would follow the loss of a host.
+    /// The predicted effect of the loss of a host.
     pub host_loss: HostLoss,
 }
 

@@ -15,10 +15,10 @@ use crate::error::{Code, Error, Result};
 use crate::limits::{BLOCK_LEN, CHUNK_LEN_MAX, FRAME_LEN_MAX};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Bytes of every frame's head.
+/// The length of a frame's head.
 pub const HEAD_LEN: usize = 9;
 
-/// CRCs of one frame at most: an unaligned frame of full length touches one block more.
+/// The most CRCs in one frame. An unaligned frame of full length touches one more block.
 pub const CRCS_MAX: usize = FRAME_LEN_MAX / BLOCK_LEN + 1;
 
 /// The head of a frame.
@@ -26,23 +26,23 @@ pub const CRCS_MAX: usize = FRAME_LEN_MAX / BLOCK_LEN + 1;
 pub enum Head {
     /// `crcs_of(offset, len)` CRCs and `len` bytes follow.
     Data {
-        /// The first byte's place in the chunk.
+        /// The offset in the chunk.
         offset: u32,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
     /// Make everything so far durable.
     Flush {
         /// The length of the chunk so far.
         len: u32,
-        /// The CRC of all of it.
+        /// The CRC of those bytes.
         crc: Crc,
     },
-    /// The same, and the chunk is complete.
+    /// Like `Flush`, and completes the chunk.
     Seal {
         /// The length of the chunk.
         len: u32,
-        /// The CRC of all of it.
+        /// The CRC of the whole chunk.
         crc: Crc,
     },
 }
@@ -67,7 +67,7 @@ pub fn parts(offset: u32, len: u32) -> impl Iterator<Item = usize> {
 }
 
 impl Head {
-    /// Nine bytes.
+    /// Encodes the head.
     pub fn encode(self) -> [u8; HEAD_LEN] {
         let (kind, a, b) = match self {
             Head::Data { offset, len } => (1, offset, len),
@@ -80,7 +80,7 @@ impl Head {
         bytes
     }
 
-    /// Checks every bound.
+    /// Decodes a head and checks its bounds.
     ///
     /// # Errors
     /// `Malformed`.

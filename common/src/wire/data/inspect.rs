@@ -13,7 +13,7 @@ pub const CHECK_CHUNKS_MAX: usize = 1_024;
 /// A request about the integrity of a disk's replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Inspect {
-    /// Compares replicas with what was committed, and changes nothing. The disk need not be a member of their
+    /// Compares replicas with the committed chunks, and changes nothing. The disk need not be a member of their
     /// placement groups. → `Checked`
     Check {
         /// The disk.
@@ -76,7 +76,7 @@ pub enum Verdict {
     Good,
     /// The disk does not have it, or its file is gone.
     Missing,
-    /// It is shorter than what was committed, or its file was truncated.
+    /// It is shorter than the committed length, or its file was truncated.
     Short {
         /// The bytes of the chunk that are there.
         len: u32,

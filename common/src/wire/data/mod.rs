@@ -26,10 +26,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use ticket::FileTicket;
 
-/// Names a chunk and shows the right to write it; common to bulk and small writes.
+/// The chunk to write and the capability for it; common to bulk and small writes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WriteTarget {
-    /// The disk of the receiving server that this is for.
+    /// The target disk on the receiving server.
     pub disk: DiskId,
     /// The pool.
     pub pool: PoolId,
@@ -39,20 +39,20 @@ pub struct WriteTarget {
     pub pg_epoch: Epoch,
     /// The right to write it.
     pub capability: Capability,
-    /// The client whose right that is, when a dataserver passes the write on. Heeded only from dataservers.
+    /// The client that holds the capability, if a dataserver forwards the write. Ignored from other senders.
     pub on_behalf_of: Option<CertificateHash>,
 }
 
 /// The header of a `WriteChunk` stream. The receiver answers with [`WriteReply`]s.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WriteChunk {
-    /// Where, and by which right.
+    /// The chunk and its capability.
     pub target: WriteTarget,
     /// An upper bound on the chunk's length.
     pub capacity: u32,
 }
 
-/// An answer on a `WriteChunk` stream (`u16` little-endian length, then bincode).
+/// A reply on a `WriteChunk` stream (`u16` little-endian length, then bincode).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum WriteReply {
     /// `len` bytes with that CRC are durable on this member and on all after it.
@@ -63,14 +63,14 @@ pub enum WriteReply {
         crc: Crc,
         /// Whether it answers a `Seal`.
         sealed: bool,
-        /// The words of this member and of all after it, in the order of the pipeline.
+        /// The signatures of this member and of all after it, in pipeline order.
         macs: Vec<MemberMac>,
     },
-    /// The chunk goes no further. What was acknowledged stays.
+    /// The write has failed. Acknowledged bytes remain durable.
     Failed {
         /// The member that failed, if it is known.
         disk: Option<DiskId>,
-        /// Why.
+        /// The cause.
         error: Error,
     },
 }
@@ -78,7 +78,7 @@ pub enum WriteReply {
 /// The header of a `ReadChunk` stream. The receiver answers with a [`ReadReply`] and `Data` frames.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReadChunk {
-    /// The disk of the receiving server that this is for.
+    /// The target disk on the receiving server.
     pub disk: DiskId,
     /// The pool.
     pub pool: PoolId,
@@ -86,16 +86,16 @@ pub struct ReadChunk {
     pub chunk: ChunkId,
     /// The right to read it.
     pub capability: Capability,
-    /// The first byte wanted.
+    /// The offset of the first byte to read.
     pub offset: u32,
-    /// Bytes wanted, at least 1.
+    /// The number of bytes to read, at least 1.
     pub len: u32,
 }
 
-/// The answer to a [`ReadChunk`], before the frames (`u16` little-endian length, then bincode).
+/// The reply to a [`ReadChunk`], before the frames (`u16` little-endian length, then bincode).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReadReply {
-    /// Frames follow that cover bytes `start` to `end`: whole blocks around what was wanted.
+    /// Frames follow for bytes `start` to `end`: the requested range, extended to whole blocks.
     Data {
         /// A multiple of the block length.
         start: u32,
@@ -111,18 +111,18 @@ pub enum ReadReply {
 /// A request to a dataserver on a request stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DataRequest {
-    /// Writes and seals a chunk of at most 64 KiB. Answer: [`DataReply::Written`].
+    /// Writes and seals a chunk of at most 64 KiB. Reply: [`DataReply::Written`].
     WriteSmall {
-        /// Where, and by which right.
+        /// The chunk and its capability.
         target: WriteTarget,
-        /// All of it.
+        /// The whole chunk.
         data: Bytes,
-        /// The CRC of the data, made by the client.
+        /// The CRC of the data, computed by the client.
         crc: Crc,
     },
-    /// Reads at most 256 KiB. Answer: [`DataReply::Data`].
+    /// Reads at most 256 KiB. Reply: [`DataReply::Data`].
     Read(ReadChunk),
-    /// What the disk knows of a chunk. Answer: [`DataReply::Chunk`].
+    /// Asks for the state of a disk's replica. Reply: [`DataReply::Chunk`].
     Stat {
         /// The disk.
         disk: DiskId,
@@ -133,7 +133,7 @@ pub enum DataRequest {
         /// The right to read it.
         capability: Capability,
     },
-    /// Asks for the file of a chunk, to read it past the network. Answer: [`DataReply::FileTicket`].
+    /// Asks for a ticket for a short-circuit read. Reply: [`DataReply::FileTicket`].
     FileTicket {
         /// The disk.
         disk: DiskId,
@@ -150,7 +150,7 @@ pub enum DataRequest {
     /// From the leader: confirm, as a current member, that the chunk is durable with this length and CRC,
     /// fetching it first if necessary. Reply: [`DataReply::Written`] with one MAC, for `epoch`.
     Confirm {
-        /// The disk of the receiving server that this is for.
+        /// The target disk on the receiving server.
         disk: DiskId,
         /// The pool.
         pool: PoolId,
@@ -163,10 +163,10 @@ pub enum DataRequest {
         /// The CRC of those bytes.
         crc: Crc,
     },
-    /// From the metaserver that leads: a sign of life. Answer: [`DataReply::Pong`].
+    /// From the leader: a liveness check. Reply: [`DataReply::Pong`].
     Ping,
-    /// From a reader to whom the disk gave wrong bytes: it looks at its copy, and replaces it if it is bad.
-    /// Answer: [`DataReply::Pong`], before it has looked.
+    /// From a reader that received corrupt bytes: the disk verifies its replica, and replaces it if it is bad. Reply:
+    /// [`DataReply::Pong`], before the verification.
     Verify {
         /// The disk.
         disk: DiskId,
@@ -177,8 +177,7 @@ pub enum DataRequest {
         /// The right to read it.
         capability: Capability,
     },
-    /// From the metaserver that leads: make a chunk out of parts of others, on the head of its group. Answer:
-    /// [`DataReply::Merged`].
+    /// From the leader to the head of a group: build a chunk from parts of others. Reply: [`DataReply::Merged`].
     Merge(MergeChunk),
     /// Checks or repairs replicas; from protocol revision 2 on. Reply: [`DataReply::Inspected`].
     Inspect(inspect::Inspect),
@@ -200,7 +199,7 @@ pub enum DataRequest {
 }
 
 impl DataRequest {
-    /// An encoded [`DataRequest::Ping`], to see whether a dataserver lives.
+    /// An encoded [`DataRequest::Ping`], for liveness checks.
     pub fn ping() -> Bytes {
         codec::encode(&DataRequest::Ping).into()
     }
@@ -222,7 +221,7 @@ pub struct BudgetClaim {
 /// Asks a dataserver to build a chunk from parts of others, for extent merging.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MergeChunk {
-    /// The disk of the receiving server that this is for: the head of the new chunk's group.
+    /// The target disk on the receiving server: the head of the new chunk's group.
     pub disk: DiskId,
     /// The pool.
     pub pool: PoolId,
@@ -230,13 +229,13 @@ pub struct MergeChunk {
     pub chunk: ChunkId,
     /// The epoch of its group's row now.
     pub epoch: Epoch,
-    /// The right to read the parts: one a pool.
+    /// The capabilities to read the parts, one per pool.
     pub capabilities: Vec<Capability>,
-    /// What it is made of, in order.
+    /// The parts, in order.
     pub parts: Vec<MergePart>,
 }
 
-/// A part of a chunk that is made out of others.
+/// A part of a merged chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MergePart {
     /// Bytes of a chunk.
@@ -245,9 +244,9 @@ pub enum MergePart {
         pool: PoolId,
         /// The chunk.
         chunk: ChunkId,
-        /// The first byte's place in it.
+        /// The offset in that chunk.
         offset: u32,
-        /// Bytes.
+        /// The length in bytes.
         len: u32,
     },
     /// These bytes, from the metadata.
@@ -255,7 +254,7 @@ pub enum MergePart {
 }
 
 impl MergePart {
-    /// Bytes of it.
+    /// The length in bytes.
     pub fn len(&self) -> u64 {
         match self {
             MergePart::Chunk { len, .. } => u64::from(*len),
@@ -263,7 +262,7 @@ impl MergePart {
         }
     }
 
-    /// Whether it has none.
+    /// Whether the part is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -272,7 +271,7 @@ impl MergePart {
 /// Asks for the chunks of some groups on one disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ListChunks {
-    /// The disk of the receiving server that this is for.
+    /// The target disk on the receiving server.
     pub disk: DiskId,
     /// The pool.
     pub pool: PoolId,
@@ -282,12 +281,12 @@ pub struct ListChunks {
     pub from: Option<(PgId, ChunkId)>,
 }
 
-/// A chunk that a disk has, in any state: open ones with their durable length, set-aside ones too.
+/// A replica in any state, including open ones with their durable length, and quarantined ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedChunk {
     /// The chunk.
     pub chunk: ChunkId,
-    /// How it is there.
+    /// The state of the replica.
     pub info: ReplicaInfo,
 }
 
@@ -297,29 +296,29 @@ pub const SMALL_READ_LEN_MAX: u32 = 256 << 10;
 /// The longest message of either direction on a dataserver's request stream.
 pub const DATA_MESSAGE_LEN_MAX: usize = 512 << 10;
 
-/// The answer to a [`DataRequest`], sent as `Result<DataReply, Error>`.
+/// The reply to a [`DataRequest`], sent as `Result<DataReply, Error>`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum DataReply {
-    /// Durable on this member and all after it: their words, in the order of the pipeline.
+    /// The chunk is durable on this member and on all after it.
     Written {
-        /// One MAC a member.
+        /// One MAC per member, in pipeline order.
         macs: Vec<MemberMac>,
     },
-    /// Whole blocks around what was wanted.
+    /// The requested range, extended to whole blocks.
     Data {
         /// A multiple of the block length.
         start: u32,
         /// The length of the chunk on this disk.
         chunk_len: u32,
-        /// One a block.
+        /// One CRC per block.
         crcs: Vec<Crc>,
         /// The blocks.
         data: Bytes,
     },
-    /// What the disk knows of the chunk; `None`: nothing.
+    /// The state of the replica; `None` if the disk has none.
     Chunk(Option<ReplicaInfo>),
-    /// How to get the file; `None`: not now, or not this chunk (small ones have no file of their own,
-    /// open ones no final length): it is read over the network.
+    /// `None` if the client must read over the network, for now or for this chunk: small chunks have no file of their
+    /// own, and open ones no final length.
     FileTicket(Option<FileTicket>),
     /// A page of chunks, ordered by group, and in it by the bits of the chunk's hash in reverse.
     Listed {
@@ -336,7 +335,7 @@ pub enum DataReply {
         len: u32,
         /// The CRC of its bytes.
         crc: Crc,
-        /// The disk's word for it.
+        /// The disk's signature of the receipt.
         word: MemberMac,
     },
     /// To `Inspect`.
@@ -358,24 +357,24 @@ pub enum DataReply {
     ProbedLink(probe::ProbeOutcome),
 }
 
-/// What a disk knows of a chunk.
+/// The length, CRC and state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaInfo {
     /// Durable bytes.
     pub len: u32,
     /// Their CRC.
     pub crc: Crc,
-    /// What state it is in.
+    /// Its state.
     pub state: ReplicaState,
 }
 
-/// The state of a disk's copy of a chunk.
+/// The state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
     /// Being written.
     Open,
     /// Complete and immutable.
     Sealed,
-    /// Found damaged and set aside.
+    /// Corrupt and in quarantine.
     SetAside,
 }

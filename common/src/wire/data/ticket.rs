@@ -24,31 +24,31 @@ use std::fmt::Write;
 /// 16 random bytes.
 pub type Secret = [u8; 16];
 
-/// Lets whoever knows it fetch the file of one chunk, once and soon; and what is in that file.
+/// A short-lived, single-use right to open the file of one chunk, with the layout of that file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileTicket {
-    /// Makes the name of the Unix socket, see [`socket_name`].
+    /// Determines the name of the Unix socket; see [`socket_name`].
     pub socket: Secret,
-    /// What the client shows there.
+    /// The client presents this on the socket.
     pub secret: Secret,
-    /// What the dataserver shows there.
+    /// The dataserver presents this on the socket.
     pub proof: Secret,
     /// The length of the chunk.
     pub len: u32,
-    /// The CRC of all of it.
+    /// The CRC of the whole chunk.
     pub crc: Crc,
-    /// Where its bytes stand in the file, in order and without gaps in the chunk.
+    /// The locations of its bytes in the file, in chunk order and without gaps.
     pub runs: Vec<FileRun>,
-    /// One a block.
+    /// One CRC per block.
     pub crcs: Vec<Crc>,
 }
 
-/// Bytes of a chunk that stand together in its file.
+/// A range of a chunk that is contiguous in its file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRun {
-    /// Position of the first one in the file.
+    /// Its offset in the file.
     pub file_at: u64,
-    /// How many.
+    /// Its length in bytes.
     pub len: u32,
 }
 
@@ -74,7 +74,7 @@ impl FileTicket {
     }
 }
 
-/// The abstract name of a Unix socket, with the NUL that says that it is one.
+/// The abstract name of a Unix socket, including the leading NUL.
 pub fn socket_name(socket: &Secret) -> OsString {
     let mut name = String::from("\0quarry-files-1-");
     for byte in socket {

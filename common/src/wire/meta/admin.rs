@@ -99,7 +99,7 @@ pub enum AdminOp {
     /// A request about pools and device classes. → `Pools`
     #[doc(hidden)]
     Pools(super::pools::PoolsOp),
-    /// What the chunks of each pool are kept for. Open to all users. → `Usage`
+    /// The stored bytes of each pool, by the reason for keeping them. Open to all users. → `Usage`
     #[doc(hidden)]
     Usage,
     /// Whether space is being freed on full disks. Open to all users. → `Reclaiming`
@@ -334,7 +334,7 @@ pub enum AdminReply {
 pub struct Settings {
     /// The grace period before unreferenced data is deleted, in seconds.
     pub doom_grace_seconds: u64,
-    /// A disk that was down for so many seconds is out.
+    /// A disk is marked out after it has been down for this many seconds.
     pub out_after_seconds: u64,
 }
 
@@ -428,14 +428,14 @@ pub struct Registration {
     pub disks: Vec<DiskReport>,
 }
 
-/// What a dataserver reports of a disk.
+/// A dataserver's report on one disk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DiskReport {
     /// Its id; `None` for an empty directory, which becomes a new disk.
     pub disk: Option<DiskId>,
     /// The directory.
     pub path: String,
-    /// The operator said that the disk that was at this path is gone for good.
+    /// The operator has declared the previous disk at this path permanently lost.
     pub replaces_lost: bool,
     /// The open number of the start before this one.
     pub previous_open: OpenNumber,
@@ -489,7 +489,7 @@ pub struct Heartbeat {
 /// The reply to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HeartbeatReply {
-    /// What changed in the map.
+    /// The changes to the map.
     pub map: MapUpdate,
     /// The keys it needs.
     pub keys: Keys,
@@ -522,7 +522,7 @@ pub struct Status {
     pub directories: u64,
     /// Sessions that are open.
     pub sessions: u64,
-    /// Files without a name that wait to be emptied.
+    /// Files without a name that wait to be purged.
     pub orphans: u64,
     /// Chunks that lost their last reference and are not pending delete yet.
     pub unreferenced_chunks: u64,
@@ -597,7 +597,7 @@ pub struct DiskStatus {
     /// Milliseconds until this down disk is marked out, unless it returns or [`Status::none_goes_out`] is
     /// set.
     pub out_in_ms: Option<u64>,
-    /// Bytes a second that repair copies to it, over the last heartbeats.
+    /// Bytes per second that repair copies to it, over the last heartbeats.
     pub copies_per_second: u64,
 }
 
@@ -612,6 +612,6 @@ pub struct PgStatus {
     pub members: Vec<Option<(DiskId, MemberState)>>,
     /// Whether members are the target and all complete.
     pub clean: bool,
-    /// Disks beside the members that cover epochs of it.
+    /// Disks other than the members that cover epochs of it.
     pub holders: Vec<Holder>,
 }

@@ -73,12 +73,12 @@ use crate::limits::ACCESSED_MAX;
 use crate::map::diff::{MapDiff, MapQuery};
 use serde::{Deserialize, Serialize};
 
-/// A request on a `MetaRequests` stream. The answer is a [`MetaAnswer`].
+/// A request on a `MetaRequests` stream. The reply is a [`MetaAnswer`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MetaRequest {
-    /// The shard that it is for.
+    /// The target shard.
     pub shard: ShardId,
-    /// The greatest version that the caller has seen: the shard goes beyond it before it applies.
+    /// The greatest version that the caller has seen. The shard advances past it before it applies the request.
     pub seen: Version,
     /// The user that an admin acts for. Other callers leave it `None`.
     pub act_as: Option<Caller>,
@@ -100,7 +100,7 @@ pub enum MetaBody {
         session: SessionId,
         /// The number of this request, used once.
         number: RequestNumber,
-        /// The caller has the answers to all numbers below this one.
+        /// The caller has received the replies to all numbers below this one.
         answered_below: RequestNumber,
         /// The change.
         op: Op,
@@ -109,7 +109,7 @@ pub enum MetaBody {
     OpenSession,
     /// Keeps a session alive. Reply: `Renewed`.
     RenewSession(Renewal),
-    /// Ends a session: its unnamed inodes go. Reply: `Renewed`.
+    /// Ends a session and drops its unnamed inodes. Reply: `Renewed`.
     CloseSession(SessionId),
     /// Fetches what changed in the cluster map. Reply: `Map`.
     Map {
@@ -146,15 +146,14 @@ pub enum MetaBody {
         /// The chunks.
         chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
-    /// From a dataserver that stops: its disks are down from now on, without waiting for silence. Reply:
-    /// `Noted`.
+    /// From a dataserver that stops: marks its disks down without waiting for a timeout. Reply: `Noted`.
     Goodbye,
     /// From a client or dataserver: that dataserver does not respond. The leader verifies this itself. Reply:
     /// `Noted`.
     Suspect(ServerId),
     /// From a dataserver: these members have finished backfill. Stale reports are ignored. Reply: `Noted`.
     ReportComplete(Vec<Complete>),
-    /// From a dataserver: what is referenced in a group, where no holder can tell. Reply: `GroupChunks`.
+    /// From a dataserver: lists a group's referenced chunks, if no holder can list them. Reply: `GroupChunks`.
     GroupChunks {
         /// The pool.
         pool: crate::ids::PoolId,
@@ -163,17 +162,17 @@ pub enum MetaBody {
         /// Where the page begins: the `next` of the page before.
         from: Option<crate::ids::ChunkId>,
     },
-    /// From a dataserver that starts, before it touches its disks: the leader sees whether it is reached there, and whether
-    /// another process has its identity. Reply: `Noted`; `NotReached`, and `Configuration` to the second process.
+    /// From a starting dataserver, before it touches its disks: the leader checks that the address is reachable and
+    /// that no other process has its identity. Reply: `Noted`; `NotReached`, and `Configuration` to the second process.
     Introduce {
         /// `host:port` at which it is reached.
         address: String,
-        /// What tells it from another process with its certificate.
+        /// Distinguishes it from another process with the same certificate.
         process: crate::ids::ProcessNumber,
     },
-    /// Waits until a lock may be had, for a second at most, in the order of arrival. Reply: `LockTurn`; `Deadlock`.
+    /// Waits up to a second until a lock is available, in order of arrival. Reply: `LockTurn`; `Deadlock`.
     WaitForLock(LockWait),
-    /// From a client: when it has read what. The metaserver decides which access times follow. Reply: `Noted`.
+    /// From a client: the times of its reads, from which the metaserver derives access times. Reply: `Noted`.
     Accessed(
         #[serde(deserialize_with = "bounds::at_most::<_, _, ACCESSED_MAX>")]
         Vec<(InodeId, crate::time::Nanos)>,
@@ -273,8 +272,8 @@ pub struct Complete {
     pub pool: crate::ids::PoolId,
     /// The group.
     pub pg: crate::ids::PgId,
-    /// The epoch of the group's row with which it listed: the report counts only if the member has not
-    /// joined anew since.
+    /// The epoch of the row under which the member listed the chunks. The report is ignored if the member has rejoined
+    /// since.
     pub epoch: Epoch,
 }
 
@@ -303,10 +302,10 @@ pub struct Renewal {
     pub open_chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
 }
 
-/// The answer to a [`MetaRequest`].
+/// The reply to a [`MetaRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MetaAnswer {
-    /// The version of the state that it was made from.
+    /// The version of the state from which the reply was computed.
     pub version: Version,
     /// The epoch of the map: a caller with an older one fetches the difference.
     pub epoch: Epoch,
@@ -319,7 +318,7 @@ pub struct MetaAnswer {
     pub watched: Option<Watched>,
 }
 
-/// What the metaserver replies.
+/// The body of a metaserver's reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum MetaReply {
     /// To a read.
@@ -330,7 +329,7 @@ pub enum MetaReply {
     Session {
         /// The session.
         session: SessionId,
-        /// Renew well within so many milliseconds.
+        /// The length of the lease in milliseconds. Renew well before it ends.
         lease_ms: u32,
     },
     /// To `RenewSession` and `CloseSession`.
@@ -345,7 +344,7 @@ pub enum MetaReply {
     Heartbeat(HeartbeatReply),
     /// To `Gone`, `Goodbye`, `Suspect`, `ReportComplete`, `Introduce` and `Accessed`.
     Noted,
-    /// To `Due` and `Has`: what the disk is to delete.
+    /// To `Due` and `Has`: the chunks that the disk must delete.
     Due {
         /// At most 1,000.
         chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
@@ -359,7 +358,7 @@ pub enum MetaReply {
         /// Where the next page begins, if there is one.
         next: Option<crate::ids::ChunkId>,
     },
-    /// To `WaitForLock`: whether to try now; else to wait on.
+    /// To `WaitForLock`: whether to try now, rather than keep waiting.
     LockTurn(bool),
     /// To `AwaitRecall`: the roots of the delegations to return, if any.
     Recalled(Vec<InodeId>),
@@ -450,14 +449,14 @@ mod tests {
         assert!(codec::decode::<MetaRequest>("a request", &flat).is_ok());
         let text = refused(&request(list(vec![list(vec![])])));
         assert!(text.contains("lists cannot be nested"), "{text}");
-        // The end of it is the number of its operations.
+        // The last byte is the number of operations.
         let mut deep = flat[..flat.len() - 1].to_vec();
         deep.push(1);
         for _ in 0..100_000 {
             deep.extend_from_slice(&[18, 0, 1]);
         }
         refused(&deep);
-        // One that was refused leaves nothing behind.
+        // A rejected request leaves no decoding state behind.
         assert!(codec::decode::<MetaRequest>("a request", &flat).is_ok());
 
         let answer = MetaAnswer {
@@ -468,7 +467,7 @@ mod tests {
         };
         let flat = codec::encode(&answer);
         assert_eq!(codec::decode("an answer", &flat), Ok(answer));
-        // Before the reply in the list, and that there is no watch.
+        // Without the reply in the list, and without the `None` of `watched`.
         let mut deep = flat[..flat.len() - 2].to_vec();
         for _ in 0..100_000 {
             deep.extend_from_slice(&[4, 1]);
@@ -478,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_has_no_more_elements_than_can_be_done() {
+    fn the_elements_of_a_request_are_bounded() {
         let op = Op::Unlink {
             parent: InodeId::ROOT,
             name: Vec::new(),
@@ -564,7 +563,7 @@ mod tests {
         for (what, most, of) in lists {
             let some = codec::decode::<MetaRequest>("a request", &request(of(most)));
             assert!(some.is_ok(), "{what}");
-            // What came before this bound stands in logs.
+            // Logs may hold entries that predate this limit.
             let more = of(most + 1);
             let stored = codec::encode(&more);
             assert!(codec::decode::<Op>("a command", &stored).is_ok(), "{what}");

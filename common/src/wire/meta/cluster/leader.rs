@@ -28,7 +28,7 @@ pub fn not_leader(leader: Option<(ServerId, &str)>) -> Error {
     Error::new(Code::NotLeader, text).with_source(Redirect { leader })
 }
 
-/// What separates the text that names no leader from the reason.
+/// The separator between the text that names no leader and the reason.
 const BECAUSE: &str = "; ";
 
 /// The `NotLeader` error of a metaserver that knows why no leader can be elected. `reason` must not contain

@@ -1,4 +1,4 @@
-//! What the leader knows about the program, certificate and clock of each server.
+//! The leader's view of each server's program, certificate and clock.
 
 use crate::ids::ServerId;
 use crate::time::Nanos;
@@ -44,13 +44,13 @@ pub struct ServerInfo {
     pub id: ServerId,
     /// Its `host:port`.
     pub address: String,
-    /// What the last successful handshake showed. `None` if this leader has never reached the server.
+    /// The last successful handshake. `None` if this leader has never reached the server.
     pub seen: Option<Handshake>,
     /// Why the latest attempt to reach it failed. `None` if it succeeded.
     pub error: Option<String>,
 }
 
-/// What a server showed in a handshake.
+/// The information from a server's handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handshake {
     /// Its version.

@@ -198,7 +198,7 @@ pub struct SlowDisk {
     pub is_avoided: bool,
 }
 
-/// What a dataserver needs to know about the others to pace its copies.
+/// The state of the other dataservers, by which a dataserver paces its copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterActivity {
     /// The dataservers that are serving clients.
@@ -209,7 +209,7 @@ pub struct ClusterActivity {
     pub pace: MovePace,
 }
 
-/// What one server is doing.
+/// The activity of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerReport {
     /// Its workers.
@@ -219,11 +219,11 @@ pub struct ServerReport {
     pub has_clients: bool,
     /// The requests that it has refused as overloaded.
     pub refusals: RefusalCount,
-    /// What a dataserver has served since its previous report.
+    /// A dataserver's traffic since its previous report.
     pub traffic: Traffic,
 }
 
-/// What a dataserver has served in one interval.
+/// A dataserver's traffic in one interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// The length of the interval.
@@ -264,7 +264,7 @@ pub struct ServerWorkers {
 /// The state of one worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerReport {
-    /// What it does, such as `backfill`.
+    /// Its name, such as `backfill`.
     pub name: String,
     /// The disk that it works on, if each disk has such a worker.
     pub disk: Option<DiskId>,
@@ -307,7 +307,7 @@ pub enum Pace {
 /// How far a job is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// What is finished.
+    /// The finished amount.
     pub done: u64,
     /// The size of the job, if it is known.
     pub total: Option<u64>,

@@ -7,7 +7,7 @@ use crate::time::Nanos;
 
 const PREFIX: &str = ".watch.";
 
-/// The longest lifetime, in seconds. Anybody who may list a directory can keep its deleted data for this long.
+/// The longest lifetime, in seconds. Any user who may list a directory can keep its deleted data for this long.
 pub const LIFETIME_MAX: u32 = 30 * 86_400;
 
 /// The limit on the snapshots of cursors in one directory. One user may have half of them.

@@ -23,7 +23,7 @@ pub enum When {
     Cron(String),
 }
 
-/// What a schedule does.
+/// The timing, retention and backup settings of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     /// When snapshots are taken.

@@ -47,7 +47,7 @@ pub enum FileReply {
         page: Page,
         contents: Vec<Option<ListedContents>>,
     },
-    /// What the path leads to, and all of its extents if it is a small file.
+    /// The inode at the path, and all of its extents if it is a small file.
     File {
         attr: Attr,
         extents: Option<ExtentPage>,

@@ -37,7 +37,7 @@ pub const OWNER_XATTRS: &[u8] = b"user.s3.owner.";
 #[doc(hidden)]
 pub const ACL_XATTR: &[u8] = b"user.s3.owner.acl";
 
-/// The extended attribute that holds the policy of a bucket. Every policy grants something to everybody.
+/// The extended attribute that holds the policy of a bucket. Every policy grants some public access.
 #[doc(hidden)]
 pub const POLICY_XATTR: &[u8] = b"user.s3.owner.policy";
 

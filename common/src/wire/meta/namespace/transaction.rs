@@ -38,7 +38,7 @@ pub struct Condition {
     pub expected: Expected,
 }
 
-/// What a precondition expects at its path.
+/// The state that a precondition expects at its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expected {
     /// Nothing, not even a dangling symbolic link.
@@ -113,7 +113,7 @@ pub enum Staged {
     Unnamed(InodeId),
 }
 
-/// What a step may remove.
+/// The kinds of entries that a step may remove.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Removal {
     /// Anything but a directory, like `rm`.

@@ -42,7 +42,7 @@ pub enum AccountOp {
     },
     /// The access keys of one user or of all, without their secrets. Only admins see those of others. → `AccessKeys`
     AccessKeys(Option<String>),
-    /// What is needed to verify signatures. For gateways and admins. → `Keyring`
+    /// The users and keys needed to verify signatures. For gateways and admins. → `Keyring`
     Keyring {
         /// The `changes` of the last reply, if there was one.
         known: Option<u64>,
@@ -270,7 +270,7 @@ pub enum AccountReply {
 /// The public half of the credentials with which a user signs S3 requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKey {
-    /// What S3 clients call the access key id.
+    /// The S3 access key id.
     pub id: String,
     /// The user as whom signed requests act.
     pub user: String,

@@ -53,7 +53,7 @@ impl fmt::Debug for JoinReply {
     }
 }
 
-/// What a new server needs to start.
+/// The credentials, peers and settings with which a new server starts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
     /// The text of its identity file.

@@ -12,7 +12,7 @@ pub const USERS_MAX: usize = 100_000;
 /// The directories in which one user is a superuser.
 pub const SUBTREES_MAX: usize = 16;
 
-/// Whom a service may impersonate, and from where.
+/// The users that a service may impersonate, and the networks from which it may do so.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyRule {
     /// Every ordinary user.

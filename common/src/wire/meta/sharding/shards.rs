@@ -100,14 +100,14 @@ pub struct ShardStatus {
     pub report: Result<ShardReport>,
 }
 
-/// What the leader of a shard reports.
+/// The report of a shard's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardReport {
     /// The leader.
     pub leader: ServerId,
     /// The members of the Raft group, with their progress.
     pub members: Vec<MetaserverStatus>,
-    /// What the shard holds.
+    /// The shard's totals.
     pub totals: ShardTotals,
     /// Warnings for the operator.
     pub warnings: Vec<String>,
@@ -124,7 +124,7 @@ pub struct ShardTotals {
     pub directories: u64,
     /// Its open sessions.
     pub sessions: u64,
-    /// Files without a name that wait to be emptied.
+    /// Files without a name that wait to be purged.
     pub orphans: u64,
     /// Chunks that lost their last reference and are not pending delete yet.
     pub unreferenced_chunks: u64,

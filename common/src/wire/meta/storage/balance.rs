@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A request about the balancer. Each is answered with a [`BalanceStatus`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BalanceOp {
-    /// Reports how even the disks are, and what is moving. Open to all users.
+    /// Reports how even the disks are, and the moves in progress. Open to all users.
     Status,
     /// Cancels the moves that have not started, and stops splitting. Rebuilds and drains continue.
     Pause,
@@ -64,7 +64,7 @@ pub struct BalanceStatus {
 /// Whether the balancer runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BalanceMode {
-    /// It does.
+    /// The balancer runs.
     On,
     /// An admin has paused it.
     Paused,
@@ -104,7 +104,7 @@ pub struct PoolBalance {
     pub disks: Vec<DiskBalance>,
 }
 
-/// What keeps a pool from becoming even.
+/// The reason why a pool cannot become even.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BalanceLimit {
     /// This host has more capacity than the host rule lets the pool use.

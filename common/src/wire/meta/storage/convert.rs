@@ -116,9 +116,9 @@ pub struct ConvertStatus {
 pub struct Skipped {
     /// In files that store less than 4 MiB.
     pub small_files: u64,
-    /// In chunks that are too short to save space, and that packing would duplicate.
+    /// In chunks that are too short to save space, and that combining would duplicate.
     pub shared_chunks: u64,
-    /// In chunks that are too short to save space, and have too little replicated data nearby to be packed with.
+    /// In chunks that are too short to save space, and have too little replicated data nearby to be combined with.
     pub isolated_chunks: u64,
 }
 

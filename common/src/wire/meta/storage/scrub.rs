@@ -56,7 +56,7 @@ pub enum ScrubOp {
     Unreadable,
 }
 
-/// A change to what is scrubbed and when.
+/// A change to the scope or the interval of scrubbing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScrubChange {
     /// Verifies everything on one disk, or on all, from now on.
@@ -72,7 +72,7 @@ pub enum ScrubChange {
 pub enum ScrubReply {
     /// The state of every disk.
     Status(ScrubStatus),
-    /// What the dataserver's disks are to do. `None` below feature level 2, where nothing is scrubbed.
+    /// The orders for the dataserver's disks. `None` below feature level 2, where nothing is scrubbed.
     Orders(Option<ScrubOrders>),
     /// A page of referenced chunks.
     Referenced {
@@ -106,7 +106,7 @@ pub struct Unreadable {
     pub may_be_more: bool,
 }
 
-/// What the disks of a dataserver are to do.
+/// The scrub orders for the disks of a dataserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubOrders {
     /// The cluster's time.
@@ -117,7 +117,7 @@ pub struct ScrubOrders {
     pub requests: Vec<(DiskId, Version)>,
 }
 
-/// What a disk reports about scrubbing.
+/// A disk's report on scrubbing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubReport {
     /// The disk.
@@ -132,7 +132,7 @@ pub struct ScrubReport {
     pub run: Option<ScrubRun>,
     /// Bad replicas that scrubbing has ever found on this disk.
     pub found: u64,
-    /// Replicas that are known to be bad or missing now, whoever found them.
+    /// Replicas that are known to be bad or missing now, however they were found.
     pub bad: u64,
     /// Those of `bad` for which no disk has a good replica.
     pub lost: u64,

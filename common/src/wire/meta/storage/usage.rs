@@ -1,4 +1,4 @@
-//! What the chunks of each pool are kept for, as the leaders of the shards have measured it.
+//! The stored bytes of each pool by the reason for keeping them, as the shards' leaders have measured them.
 
 use crate::ids::{PoolId, ShardId};
 use serde::{Deserialize, Serialize};
