@@ -22,7 +22,7 @@ const AT_A_TIME: usize = 16;
 const FILE_LEN: u64 = 64 << 20;
 const WRITE_LEN: u64 = 4_096;
 
-/// Calls it again and again for a while; returns how often a second.
+/// Repeats `call` for `duration`. Returns the calls per second.
 fn rate(duration: Duration, mut call: impl FnMut(u64) -> Done<()>) -> Done<f64> {
     let (begun, mut count) = (Instant::now(), 0);
     while begun.elapsed() < duration {
@@ -59,7 +59,7 @@ fn names(dir: &Path) -> Done<Vec<PathBuf>> {
     Ok(names.collect::<std::io::Result<_>>()?)
 }
 
-/// Where the next write goes: everywhere, in an order that is the same each time.
+/// The offset of the next write, in a reproducible order that covers the file.
 fn place(count: u64) -> u64 {
     count.wrapping_mul(0x9e37_79b9_7f4a_7c15) % (FILE_LEN / WRITE_LEN) * WRITE_LEN
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
-/// Nobody else changes anything.
+/// Long, because no other process changes this file system.
 const TTL: Duration = Duration::from_secs(86_400);
 
 const LEN_MAX: u32 = 1 << 20;
@@ -25,10 +25,10 @@ const LEN_MAX: u32 = 1 << 20;
 struct Node {
     attr: FileAttr,
     parent: u64,
-    /// Of a file, or the target of a symbolic link.
+    /// The contents of a file, or the target of a symbolic link.
     bytes: Vec<u8>,
     names: HashMap<OsString, u64>,
-    /// The same names in the order in which they came.
+    /// The same names in creation order.
     listed: BTreeMap<u64, (OsString, u64)>,
 }
 

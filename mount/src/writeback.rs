@@ -111,7 +111,7 @@ impl MountState {
         }
         let is_chown = set.uid.is_some() || set.gid.is_some();
         if is_chown && self.permissions.only_kernel_checks() {
-            // Whether this bit survives depends on groups that the cluster is not told.
+            // Whether this bit survives depends on groups that are not sent to the cluster.
             let attr = self.predicted(inode, 0).await?;
             if attr.is_some_and(|attr| attr.kind == FileKind::File && attr.mode & SET_GID != 0) {
                 return self.hand_over(inode, true).await.map(|()| None);

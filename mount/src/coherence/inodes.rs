@@ -45,7 +45,7 @@ pub struct InodeTable {
     short_reads: AtomicU64,
 }
 
-/// What the kernel was sent about a cached inode.
+/// The kernel's cached state of an inode.
 #[derive(Debug, Default)]
 struct CachedInode {
     /// The permission bits last reported to the kernel. `xattrs` is from the same reply.
@@ -276,7 +276,7 @@ impl InodeTable {
         self.cached().add_lookups(inode, lookups, new);
     }
 
-    /// What the next process needs in order to keep the kernel's pages. `losses` is the client's count.
+    /// The state that the next process needs to keep the kernel's pages. `losses` is the client's count.
     pub fn save(&self, losses: u64) -> Vec<SavedInode> {
         let saved = |(inode, cached): (InodeId, &CachedInode)| SavedInode {
             inode,
@@ -414,7 +414,7 @@ impl InodeTable {
         self.with(inode, |it| it.pages)
     }
 
-    /// Records the state of the page cache after the kernel was told to keep or invalidate it.
+    /// Records the state of the page cache after the mount made the kernel keep or invalidate it.
     pub fn set_page_state(&self, inode: InodeId, pages: PageState) {
         self.cached().handle_opened(&inode);
         self.with(inode, |it| it.pages = pages);

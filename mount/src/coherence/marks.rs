@@ -38,7 +38,7 @@ impl<K: Clone + Eq + Hash> Marks<K> {
         lock(&self.0).is_empty()
     }
 
-    /// All that is marked.
+    /// All marked keys.
     pub fn all(&self) -> Vec<K> {
         lock(&self.0).keys().cloned().collect()
     }

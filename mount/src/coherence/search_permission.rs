@@ -24,7 +24,7 @@ impl MountState {
     /// Asks whether the user may search `dir`, unless the result is cached or could not be cached.
     ///
     /// # Errors
-    /// Those of any metadata read, except `AccessDenied`, which each lookup reports itself.
+    /// Metaserver errors, except `AccessDenied`, which each lookup reports itself.
     pub async fn fetch_search_permission(&self, dir: InodeId) -> Result<()> {
         let is_wanted = self.caches_dentries() && {
             let cached = self.client.metadata_cache_of(dir);

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 const COPY_MAX: u64 = 1 << 30;
 
 /// `fallocate` checks the free space for requests of at least this size.
-const MUCH: u64 = 64 << 20;
+const SPACE_CHECK_LEN_MIN: u64 = 64 << 20;
 
 /// A read that takes longer releases its memory reservation until the data arrives.
 const MEMORY_HOLD_MAX: Duration = Duration::from_secs(5);
@@ -135,8 +135,8 @@ impl MountState {
             .await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         // A caller that allocates this much wants to know whether the space exists.
-        let is_much = len >= MUCH && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
-        if is_much {
+        let checks_space = len >= SPACE_CHECK_LEN_MIN && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
+        if checks_space {
             let space = self.space.get(&self.client).await?;
             // A total of zero means that no disk has reported yet.
             let exceeds = |len| space.total > 0 && len > space.free;

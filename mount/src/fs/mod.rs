@@ -86,7 +86,7 @@ struct Operation {
     /// The file that it changes while bypassing the page cache. The kernel invalidates the pages
     /// after the reply, but not if the caller is killed first.
     contents: Option<INodeNo>,
-    /// What it needs from the invalidation stream.
+    /// Its dependence on the invalidation stream.
     stream: StreamUse,
 }
 
@@ -258,7 +258,7 @@ impl FileSystem {
         reply: ReplyEmpty,
     ) {
         let mut asked = self.state.interrupts.begin(request.unique(), request.pid());
-        let (tell, signalled) = oneshot::channel();
+        let (signal, signalled) = oneshot::channel();
         let state = self.state.clone();
         self.spawn(async move {
             let work = state.lock(handle, wanted, waits.then_some(signalled));
@@ -266,7 +266,7 @@ impl FileSystem {
             let given_up = async {
                 asked.is_signalled().await;
                 // The lock may have been granted in the meantime.
-                tell.send(()).ok();
+                signal.send(()).ok();
                 asked.is_killed().await;
             };
             tokio::select! {
@@ -286,11 +286,11 @@ impl FileSystem {
     }
 }
 
-/// Binds a dentry to the function `tell`, which sends the reply.
+/// Binds a dentry to the function `send`, which sends the reply.
 fn under<T>(
     parent: INodeNo,
     name: &OsStr,
-    tell: fn(&MountState, ReplyEntry, Dentry<'_>, T),
+    send: fn(&MountState, ReplyEntry, Dentry<'_>, T),
 ) -> impl FnOnce(&MountState, ReplyEntry, T) + Send + use<T> {
     let name = name.as_bytes().to_vec();
     move |state, reply, found| {
@@ -299,7 +299,7 @@ fn under<T>(
             parent,
             name: &name,
         };
-        tell(state, reply, named, found);
+        send(state, reply, named, found);
     }
 }
 

@@ -23,9 +23,9 @@ impl MountState {
     /// `ESTALE`, which makes the kernel repeat the lookup and the check.
     pub async fn as_owner(&self, requester: Requester, inode: InodeId) -> FsResult<Client> {
         let (users, groups) = requester.acts_as();
-        let (told_user, told_group) = self.inodes.owners(inode).unzip();
+        let (cached_uid, cached_gid) = self.inodes.owners(inode).unzip();
         let attr = self.current_attr(inode).await?;
-        let is_owner = told_user == Some(attr.uid) || users.contains(attr.uid.0);
+        let is_owner = cached_uid == Some(attr.uid) || users.contains(attr.uid.0);
         if !is_owner && self.permissions.only_kernel_checks() {
             return Err(Errno::ESTALE.into());
         }
@@ -33,7 +33,7 @@ impl MountState {
             // It may not act as another user.
             return Ok(self.client.clone());
         }
-        let is_member = told_group == Some(attr.gid) || groups.contains(attr.gid.0);
+        let is_member = cached_gid == Some(attr.gid) || groups.contains(attr.gid.0);
         Ok(self.client.act_as(Caller {
             uid: attr.uid,
             // Only a member of the group keeps the set-group-id bit.

@@ -65,7 +65,7 @@ impl MountState {
             .collect()
     }
 
-    /// Commits what was written to a file, also through a mapping.
+    /// Commits the writes to a file, including those through a mapping.
     ///
     /// # Errors
     /// The file has lost writes, so it must not take the place of another.

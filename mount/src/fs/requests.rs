@@ -363,7 +363,7 @@ impl Filesystem for FileSystem {
         reply: ReplyCreate,
     ) {
         let operation = Operation::making("create", parent, name);
-        let (requester, name, told) = (Requester::of(request), owned(name), owned(name));
+        let (requester, name, new_name) = (Requester::of(request), owned(name), owned(name));
         let thread = request.pid();
         let work = move |state: Arc<MountState>| async move {
             let mode = new_mode(mode, umask);
@@ -372,7 +372,7 @@ impl Filesystem for FileSystem {
             state.open_retries.end(thread, made)
         };
         let finish = move |state: &MountState, reply, new| {
-            let (parent, name) = (state.inodes.inode(parent), &told[..]);
+            let (parent, name) = (state.inodes.inode(parent), &new_name[..]);
             created(state, reply, Some(Dentry { parent, name }), new);
         };
         self.answer(request, operation, reply, work, finish);
@@ -562,8 +562,8 @@ impl Filesystem for FileSystem {
             let open = state.files.get(handle)?;
             state.conflicting_lock(open, wanted).await
         };
-        self.answer(request, "getlk", reply, work, |_, reply, told| {
-            reply.locked(told.start, told.end, told.mode, told.pid);
+        self.answer(request, "getlk", reply, work, |_, reply, lock| {
+            reply.locked(lock.start, lock.end, lock.mode, lock.pid);
         });
     }
 

@@ -187,7 +187,7 @@ impl MountState {
 
     /// The client that sets or removes an attribute on behalf of a caller.
     async fn setting(&self, requester: Requester, inode: InodeId, name: &[u8]) -> FsResult<Client> {
-        // Nobody else can have changed the owner of a predicted inode.
+        // No other client can have changed the owner of a predicted inode.
         let is_alone =
             self.permissions.only_kernel_checks() && self.predicted(inode, 0).await?.is_none();
         let loses_set_id = self.permissions.is_trusted(requester) && requester.loses_set_id;

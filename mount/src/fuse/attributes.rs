@@ -33,26 +33,26 @@ pub fn system_time(time: Nanos) -> SystemTime {
     }
 }
 
-/// Packs a device number for FUSE: 12 bits of major number between the 20 bits of minor number.
-fn packed_device(device: u64) -> u32 {
+/// Encodes a device number for FUSE: 12 bits of major number between the 20 bits of minor number.
+fn encode_device(device: u64) -> u32 {
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12)
 }
 
-/// Unpacks a FUSE device number into a Linux `dev_t`.
-pub fn device(packed: u32) -> u64 {
-    let major = (packed & 0xf_ff00) >> 8;
-    let minor = (packed & 0xff) | ((packed >> 12) & 0xf_ff00);
+/// Decodes a FUSE device number into a Linux `dev_t`.
+pub fn device(encoded: u32) -> u64 {
+    let major = (encoded & 0xf_ff00) >> 8;
+    let minor = (encoded & 0xff) | ((encoded >> 12) & 0xf_ff00);
     rustix::fs::makedev(major, minor)
 }
 
 /// The kind of node that mknod(2) creates, or `None` for a regular file.
-pub fn node_kind(mode: u32, packed: u32) -> Option<NodeKind> {
+pub fn node_kind(mode: u32, encoded: u32) -> Option<NodeKind> {
     match mode & libc::S_IFMT {
         libc::S_IFIFO => Some(NodeKind::Fifo),
         libc::S_IFSOCK => Some(NodeKind::Socket),
-        libc::S_IFCHR => Some(NodeKind::CharDevice(device(packed))),
-        libc::S_IFBLK => Some(NodeKind::BlockDevice(device(packed))),
+        libc::S_IFCHR => Some(NodeKind::CharDevice(device(encoded))),
+        libc::S_IFBLK => Some(NodeKind::BlockDevice(device(encoded))),
         _ => None,
     }
 }
@@ -72,7 +72,7 @@ pub fn file_attr(attr: &Attr, number: INodeNo, (uid, gid): (u32, u32)) -> FileAt
         nlink: attr.links,
         uid,
         gid,
-        rdev: packed_device(attr.device),
+        rdev: encode_device(attr.device),
         blksize: PREFERRED_LEN,
         flags: 0,
     }
@@ -125,7 +125,7 @@ pub mod tests {
     fn devices_keep_their_numbers() {
         for (major, minor) in [(1, 3), (8, 17), (259, 65_537), (4_095, 0xf_ffff), (0, 0)] {
             let made = rustix::fs::makedev(major, minor);
-            assert_eq!(device(packed_device(made)), made, "{major}:{minor}");
+            assert_eq!(device(encode_device(made)), made, "{major}:{minor}");
         }
     }
 

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn no_program_is_told_to_try_again() {
+    fn no_error_becomes_eagain() {
         for code in Code::ALL {
             let errno = of("test", &Error::new(*code, "text")).code();
             assert_ne!(errno, libc::EAGAIN, "{code:?}");

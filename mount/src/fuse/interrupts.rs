@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_is_told_from_other_signals() {
+    fn a_kill_is_distinguished_from_other_signals() {
         let status = |thread, process| {
             format!("Name:\tcat\nSigPnd:\t{thread}\nShdPnd:\t{process}\nSigBlk:\tffff\n")
         };
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_signal_counts_whichever_thread_tells_it_first() {
+    async fn a_signal_counts_whichever_thread_reports_it_first() {
         let interrupts = Arc::new(Interrupts::default());
         // No process has this pid, so it counts as dead.
         let dead = u32::MAX;
@@ -215,7 +215,7 @@ mod tests {
         early.is_given_up().await;
         let mut other = interrupts.begin(RequestId(6), dead);
         let waited = tokio::time::timeout(Duration::from_millis(20), other.is_given_up());
-        assert!(waited.await.is_err(), "nobody signalled it");
+        assert!(waited.await.is_err(), "it was not signalled");
         drop((known, early, other));
         assert!(interrupts.table().waiting.is_empty());
     }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What a request needs from the invalidation stream.
+/// A request's dependence on the invalidation stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamUse {
     /// The kernel may cache the reply, so the request resumes the stream and waits for it.
     Required,
     /// The reply is cached only if the stream is running. For the root's attributes, which `df` and
-    /// monitoring agents poll on mounts that nobody uses.
+    /// monitoring agents poll on idle mounts.
     Optional,
     /// The reply is never cached.
     None,

@@ -157,16 +157,19 @@ fn config(state: &MountState, source: &str, settings: &MountSettings) -> Config 
         let contexts = settings.contexts.iter().cloned().map(MountOption::CUSTOM);
         config.mount_options.extend(contexts);
     }
-    let everybodys = state.permissions.kernel_checks();
+    let is_multi_user = state.permissions.kernel_checks();
     for (option, is_set) in [
-        (MountOption::DefaultPermissions, everybodys),
+        (MountOption::DefaultPermissions, is_multi_user),
         (MountOption::RO, options.read_only == Some(true)),
         // As on a local disk, but only if uids are this machine's.
         (
             MountOption::Suid,
-            everybodys && options.no_suid == Some(false),
+            is_multi_user && options.no_suid == Some(false),
         ),
-        (MountOption::Dev, everybodys && options.no_dev != Some(true)),
+        (
+            MountOption::Dev,
+            is_multi_user && options.no_dev != Some(true),
+        ),
         (MountOption::NoExec, options.no_exec == Some(true)),
         (MountOption::NoAtime, options.no_atime),
         (MountOption::Sync, options.sync == Some(true)),

@@ -213,7 +213,7 @@ impl MountOptions {
     /// Applies an `-o` list, such as `ro,timeout=30`.
     ///
     /// # Errors
-    /// An option is unknown or invalid. The message says what is accepted.
+    /// An option is unknown or invalid. The message lists the accepted forms.
     pub fn add(&mut self, list: &str) -> Result<(), String> {
         list.split(',')
             .filter(|option| !option.is_empty())
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_named_with_what_would_be() {
+    fn an_invalid_option_is_reported_with_the_valid_ones() {
         for (list, named) in [
             ("ro,frobnicate", "unknown mount option 'frobnicate'"),
             ("timeout", "unknown mount option 'timeout'"),

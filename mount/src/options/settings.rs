@@ -49,7 +49,7 @@ impl MountSettings {
     /// Applies an `-o` list, such as `writeback,timeout=30`.
     ///
     /// # Errors
-    /// An option is unknown or invalid. The message says what is accepted.
+    /// An option is unknown or invalid. The message lists the accepted forms.
     pub fn add(&mut self, list: &str) -> Result<(), String> {
         // The categories of a context are separated by commas, within quotes.
         let mut is_quoted = false;
@@ -95,7 +95,7 @@ impl MountSettings {
 
 fn writeback_delay(option: &str, text: &str) -> Result<Duration, String> {
     match seconds(option, text)? {
-        // Whoever writes this is more likely to mean "off" than "without delay".
+        // A zero more likely means "off" than "without delay".
         delay if delay.is_zero() => Err(format!(
             "mount option '{option}': the delay must not be zero; 'nowriteback' turns the option off"
         )),

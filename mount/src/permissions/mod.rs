@@ -14,7 +14,7 @@ use quarry_common::wire::meta::machines::Machine;
 use quarry_common::wire::meta::roles::Claim;
 use quarry_common::wire::meta::{Attr, Caller, SetAttr, User};
 
-/// Who checks permissions, and as which user.
+/// Where permissions are checked, and as which user.
 #[derive(Clone, Debug)]
 pub enum PermissionMode {
     /// Each request runs as its caller. Used when root mounts with an admin's client file: ids are
@@ -66,7 +66,7 @@ impl PermissionMode {
     /// Asks the cluster for the user of a client file, and chooses the mode. Returns whether the user may write.
     ///
     /// # Errors
-    /// Those of any metaserver request; `AccessDenied` if the cluster does not know the user.
+    /// Metaserver errors; `AccessDenied` if the cluster does not know the user.
     pub async fn find(client: &Client, local: (u32, u32)) -> Result<(PermissionMode, bool)> {
         // The stat checks that the certificate is accepted.
         client.stat_inode(InodeId::ROOT).await?;
@@ -92,7 +92,7 @@ impl PermissionMode {
     /// The mode with `-o containers` for the directory `root`. It is unchanged if the user lacks the rights.
     ///
     /// # Errors
-    /// Those of any metaserver request.
+    /// Metaserver errors.
     pub async fn for_containers(self, client: &Client, root: InodeId) -> Result<PermissionMode> {
         let one = match &self {
             PermissionMode::SingleUser(one) => one,
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_admins_mount_by_root_is_everybodys() {
+    fn only_an_admins_mount_by_root_acts_for_each_caller() {
         assert!(PermissionMode::new(&user(0, true), (0, 0)).kernel_checks());
         assert!(!PermissionMode::new(&user(0, true), (1000, 1000)).kernel_checks());
         assert!(!PermissionMode::new(&user(1000, false), (0, 0)).kernel_checks());

@@ -1,8 +1,8 @@
 //! Lets another process continue a mount, after a takeover or a crash.
 //!
-//! The kernel's connection lives as long as any process has the FUSE device open. What the kernel expects of the mount
-//! is kept in shared memory ([`store`], in the format of [`entry`]): unanswered requests, inodes, dentries
-//! ([`names`]), handles, and what a crash would lose ([`risks`]).
+//! The kernel's connection lives as long as any process has the FUSE device open. The state that the kernel relies on
+//! is kept in shared memory ([`store`], in the format of [`entry`]): unanswered requests, inodes, dentries ([`names`]),
+//! handles, and what a crash would lose ([`risks`]).
 //!
 //! For a takeover, the old process first commits everything and adds its sessions and locks ([`pause`]). In both cases
 //! the new process then builds its own state from the entries ([`restore`]).

@@ -117,7 +117,7 @@ mod tests {
     const PLACE: SnapshotKey = (Version(1_700_000_000_000_000), InodeId(77));
 
     #[test]
-    fn a_number_stands_for_one_place_until_it_was_forgotten_as_often_as_it_was_told() {
+    fn a_number_keeps_its_key_until_the_lookup_count_is_zero() {
         let numbers = SnapshotInodeTable::default();
         let number = numbers.add_lookup(PLACE, "a", record);
         assert_eq!(numbers.add_lookup(PLACE, "a", record), number);

@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_back_finds_what_was_there() {
+    fn seeking_back_finds_the_same_entries() {
         let dir = Dir((0..200).collect());
         let mut places = PageIndex::new();
         assert_eq!(dir.read(&mut places, 0, 1_000).len(), 200);

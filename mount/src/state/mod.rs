@@ -63,7 +63,7 @@ pub struct MountState {
     pub writeback: Option<Arc<WritebackCache>>,
     /// For each shard, the invalidation stream during which a machine was last allowed to write.
     pub writable_streams: Mutex<HashMap<quarry_common::ids::ShardId, Option<u64>>>,
-    /// Who checks permissions, and as which user.
+    /// Where permissions are checked, and as which user.
     pub permissions: PermissionMode,
     /// The inodes that the kernel has cached.
     pub inodes: Arc<InodeTable>,

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
 /// How long the cluster's space is cached.
-const GOOD_FOR: Duration = Duration::from_secs(5);
+const SPACE_TTL: Duration = Duration::from_secs(5);
 
 /// How long quotas are cached. They are cheap to fetch, and fill much faster than a cluster.
-const QUOTAS_GOOD_FOR: Duration = Duration::from_secs(1);
+const QUOTAS_TTL: Duration = Duration::from_secs(1);
 
 /// Caches the cluster's space and the quotas of the inode that was asked about last.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub struct SpaceCache {
     quotas: Mutex<Option<(Instant, InodeId, Vec<QuotaStatus>)>>,
 }
 
-/// What statfs(2) reports of bytes or of inodes.
+/// The statfs(2) figures for bytes or for inodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// The size of the cluster or of the quota.
@@ -46,11 +46,11 @@ impl SpaceCache {
     /// for the dataservers, and do not fail for lack of space.
     ///
     /// # Errors
-    /// Those of any metaserver request.
+    /// Metaserver errors.
     pub async fn get(&self, client: &Client) -> Result<Space> {
         let mut known = self.cluster.lock().await;
         if let Some((asked_at, space)) = *known
-            && asked_at.elapsed() < GOOD_FOR
+            && asked_at.elapsed() < SPACE_TTL
         {
             return Ok(space);
         }
@@ -65,7 +65,7 @@ impl SpaceCache {
     /// The bytes and the inodes that the quotas above an inode leave.
     ///
     /// # Errors
-    /// Those of any metaserver request.
+    /// Metaserver errors.
     pub async fn at(&self, client: &Client, inode: InodeId) -> Result<(Capacity, Capacity)> {
         let space = self.get(client).await?;
         let shown = space.within(&self.quotas(client, inode).await?);
@@ -79,7 +79,7 @@ impl SpaceCache {
         let mut known = self.quotas.lock().await;
         if let Some((asked_at, about, quotas)) = &*known
             && *about == inode
-            && asked_at.elapsed() < QUOTAS_GOOD_FOR
+            && asked_at.elapsed() < QUOTAS_TTL
         {
             return Ok(quotas.clone());
         }

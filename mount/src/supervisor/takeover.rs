@@ -1,7 +1,7 @@
 //! Both sides of `quarry mount --takeover`.
 //!
 //! The new worker connects while the old one serves. Then the old one pauses, and the new one restores its state. Up to
-//! there any failure resumes the old one. Only then is it told to exit, and the new one to serve.
+//! there any failure resumes the old one. Only then does the supervisor make it exit, and the new one serve.
 
 use super::process::Process;
 use super::protocol::{Launch, Message, exactly, receive, send, unexpected};
