@@ -59,7 +59,7 @@
 //! | `mirror` | Replication of snapshots to another cluster |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
-//! | `transaction` | [`Transaction`]: staging files, and committing them with other changes |
+//! | `transaction` | [`Transaction`]: uploading files, and committing them with other changes |
 //! | `tree` | Upload, download, copy and removal of directory trees |
 //! | `client` | [`Client`]: connecting, the namespace, opening and publishing files, snapshot views, administration |
 //! | `file` | Open files: read-ahead, prefetch, write-back and locks |

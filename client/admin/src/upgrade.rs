@@ -16,7 +16,7 @@ pub struct Progress {
     pending: bool,
     can_finalize: bool,
     can_roll_back: bool,
-    /// What finalizing enables.
+    /// The features that finalizing enables.
     features: Vec<&'static str>,
     /// The servers that prevent finalizing, each with its remedy.
     blockers: Vec<String>,
@@ -78,7 +78,7 @@ impl Progress {
         }
     }
 
-    /// The state, a table of the servers, and what is left to do.
+    /// The state, a table of the servers, and the remaining steps.
     pub fn text(&self) -> String {
         let (level, target) = (self.feature_level, self.target_level);
         let mut table = Table::new(&["server", "address", "version", "newest level"], &[]);

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_joins_a_group_through_the_number_of_a_uid() {
+    fn no_user_joins_a_group_through_the_number_of_a_uid() {
         assert!(default_gid(&accounts(), "eve", Uid(1003)).is_err());
         let own = default_gid(&accounts(), "staff", Uid(1003));
         assert_eq!(own.unwrap(), Gid(1003));

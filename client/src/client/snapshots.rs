@@ -37,7 +37,7 @@ impl SnapshotSelector {
         }
     }
 
-    /// For messages.
+    /// Describes the selector for error messages.
     fn shown(&self) -> String {
         let name = shown(&self.name);
         match self.not_after {
@@ -68,8 +68,8 @@ impl SnapshotSelector {
         })
     }
 
-    /// The one that is meant among those of several directories, the lowest of which is the first, and its directory: the nearest of the
-    /// name; for a time the newest of all, or a directory with one old snapshot would hide the young ones of those above it.
+    /// Selects among the snapshots of several directories, given deepest first. A name selects the nearest match. A
+    /// time selects the newest of all, so that one old snapshot does not hide an ancestor's newer ones.
     fn find_above<'a>(
         &self,
         levels: &'a [(&'a [u8], Vec<Snapshot>)],
@@ -89,7 +89,7 @@ impl SnapshotSelector {
 /// A snapshot, and the path of its directory.
 #[derive(Clone, Debug)]
 pub struct LocatedSnapshot {
-    /// The path.
+    /// The path of the snapshotted directory.
     pub dir: Vec<u8>,
     /// The snapshot.
     pub snapshot: Snapshot,
@@ -102,7 +102,7 @@ impl LocatedSnapshot {
     }
 }
 
-/// Where the path of the snapshots of a directory ends in a path: `/a/.snapshot` of `/a/.snapshot/name/b`.
+/// Returns the end of the `.snapshot` component: the length of `/a/.snapshot` for `/a/.snapshot/name/b`.
 fn folder_end(path: &[u8]) -> Option<usize> {
     let mut at = 0;
     for name in path.split(|byte| *byte == b'/') {
@@ -115,7 +115,7 @@ fn folder_end(path: &[u8]) -> Option<usize> {
     None
 }
 
-/// What a path has after a directory, without slashes before it.
+/// Returns `path` relative to `dir`, without leading slashes.
 fn below<'a>(dir: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
     let dir = match dir {
         b"/" => b"",
@@ -130,7 +130,7 @@ fn below<'a>(dir: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
     }
 }
 
-/// The directory above a path; `None` for `/`.
+/// Returns the parent directory of a path, or `None` for `/`.
 fn above(path: &[u8]) -> Option<&[u8]> {
     let end = path.iter().rposition(|byte| *byte != b'/')?;
     let slash = path[..=end].iter().rposition(|byte| *byte == b'/')?;
@@ -139,7 +139,7 @@ fn above(path: &[u8]) -> Option<&[u8]> {
 }
 
 /// Refuses `..` in the part of a path that is walked in a snapshot.
-fn check_has_no_way_up(path: &[u8], part: &[u8]) -> Result<()> {
+fn reject_dot_dot(path: &[u8], part: &[u8]) -> Result<()> {
     match part.split(|byte| *byte == b'/').any(|name| name == b"..") {
         true => {
             let text = format!("{}: a path in a snapshot cannot contain '..'", shown(path));
@@ -175,7 +175,7 @@ impl Client {
         self.with_context(self.context.with_view(Some(snapshot_view)))
     }
 
-    /// The user as whom this client acts.
+    /// Returns the uid of the user that this client acts as.
     pub(crate) async fn own_uid(&self) -> Result<quarry_common::ids::Uid> {
         match &self.context.act_as {
             Some(caller) => Ok(caller.uid),
@@ -183,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Where a path is walked from, and what is walked.
+    /// Returns the directory at which the resolution of `path` starts, and the rest of the path.
     pub(crate) fn begin<'a>(&self, path: &'a [u8]) -> Result<(InodeId, &'a [u8])> {
         match self.context.snapshot_view.as_deref() {
             None if folder_end(path).is_some() => {
@@ -229,7 +229,7 @@ impl Client {
                 );
                 return Err(Error::new(Code::IsDirectory, text));
             };
-            check_has_no_way_up(path, &rest[begin..])?;
+            reject_dot_dot(path, &rest[begin..])?;
             let name = rest[begin..].split(|byte| *byte == b'/').next();
             let name = name.unwrap_or_default();
             let dir = &path[..end - FOLDER.len()];
@@ -259,7 +259,7 @@ impl Client {
     /// # Errors
     /// `NotFound` if no snapshot matches; `Invalid` if the path contains `..`.
     pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
-        check_has_no_way_up(path, path)?;
+        reject_dot_dot(path, path)?;
         Ok(self.locate_snapshot(path, wanted).await?.view(self))
     }
 
@@ -281,7 +281,7 @@ impl Client {
         let (mut levels, mut dir) = (Vec::new(), Some(path));
         while let Some(at) = dir {
             let all = match self.snapshots(at).await {
-                // It is no directory any more, or never was one.
+                // The path is not a directory in the live tree.
                 Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
                     Vec::new()
                 }
@@ -369,7 +369,8 @@ impl Client {
         })
     }
 
-    /// The directories of a tree that have snapshots, schedules or a policy of their own, and those that lead to them, its top included.
+    /// Returns the directories of a tree with their own snapshots, schedules or policy, and their ancestors up to
+    /// `top`.
     pub(crate) async fn settled(&self, top: InodeId) -> Result<Vec<Settled>> {
         let reply = self.read(Read::Settled { dir: top }).await?;
         expect_reply!(reply, ReadReply::Settled(settled) => settled, "directories")

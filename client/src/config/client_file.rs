@@ -312,7 +312,7 @@ mod tests {
         assert!(!format!("{:?}", example()).contains("BEGIN"));
     }
 
-    /// Counts what is logged.
+    /// Counts log events.
     struct Counter(Arc<AtomicU32>);
 
     impl tracing::Subscriber for Counter {
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_client_file_is_told_with_how_to_get_one_and_not_warned_of() {
+    fn an_invalid_client_file_fails_with_advice_and_no_warning() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("passwd");
         std::fs::write(
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_file_is_no_client_file() {
+    fn a_client_file_must_be_a_regular_file() {
         let folder = tempfile::tempdir().unwrap();
         let error = ClientFile::load(folder.path()).unwrap_err();
         assert!(
@@ -407,16 +407,16 @@ mod tests {
             let words = named(outdated).outdated(&present).unwrap();
             let (_, after) = words.split_once("entries with ").unwrap();
             let (line, _) = after.split_once(", or it will not ").unwrap();
-            // As somebody does what it says.
+            // Follow the advice, as a user would.
             let text = named(outdated).to_toml();
             let (head, _) = text.split_once("[[metaservers]]").unwrap();
-            let mended = ClientFile::parse(&format!("{head}{line}\n")).unwrap();
-            assert_eq!(mended, named(&[2, 4, 5]), "{words}");
+            let updated = ClientFile::parse(&format!("{head}{line}\n")).unwrap();
+            assert_eq!(updated, named(&[2, 4, 5]), "{words}");
         }
     }
 
     #[test]
-    fn metaservers_that_can_not_be_are_refused() {
+    fn invalid_metaservers_are_refused() {
         let mut file = example();
         file.metaservers[0].address = "junk".into();
         let error = ClientFile::parse(&file.to_toml()).unwrap_err();
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_certificate_is_told_with_who_renews_it() {
+    fn an_expired_certificate_fails_with_advice_on_renewal() {
         let now = SystemTime::now();
         let cluster = example().cluster;
         let authority = Authority::create(cluster, now).unwrap();

@@ -1,6 +1,6 @@
-//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into [stripes](super::stripes),
-//! keeps several ranges in flight, and collects their extents in order. It can also pack short, scattered writes into
-//! shared chunks.
+//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB or into
+//! [stripes](super::stripes), keeps several ranges in flight, and collects their extents in order. It can also coalesce
+//! short, scattered writes into shared chunks.
 
 use super::stripes::{Candidate, STRIPE_LEN_MIN, Stripes};
 use super::writer::{Flush, RangeWriter, WrittenPart};
@@ -27,24 +27,24 @@ const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
 /// The limit on durable stripes that wait for an earlier one.
 const OVERTAKERS_MAX: usize = 96;
 
-/// The longest write that is packed. Merging leaves longer extents alone, so they keep chunks that an overwrite frees.
-pub const PACKED_LEN_MAX: u64 = (256 << 10) - 1;
+/// The longest write that is coalesced. Merging skips longer extents, so they keep chunks that an overwrite frees.
+pub const COALESCED_WRITE_LEN_MAX: u64 = (256 << 10) - 1;
 
-/// A pack of at least this length becomes one chunk. A shorter one becomes small chunks, which need no file each.
-pub const LARGE_PACK_LEN_MIN: usize = 512 << 10;
+/// Coalesced writes of this total length or more become one chunk. Others become small chunks, which need no file each.
+pub const LARGE_COALESCED_LEN_MIN: usize = 512 << 10;
 
-/// Limit on a pack, which is sent only when it is complete.
-const PACK_LEN_MAX: usize = 8 << 20;
+/// Limit on a set of coalesced writes, which is sent only when it is complete.
+const COALESCED_LEN_MAX: usize = 8 << 20;
 
-/// Replaces [`ENDED_MAX`] after a large pack, because each holds a pipeline.
-const LARGE_PACKS_MAX: usize = 4;
+/// Replaces [`ENDED_MAX`] after a large chunk of coalesced writes, because each holds a pipeline.
+const LARGE_COALESCED_MAX: usize = 4;
 
 /// Accepts writes at any offsets, and collects the extents in the order of the writes.
 pub struct Assembler {
     link: Arc<DataLink>,
     shard: ShardId,
     current: Option<Current>,
-    pack: Pack,
+    coalesced: Coalesced,
     stripes: Stripes,
     /// The longest range that is stored inline.
     inline_max: usize,
@@ -80,15 +80,15 @@ struct Ended {
 ///
 /// They all lie in the same 64 MiB of the file, so merging that window frees those chunks.
 #[derive(Default)]
-struct Pack {
+struct Coalesced {
     pieces: Vec<(u64, Bytes)>,
     len: usize,
 }
 
-impl Pack {
+impl Coalesced {
     fn accepts(&self, offset: u64, len: usize) -> bool {
         let first = self.pieces.first();
-        self.len + len <= PACK_LEN_MAX
+        self.len + len <= COALESCED_LEN_MAX
             && first.is_none_or(|(first, _)| window_of(*first) == window_of(offset))
     }
 
@@ -110,14 +110,14 @@ impl Pack {
         places
     }
 
-    /// Divides the writes into one pack per chunk.
-    fn into_chunks(self) -> Vec<Pack> {
-        if self.len >= LARGE_PACK_LEN_MIN {
+    /// Divides the writes into one set per chunk.
+    fn into_chunks(self) -> Vec<Coalesced> {
+        if self.len >= LARGE_COALESCED_LEN_MIN {
             return vec![self];
         }
-        let mut chunks: Vec<Pack> = Vec::new();
+        let mut chunks: Vec<Coalesced> = Vec::new();
         for (offset, bytes) in self.pieces {
-            let has_space = |last: &mut Pack| last.len + bytes.len() <= SMALL_CHUNK_LEN_MAX;
+            let has_space = |last: &mut Coalesced| last.len + bytes.len() <= SMALL_CHUNK_LEN_MAX;
             let mut chunk = chunks.pop_if(has_space).unwrap_or_default();
             chunk.add(offset, bytes);
             chunks.push(chunk);
@@ -130,8 +130,8 @@ pub(super) fn window_of(offset: u64) -> u64 {
     offset / u64::from(CHUNK_LEN_MAX)
 }
 
-/// Returns the file ranges in a chunk that holds the bytes `stored` of a pack, each with its offset in that chunk.
-fn unpack(ranges: &[Range<u64>], stored: Range<u64>) -> Vec<(Range<u64>, u32)> {
+/// Returns the file ranges in a chunk that holds the bytes `stored` of a writer, each with its offset in that chunk.
+fn ranges_in_chunk(ranges: &[Range<u64>], stored: Range<u64>) -> Vec<(Range<u64>, u32)> {
     let (mut found, mut at) = (Vec::new(), 0);
     for range in ranges {
         let next = at + (range.end - range.start);
@@ -223,7 +223,7 @@ impl Assembler {
             link,
             shard,
             current: None,
-            pack: Pack::default(),
+            coalesced: Coalesced::default(),
             stripes: Stripes::default(),
             inline_max: INLINE_LEN_MAX,
             committed_end: None,
@@ -295,8 +295,8 @@ impl Assembler {
                 if !continues || offset.is_multiple_of(CHUNK_LEN_MAX.into()) {
                     self.end_range().await?;
                 }
-                let room = STRIPE_LEN_MIN - offset % STRIPE_LEN_MIN;
-                let piece = bytes.split_to(room.min(bytes.len() as u64) as usize);
+                let space = STRIPE_LEN_MIN - offset % STRIPE_LEN_MIN;
+                let piece = bytes.split_to(space.min(bytes.len() as u64) as usize);
                 let current = self.current.get_or_insert_with(|| Current {
                     base: offset,
                     began: Instant::now(),
@@ -319,7 +319,7 @@ impl Assembler {
         let is_stripe = self.cut_stripe().is_some();
         if is_stripe {
             self.end_range().await?;
-            self.stripes.wait_for_room(&self.link).await;
+            self.stripes.wait_for_capacity(&self.link).await;
         }
         Ok(is_stripe)
     }
@@ -355,36 +355,36 @@ impl Assembler {
     ///
     /// # Errors
     /// Same as [`Assembler::write`].
-    pub async fn write_packed(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
+    pub async fn write_coalesced(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
         let len = bytes.len() as u64;
         let end = offset.saturating_add(len);
         let current = self.current.as_ref();
-        let is_packable = (1..=PACKED_LEN_MAX).contains(&len)
+        let can_coalesce = (1..=COALESCED_WRITE_LEN_MAX).contains(&len)
             && self.inline_max == INLINE_LEN_MAX
             && end <= FILE_LEN_MAX
             && window_of(offset) == window_of(end - 1)
             && current.is_none_or(|current| current.base + current.len != offset);
-        if !is_packable {
+        if !can_coalesce {
             return self.write(offset, bytes).await;
         }
-        if !self.pack.accepts(offset, bytes.len()) {
-            self.end_pack().await?;
+        if !self.coalesced.accepts(offset, bytes.len()) {
+            self.send_coalesced().await?;
         }
-        self.pack.add(offset, bytes);
+        self.coalesced.add(offset, bytes);
         Ok(())
     }
 
-    /// Sends the current pack in the background.
-    async fn end_pack(&mut self) -> Result<()> {
-        for pack in std::mem::take(&mut self.pack).into_chunks() {
-            let pieces = pack.pieces.iter().map(|(_, bytes)| bytes.clone());
+    /// Sends the coalesced writes in the background.
+    async fn send_coalesced(&mut self) -> Result<()> {
+        for coalesced in std::mem::take(&mut self.coalesced).into_chunks() {
+            let pieces = coalesced.pieces.iter().map(|(_, bytes)| bytes.clone());
             self.push(Ended {
-                written: 0..pack.len as u64,
-                places: pack.places(),
+                written: 0..coalesced.len as u64,
+                places: coalesced.places(),
                 flush: RangeWriter::write_all(self.link.clone(), self.shard, pieces),
             });
-            let count = match pack.len >= LARGE_PACK_LEN_MIN {
-                true => LARGE_PACKS_MAX,
+            let count = match coalesced.len >= LARGE_COALESCED_LEN_MIN {
+                true => LARGE_COALESCED_MAX,
                 false => ENDED_MAX,
             };
             self.settle(count, ENDED_LEN_MAX).await?;
@@ -453,7 +453,7 @@ impl Assembler {
             for part in flush.wait().await? {
                 let stored = part.offset.max(written.start)..part.end().min(written.end);
                 let skipped = (stored.start - part.offset) as u32;
-                for (range, at) in unpack(&places, stored) {
+                for (range, at) in ranges_in_chunk(&places, stored) {
                     self.done
                         .push(Written::Chunk(range, skipped + at, part.clone()));
                 }
@@ -477,9 +477,9 @@ impl Assembler {
         self.stripes.is_active()
     }
 
-    /// Sends the current pack, and collects the oldest ranges as far as they are durable.
+    /// Sends the coalesced writes, and collects the oldest ranges as far as they are durable.
     pub(crate) async fn settle_ready(&mut self) -> Result<()> {
-        self.end_pack().await?;
+        self.send_coalesced().await?;
         let pending = self
             .ended
             .iter()
@@ -500,7 +500,7 @@ impl Assembler {
     #[inline(never)]
     pub fn take(&mut self) -> SyncFuture<'_, Result<Vec<Written>>> {
         Box::pin(async move {
-            self.end_pack().await?;
+            self.send_coalesced().await?;
             self.end_range().await?;
             self.settle(0, 0).await?;
             Ok(self.take_done())
@@ -564,34 +564,40 @@ mod tests {
     }
 
     #[test]
-    fn a_pack_is_bounded_and_within_one_window() {
-        let (mut pack, window) = (Pack::default(), u64::from(CHUNK_LEN_MAX));
-        assert!(pack.accepts(5 * window, 10));
-        pack.add(100, vec![1; 10].into());
-        pack.add(110, vec![2; 10].into());
-        pack.add(500, vec![3; 5].into());
-        assert_eq!(pack.places(), [100..120, 500..505]);
-        assert!(pack.accepts(window - 10, 10) && !pack.accepts(window, 10));
-        assert!(pack.accepts(600, PACK_LEN_MAX - 25));
-        assert!(!pack.accepts(600, PACK_LEN_MAX - 24));
+    fn coalesced_writes_are_bounded_and_within_one_window() {
+        let (mut coalesced, window) = (Coalesced::default(), u64::from(CHUNK_LEN_MAX));
+        assert!(coalesced.accepts(5 * window, 10));
+        coalesced.add(100, vec![1; 10].into());
+        coalesced.add(110, vec![2; 10].into());
+        coalesced.add(500, vec![3; 5].into());
+        assert_eq!(coalesced.places(), [100..120, 500..505]);
+        assert!(coalesced.accepts(window - 10, 10) && !coalesced.accepts(window, 10));
+        assert!(coalesced.accepts(600, COALESCED_LEN_MAX - 25));
+        assert!(!coalesced.accepts(600, COALESCED_LEN_MAX - 24));
     }
 
     #[test]
-    fn only_a_long_pack_becomes_a_large_chunk() {
+    fn only_enough_coalesced_data_becomes_a_large_chunk() {
         let chunks = |count: u64| {
-            let mut pack = Pack::default();
-            (0..count).for_each(|at| pack.add(at << 16, vec![0; 16 << 10].into()));
-            pack.into_chunks().len()
+            let mut coalesced = Coalesced::default();
+            (0..count).for_each(|at| coalesced.add(at << 16, vec![0; 16 << 10].into()));
+            coalesced.into_chunks().len()
         };
         assert_eq!([0, 4, 5, 31, 32].map(chunks), [0, 1, 2, 8, 1]);
     }
 
     #[test]
-    fn packed_ranges_are_found_in_whichever_chunk_stored_them() {
+    fn coalesced_ranges_are_found_in_whichever_chunk_stored_them() {
         let ranges = [100..120, 500..505, 900..910];
         let whole = [(100..120, 0), (500..505, 20), (900..910, 25)];
-        assert_eq!(unpack(&ranges, 0..35), whole);
-        assert_eq!(unpack(&ranges, 0..22), [(100..120, 0), (500..502, 20)]);
-        assert_eq!(unpack(&ranges, 22..35), [(502..505, 0), (900..910, 3)]);
+        assert_eq!(ranges_in_chunk(&ranges, 0..35), whole);
+        assert_eq!(
+            ranges_in_chunk(&ranges, 0..22),
+            [(100..120, 0), (500..502, 20)]
+        );
+        assert_eq!(
+            ranges_in_chunk(&ranges, 22..35),
+            [(502..505, 0), (900..910, 3)]
+        );
     }
 }

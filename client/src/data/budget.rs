@@ -13,8 +13,8 @@ const READS_LEAST: u64 = 4 << 20;
 
 /// A cooperative memory limit: three quarters for writes, one quarter for reads.
 ///
-/// Sequential readers may use another eighth to read further ahead, and up to a half while writes leave that unused.
-/// Nobody waits for that part, so an idle reader that holds it blocks no one.
+/// Sequential readers may use another eighth to read further ahead, and up to a half while writes leave that unused. No
+/// task waits for that part, so an idle reader that holds it blocks no one.
 #[derive(Debug)]
 pub struct MemoryBudget {
     written_max: u64,
@@ -115,7 +115,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[tokio::test]
-    async fn who_reads_waits_for_others_and_never_for_itself() {
+    async fn a_reader_waits_for_others_and_never_for_itself() {
         let budget = MemoryBudget::new(64 * MIB);
         let half = budget.read(8 * MIB).await;
         let other = budget.read(8 * MIB).await;
@@ -124,7 +124,7 @@ mod tests {
         drop(half);
         budget.read(1).await;
         drop(other);
-        // More than there is: alone.
+        // A read that exceeds the budget runs alone.
         budget.read(u64::MAX).await;
     }
 
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_to_write_hears_when_there_is_room() {
+    async fn a_waiting_writer_wakes_when_memory_is_released() {
         let budget = Arc::new(MemoryBudget::new(4 * MIB));
         budget.change(0, 3 * MIB);
         assert!(!budget.has_space());

@@ -25,6 +25,6 @@ pub struct ChunkRange {
     pub capability: Arc<Capability>,
     /// Whether the range is one of several that its reader wants, so that it may wait for a batch.
     pub is_batched: bool,
-    /// Set if the range is a unit of a long read, which takes whichever replica has room first.
+    /// Set if the range is a unit of a long read, which takes whichever replica has capacity first.
     pub ticket: Option<Ticket>,
 }

@@ -255,8 +255,8 @@ impl DataLink {
         Err(Error::new(Code::Io, text))
     }
 
-    /// Waits until a replica has room for a unit of a long read, and puts it first. A distant link needs all units in
-    /// flight at once.
+    /// Waits until a replica has capacity for a unit of a long read, and puts it first. A distant link needs all units
+    /// in flight at once.
     async fn take_turn(&self, range: &ChunkRange, sources: &mut [Source]) -> Option<Turn<'_>> {
         let ticket = range.ticket.filter(|_| !self.is_distant())?;
         // Work that was placed beside its data stays off the network.

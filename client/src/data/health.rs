@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_can_be_read_may_still_be_full_and_fail_what_is_written() {
+    fn a_readable_disk_may_still_be_full_and_fail_writes() {
         let health = Health::default();
         let (disk, start) = (DiskId(1), Instant::now());
         health.handle_full(disk, start);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_is_reported_once_a_second() {
+    fn an_unresponsive_server_is_reported_once_a_second() {
         let health = Health::default();
         let (one, start) = (ServerId(1), Instant::now());
         assert!(health.handle_silence(one, start));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn late_is_what_is_later_than_nearly_all_answers() {
+    fn the_hedge_delay_exceeds_nearly_all_latencies() {
         let health = Health::default();
         for _ in 0..SAMPLES {
             health.handle_answer(ServerId(1), Duration::from_millis(300));

@@ -27,13 +27,13 @@ pub struct IncrementalWriter {
 struct Write {
     offset: u64,
     bytes: Bytes,
-    is_packed: bool,
+    is_coalesced: bool,
 }
 
 impl Write {
     async fn send(self, assembler: &mut Assembler) -> Result<()> {
-        match self.is_packed {
-            true => assembler.write_packed(self.offset, self.bytes).await,
+        match self.is_coalesced {
+            true => assembler.write_coalesced(self.offset, self.bytes).await,
             false => assembler.write(self.offset, self.bytes).await,
         }
     }
@@ -58,13 +58,13 @@ impl IncrementalWriter {
         }
     }
 
-    /// Like [`Assembler::write`], or [`Assembler::write_packed`] if `is_packed` is set.
-    pub async fn write(&mut self, offset: u64, bytes: Bytes, is_packed: bool) -> Result<()> {
+    /// Like [`Assembler::write`], or [`Assembler::write_coalesced`] if `is_coalesced` is set.
+    pub async fn write(&mut self, offset: u64, bytes: Bytes, is_coalesced: bool) -> Result<()> {
         self.step_len += bytes.len() as u64;
         self.held.push(Write {
             offset,
             bytes,
-            is_packed,
+            is_coalesced,
         });
         if self.step_len > STAGED_COMMIT_LEN_MAX as u64 {
             for write in self.held.drain(..) {

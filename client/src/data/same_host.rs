@@ -379,7 +379,7 @@ impl ChunkFile {
             let len = (self.ticket.len - at).min((FRAME_LEN_MAX + BLOCK_LEN) as u32);
             let len = len.min((to - at).next_multiple_of(BLOCK_LEN as u32));
             let bytes = if len <= SMALL_READ_LEN_MAX {
-                // Allocate only what is needed, so that a short result does not pin a frame-sized buffer.
+                // Allocate only the remaining length, so that a short result does not pin a frame-sized buffer.
                 let mut bytes = vec![0; len as usize];
                 self.fill(read_at, at, &mut bytes)?;
                 Bytes::from(bytes)

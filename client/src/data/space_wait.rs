@@ -1,4 +1,4 @@
-//! Decides whether writers wait for space when the disks are full. They share one question to the leader.
+//! Decides whether writers wait for space when the disks are full. They share one request to the leader.
 
 use crate::meta::MetaLink;
 use quarry_common::error::Code;
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// The interval between attempts to write to a full cluster, and between questions.
+/// The interval between attempts to write to a full cluster, and between requests to the leader.
 pub(super) const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 /// The leader needs a heartbeat and a pass to notice full disks, so its "no" is final only after this long.
 const NOTICED_WITHIN: Duration = Duration::from_secs(4);
 
-/// The timeout of a question.
+/// The timeout of a request to the leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// The leader's latest answer.

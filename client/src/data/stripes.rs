@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Stripes end at multiples of this, and have at least half of it, which is too long to be merged or packed.
+/// Stripes end at multiples of this, and have at least half of it, which is too long to be merged or coalesced.
 pub(super) const STRIPE_LEN_MIN: u64 = 4 << 20;
 const STRIPE_LEN_MAX: u64 = CHUNK_LEN_MAX as u64 / 4;
 
@@ -108,7 +108,7 @@ impl Stripes {
     }
 
     /// Waits until another chunk should start. The later its disks are chosen, the better their load is known.
-    pub async fn wait_for_room(&self, link: &DataLink) {
+    pub async fn wait_for_capacity(&self, link: &DataLink) {
         let Some(in_flight) = &self.0 else {
             return;
         };

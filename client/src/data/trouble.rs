@@ -1,4 +1,4 @@
-//! Reports failed and stalled transfers to the leader, and follows what its probes have found.
+//! Reports failed and stalled transfers to the leader, and applies the results of its probes.
 
 use super::link::{SharedLink, servers_of};
 use super::{DataLink, Target, peer_of};

@@ -90,7 +90,7 @@ impl ExtentCache {
         self.versions.is_none_or(|seen| seen == (version, version))
     }
 
-    /// Returns whether the cache is too large for a file that nobody reads.
+    /// Returns whether the cache is too large for an idle file.
     pub fn is_large(&self) -> bool {
         self.weight() > IDLE_EXTENTS_MAX
     }

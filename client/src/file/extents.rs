@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_are_what_is_between_extents_and_up_to_the_end() {
+    fn holes_lie_between_extents_and_before_the_end() {
         let window = window();
         let hole = |offset, len| match window.at(offset, len) {
             Some(Segment::Hole(len)) => len,

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_in_order_has_ever_more_fetched_and_each_file_once() {
+    fn reading_in_order_deepens_the_prefetch_and_fetches_each_file_once() {
         let mut order = order(1_000);
         let mut fetched = Vec::new();
         for file in 0..1_000 {
@@ -190,14 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_here_and_there_has_little_fetched() {
+    fn random_reads_prefetch_little() {
         let mut order = order(1_000);
         let places = (0..1_000).map(|step| step * 389 % 1_000);
         let fetched: usize = places
             .map(|file| order.handle_read(InodeId(file)).len())
             .sum();
         assert!(fetched < 200, "{fetched}");
-        // Also who reads the same again.
+        // Reading a file again prefetches nothing either.
         assert!(order.handle_read(InodeId(0)).is_empty());
     }
 }

@@ -112,7 +112,7 @@ struct Stream {
     loader: Option<Box<Loader>>,
 }
 
-/// What a stream needs once it reads ahead.
+/// The state of a stream that has started to read ahead.
 struct Loader {
     reader: Arc<Reader>,
     window: ReadWindow,
@@ -147,7 +147,7 @@ impl ReadAhead {
         reader.read_at(offset, len).await
     }
 
-    /// Records a request, starts the units that are due, and returns those of the request if there are all.
+    /// Records a request, starts the units that are due, and returns those of the request if all of them exist.
     fn advance(&self, reader: &Reader, range: &Range<u64>) -> Option<Vec<Arc<Unit>>> {
         let (
             State {

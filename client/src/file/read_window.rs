@@ -1,4 +1,4 @@
-//! The size of a sequential reader's read-ahead window, which grows while the reader waits and more brings more.
+//! The size of a sequential reader's read-ahead window, which grows while the reader waits and throughput improves.
 
 use crate::data::budget::{MemoryBudget, MemoryPermit};
 use quarry_common::net::BUFFER_LEN;
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_grows_while_the_reader_waits_and_more_brings_more() {
+    fn a_window_grows_while_the_reader_waits_and_throughput_improves() {
         let budget = MemoryBudget::new(256 << 20);
         assert_eq!(read(&budget, true, |mib| 2 * mib), 89, "slow servers");
         assert_eq!(

@@ -103,7 +103,7 @@ impl Source for Buffered {
 /// A [`Source`] that reads from an `AsyncRead`.
 pub struct ReaderSource<R> {
     reader: R,
-    /// What has been read of the next `READ_LEN` bytes.
+    /// The part of the next `READ_LEN` bytes that has been read.
     buffer: BytesMut,
     /// The number of bytes read so far.
     len: u64,
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_zeros_are_told_apart_from_data() {
+    fn blocks_of_zeros_are_separated_from_data() {
         let mut file = vec![1u8; BLOCK_LEN];
         file.extend(vec![0; 2 * BLOCK_LEN]);
         file.extend([0, 0, 7]);

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn interleaved_strides_are_told_apart() {
+    fn interleaved_strides_are_tracked_separately() {
         let starts = (0..3_000u64).map(|at| ((at % 3).pow(2) << 32) + at / 3 * 200_000);
         assert!(replay(starts, 47_008, PAGE_LEN).0 >= 98);
     }

@@ -148,7 +148,7 @@ impl Diagnosis {
         })
     }
 
-    /// Says so if the metaservers that respond follow a leader that does not respond to this machine.
+    /// Returns a message if the responding metaservers follow a leader that does not respond to this machine.
     #[doc(hidden)]
     pub fn unreachable_leader(&self) -> Option<String> {
         let is_followed = |id| {
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_answers_and_what_is_to_be_started_is_told() {
+    fn the_verdict_counts_responders_and_names_the_servers_to_start() {
         let of = |answers: &[bool]| {
             let numbered = answers.iter().zip(1..);
             verdict(numbered.map(|(answers, id)| (ServerId(id), *answers)))

@@ -232,7 +232,7 @@ impl RetryPolicy {
         }
     }
 
-    /// What to do after [`Decision::Retry`]. `server_count` includes a server that the redirect added.
+    /// The step after [`Decision::Retry`]. `server_count` includes a server that the redirect added.
     pub fn next_step(&self, now: Instant, server_count: usize) -> Step {
         if now >= self.give_up_at() {
             return Step::GiveUp(self.timed_out());

@@ -44,7 +44,7 @@ pub struct Difference {
     pub new: Option<Attr>,
 }
 
-/// Whether nobody could tell two inodes from each other by what they are and have.
+/// Whether two inodes have the same attributes, contents and extended attributes.
 pub(super) async fn is_copy(
     (was, old): (&Client, &Attr),
     (is, new): (&Client, &Attr),
@@ -68,7 +68,7 @@ pub(super) async fn is_copy(
             && was.xattrs_inode(old, |_| true).await? == is.xattrs_inode(new, |_| true).await?)
     };
     match same.await {
-        // Nobody knows.
+        // An inode that cannot be read counts as different.
         Err(error) if is_gone(&error) => Ok(false),
         same => same,
     }
@@ -92,7 +92,7 @@ async fn share_contents((was, old): (&Client, &Attr), (is, new): (&Client, &Attr
     Ok(false)
 }
 
-/// Where the bytes of a file are: the same for copies that share them.
+/// Returns the locations of a file's data. They are equal for copies that share chunks.
 async fn places(client: &Client, file: &Attr) -> Result<Vec<(FileOffset, u64, Place)>> {
     let (mut places, mut at) = (Vec::new(), FileOffset(0));
     loop {
@@ -124,10 +124,10 @@ enum Place {
 }
 
 impl Client {
-    /// The paths of inodes from a directory on, without a slash before them.
+    /// Returns the paths of inodes relative to `base`, without a leading slash.
     ///
     /// # Errors
-    /// Of the whole request; each inode has a result of its own.
+    /// Only if the whole request fails. Each inode has its own result.
     pub(crate) async fn paths(
         &self,
         base: InodeId,
@@ -250,10 +250,10 @@ impl Client {
     }
 }
 
-/// Names that led to an inode and do not any more, each with what it was, in their order. None of the lists is empty.
+/// For each inode, the paths that no longer refer to it, in order and with the old attributes. No list is empty.
 type Lost = HashMap<InodeId, VecDeque<(Vec<u8>, Attr)>>;
 
-/// The name in whose place a new one of an inode stands.
+/// Takes the old name that a new name of the inode replaces.
 fn take_lost(lost: &mut Lost, inode: InodeId) -> Option<(Vec<u8>, Attr)> {
     let names = lost.get_mut(&inode)?;
     let first = names.pop_front();
@@ -263,7 +263,7 @@ fn take_lost(lost: &mut Lost, inode: InodeId) -> Option<(Vec<u8>, Attr)> {
     first
 }
 
-/// What makes two entries the same file.
+/// The property by which entries of the two states are matched.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Identity {
     Path,
@@ -280,7 +280,7 @@ struct Comparison {
     old: Side,
     new: Side,
     found: BTreeMap<(Vec<u8>, Change), Difference>,
-    /// Where those were that were renamed: other names that they had are gone.
+    /// The old paths of renamed entries. Any other name that an inode has lost was deleted.
     left: HashSet<Vec<u8>>,
     /// The new paths of renamed entries.
     arrived: HashSet<Vec<u8>>,
@@ -322,7 +322,7 @@ impl Comparison {
         let new_dirs = self.new.paths(dirs.into_iter().collect()).await?;
         let mut was = self.old.look_up(names, &old_dirs).await?;
         let mut is = self.new.look_up(names, &new_dirs).await?;
-        // Most were changed, and lead where they led.
+        // Most touched names still refer to the same inode.
         for name in names {
             if let (Some(old), Some(new)) = (was.get(name), is.get(name))
                 && old.inode == new.inode
@@ -397,7 +397,7 @@ impl Comparison {
             {
                 self.found.remove(&is);
                 self.found.remove(&was);
-                // What is in a directory is told by itself.
+                // A directory's entries are reported separately.
                 if new.kind != FileKind::Directory || is_modified(&old, &new) {
                     self.add(path, Change::Modified, Some(old), Some(new));
                 }
@@ -405,7 +405,7 @@ impl Comparison {
         }
     }
 
-    /// What has a name in both and is another inode may be as it was all the same: it came back from a snapshot.
+    /// Drops the entries that were replaced by an identical copy, as a restore from a snapshot does.
     async fn leave_out_copies(&mut self) -> Result<()> {
         let replaced = self.found.iter().filter_map(|(key, found)| {
             let (old, new) = (found.old.as_ref()?, found.new.as_ref()?);
@@ -426,7 +426,7 @@ impl Comparison {
         Ok(())
     }
 
-    /// A name leads to what it did not lead to: that is new, or has lost another name.
+    /// Handles a name with a new inode: a rename if that inode has lost another name, and otherwise a creation.
     fn handle_new(
         &mut self,
         path: Vec<u8>,
@@ -448,7 +448,7 @@ impl Comparison {
         self.add(path, Change::Created, None, Some(attr));
     }
 
-    /// A name does not lead any more to what it led to, which has no other name instead, nor has what is in it.
+    /// Reports a lost name and the entries below it as deleted, except for those that were renamed.
     async fn handle_gone(&mut self, path: Vec<u8>, attr: Attr) -> Result<()> {
         if self.left.contains(&path) {
             return Ok(());
@@ -472,7 +472,7 @@ impl Comparison {
         Ok(())
     }
 
-    /// What both show.
+    /// Reports the modified inodes among those that both states have.
     async fn compare(&mut self, inodes: Vec<InodeId>) -> Result<()> {
         let was = self.old.stat(&inodes).await?;
         let there: Vec<InodeId> = was.keys().copied().collect();
@@ -503,7 +503,7 @@ impl Comparison {
             .map(|(inode, path)| (inode, vec![path]))
             .collect();
         let wants_all = self.identity == Identity::Inode;
-        // The metaserver tells the path by the first name of a file, which may be elsewhere.
+        // The metaserver returns the path of a file's first name, which may be outside the directory.
         let unfound = modified.iter().filter(|(_, new)| {
             new.kind != FileKind::Directory
                 && new.links > 1
@@ -521,7 +521,7 @@ impl Comparison {
             self.new.walk(self.new.dir, b"", enter).await?;
         }
         for (old, new) in modified {
-            // One that is not below the directory any more is told as deleted.
+            // An inode that has left the directory is reported as deleted instead.
             for path in paths.remove(&old.inode).unwrap_or_default() {
                 self.add(path, Change::Modified, Some(old.clone()), Some(new.clone()));
             }

@@ -78,8 +78,8 @@ impl Jobs {
         !self.trees.target.is_local() && target.attr.inode == InodeId::ROOT
     }
 
-    /// Takes the access that the source does not grant from a directory, before it gets new entries. Returns whether
-    /// it may have changed, in which case its owner can fill it.
+    /// Revokes the access that the source does not grant, before a directory gets new entries. Returns whether it may
+    /// have changed, in which case its owner can fill it.
     pub async fn restrict(&self, pair: &Pair) -> Result<bool> {
         let (Some(source), Some(target)) = (&pair.source, &pair.target) else {
             return Ok(false);

@@ -41,7 +41,7 @@ pub enum Outcome {
     Skipped(String),
 }
 
-/// What all jobs of a sync share.
+/// The state that all jobs of a sync share.
 pub struct Jobs {
     pub trees: Trees,
     pub options: SyncOptions,

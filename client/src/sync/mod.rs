@@ -59,7 +59,7 @@ pub struct SyncOptions {
     pub max_delete: Option<u64>,
 }
 
-/// What [`sync()`] did to an entry of the target.
+/// The kind of change that [`sync()`] made to an entry of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncAction {
     /// Copied an entry that the target did not have.
@@ -80,7 +80,7 @@ pub enum SyncAction {
 pub struct SyncChange<'a> {
     /// The path below the top of the tree. It is empty for the top directory.
     pub path: &'a [u8],
-    /// What was done.
+    /// The kind of change.
     pub action: SyncAction,
     /// The entry's type.
     pub kind: FileKind,

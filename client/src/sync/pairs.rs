@@ -28,7 +28,7 @@ pub struct Trees {
     exclude: Option<Exclude>,
 }
 
-/// One name, with what each tree has under it.
+/// One name, with its entry in each tree.
 #[derive(Clone, Debug)]
 pub struct Pair {
     /// The path below the top.

@@ -49,7 +49,7 @@ impl Rules {
     }
 }
 
-/// What an existing entry of the target needs.
+/// The update that an existing entry of the target needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plan {
     /// Nothing.

@@ -634,7 +634,7 @@ impl Schedule<'_> {
             Ok(Outcome::Changed(action, bytes)) => self.record(&pair, action, bytes),
             Ok(Outcome::Skipped(why)) => {
                 self.report.skipped += 1;
-                self.tell(pair.label(), Ok(Copied::Skipped(why)));
+                self.report_outcome(pair.label(), Ok(Copied::Skipped(why)));
             }
             Err(error) => self.fail(directory, pair.label(), error),
         }
@@ -657,7 +657,7 @@ impl Schedule<'_> {
             _ => {
                 self.report.files += 1;
                 self.report.bytes += bytes;
-                self.tell(pair.label(), Ok(Copied::File(bytes)));
+                self.report_outcome(pair.label(), Ok(Copied::File(bytes)));
             }
         }
         let path = &pair.path[..];
@@ -674,11 +674,11 @@ impl Schedule<'_> {
             directory.keeps_entries = true;
         }
         self.report.failed += 1;
-        self.tell(place, Err(error));
+        self.report_outcome(place, Err(error));
     }
 
     /// Passes an outcome to the transfer, which updates the progress, calls its listener and decides when to give up.
-    fn tell(&self, place: &Place, outcome: Result<Copied>) {
+    fn report_outcome(&self, place: &Place, outcome: Result<Copied>) {
         let path = place.local().to_path_buf();
         self.jobs
             .transfer

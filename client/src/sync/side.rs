@@ -264,7 +264,7 @@ impl Side {
         }
     }
 
-    /// Makes `place` a hard link to `file`, replacing what is there. Returns false if the file system cannot link them.
+    /// Makes `place` a hard link to `file`, replacing any entry. Returns false if the file system cannot link them.
     pub async fn link(&self, file: &Node, place: &Place, transfer: &Transfer) -> Result<bool> {
         if let Side::Cluster(client) = self {
             let linked = transfer.link(client, file.attr.inode, (place.parent, &place.name));

@@ -76,7 +76,7 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
     }
     let mut top = resolve(trees).await?;
     for node in top.source.iter().chain(&top.target) {
-        // Replacing an operand such as /dev/null is never what was meant.
+        // The user never intends to replace an operand such as /dev/null.
         if !matches!(
             node.attr.kind,
             FileKind::File | FileKind::Directory | FileKind::Symlink

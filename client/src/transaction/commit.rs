@@ -1,6 +1,6 @@
 //! Checks a transaction's limits, and runs the phases of its commit.
 
-use super::stage::{self, StagedFile, Staging};
+use super::upload::{self, PendingFile, PendingFiles};
 use super::{Committed, Item, Transaction, TransactionError, Upload};
 use crate::client::Client;
 use crate::client::files::publish::is_upload_retryable;
@@ -33,7 +33,7 @@ struct Pending {
     contents: Option<Upload>,
 }
 
-/// A transaction in the form in which it is sent. Until its files are staged, they are empty.
+/// A transaction in the form in which it is sent. Until its files are uploaded, they are empty.
 struct Plan {
     client: Client,
     session: Option<SessionId>,
@@ -63,7 +63,7 @@ impl Transaction {
         }
         let mut retries = 0;
         loop {
-            match plan.stage_and_send().await {
+            match plan.upload_and_send().await {
                 Err(failure)
                     if is_upload_retryable(&failure.error)
                         && plan.is_repeatable()
@@ -167,7 +167,7 @@ impl Plan {
             Item::Step(step) => step,
             Item::Put(to, contents) => {
                 if let Upload::File(local) | Upload::Spooled(local) = &contents {
-                    stage::check_local(local.clone()).await?;
+                    upload::check_local(local.clone()).await?;
                 }
                 self.uploads.push(Pending {
                     step: self.request.steps.len(),
@@ -217,9 +217,12 @@ impl Plan {
     }
 
     #[inline(never)]
-    fn stage_and_send(&mut self) -> BoxFuture<'_, Result<Committed, TransactionError>> {
+    fn upload_and_send(&mut self) -> BoxFuture<'_, Result<Committed, TransactionError>> {
         Box::pin(async move {
-            let staging = Arc::new(Staging::new(self.client.clone(), self.progress.clone()));
+            let pending = Arc::new(PendingFiles::new(
+                self.client.clone(),
+                self.progress.clone(),
+            ));
             let mut request = self.request.clone();
             let mut waiting = self.uploads.iter_mut();
             let mut running = JoinSet::new();
@@ -227,28 +230,28 @@ impl Plan {
                 while running.len() < UPLOADS_AT_ONCE
                     && let Some(file) = waiting.next()
                 {
-                    let (staging, step, path) = (staging.clone(), file.step, file.path.clone());
+                    let (pending, step, path) = (pending.clone(), file.step, file.path.clone());
                     let contents = file.take()?;
-                    running.spawn(async move { (step, staging.stage(&path, contents).await) });
+                    running.spawn(async move { (step, pending.add(&path, contents).await) });
                 }
                 let Some(joined) = running.join_next().await else {
                     break;
                 };
                 let failed = |error| Error::bug("an upload task failed").with_source(error);
-                let (step, staged) = joined.map_err(failed)?;
+                let (step, uploaded) = joined.map_err(failed)?;
                 let index = self.step_indexes[step];
                 let file =
-                    staged.map_err(|error| TransactionError::at(index, not_committed(error)))?;
+                    uploaded.map_err(|error| TransactionError::at(index, not_committed(error)))?;
                 fill_in(&mut request.steps[step], file);
             }
             let committed = self.send(request).await?;
-            staging.handle_committed();
+            pending.handle_committed();
             Ok(committed)
         })
     }
 }
 
-fn fill_in(step: &mut Step, file: StagedFile) {
+fn fill_in(step: &mut Step, file: PendingFile) {
     if let Step::Put {
         contents,
         mode,

@@ -4,7 +4,7 @@
 //! inodes, which no other client can see and which end with the session. One command finally names them all.
 
 mod commit;
-mod stage;
+mod upload;
 
 use crate::client::Client;
 use crate::client::coordination::lock::PathLock;
@@ -220,7 +220,7 @@ impl Transaction {
         })
     }
 
-    /// Moves an entry to `to`, and replaces what is there as rename(2) does. The two must be different files.
+    /// Moves an entry to `to`, and replaces any entry there as rename(2) does. The two must be different files.
     pub fn rename(&mut self, from: &[u8], to: &[u8]) -> &mut Self {
         self.step(Step::Rename {
             from: from.to_vec(),

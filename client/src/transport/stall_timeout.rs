@@ -58,7 +58,7 @@ pub(crate) async fn with_stall_timeout_up_to<T>(
 mod tests {
     use super::*;
 
-    /// When something that never comes is given up over a link that moves so many bytes a second.
+    /// Returns when a wait that never completes times out, on a link with this rate in bytes per second.
     async fn given_up_after(rate: u64) -> Duration {
         let begun = Instant::now();
         let moved = || begun.elapsed().as_millis() as u64 * rate / 1_000;
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_slower_a_link_the_longer_is_waited_unless_nothing_moves() {
+    async fn a_slower_link_extends_the_timeout_unless_it_is_idle() {
         for (rate, seconds) in [
             (0, 10),
             (1_000, 10),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_in_time_is_there() {
+    async fn a_timely_result_is_returned() {
         let begun = Instant::now();
         let moved = || begun.elapsed().as_secs() * 100_000;
         let late = async {

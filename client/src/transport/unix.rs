@@ -74,7 +74,7 @@ mod tests {
         }
     }
 
-    /// Takes a secret and answers with those bytes, and with a file.
+    /// Receives a secret, and replies with these bytes and a file.
     async fn answer(listener: &UnixListener, bytes: &[u8], files: usize) -> Secret {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut secret = Secret::default();
@@ -92,10 +92,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_comes_from_who_knows_the_proof_and_from_nobody_else() {
+    async fn a_file_is_accepted_only_from_a_server_with_the_proof() {
         let ticket = ticket();
         let refused = redeem(&ticket).await.unwrap_err();
-        assert_eq!(refused.code, Code::Unreachable, "nobody listens");
+        assert_eq!(refused.code, Code::Unreachable, "no server listens");
         let listener = UnixListener::bind(socket_name(&ticket.socket)).unwrap();
         for (bytes, files, good) in [
             (&[2; 16][..], 1, true),
@@ -113,7 +113,7 @@ mod tests {
                 assert!(!read.is_empty());
             }
         }
-        // One that says nothing.
+        // A server that sends no reply.
         let (file, _) = tokio::join!(redeem(&ticket), listener.accept());
         assert_eq!(file.unwrap_err().code, Code::Unreachable);
     }

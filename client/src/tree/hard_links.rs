@@ -17,7 +17,7 @@ impl<K, V> Default for HardLinks<K, V> {
     }
 }
 
-/// What to do with one name of a file.
+/// The action for one name of a file.
 pub(crate) enum Turn<V> {
     /// Link to this copy.
     Link(V),

@@ -32,7 +32,7 @@ pub enum Aspect {
 /// One difference between a copy, whose contents are complete, and its original.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mismatch {
-    /// What differs.
+    /// The part of the metadata that differs.
     pub aspect: Aspect,
     /// True if the caller asked for the value and the target denied it. False if the target cannot represent the value,
     /// or the caller did not ask for it.

@@ -231,8 +231,8 @@ impl Client {
         Ok(removed)
     }
 
-    /// Removes all names in a directory but those of directories, which go to `below`: how many, and whether none of them is there any
-    /// more.
+    /// Unlinks a directory's entries, except for subdirectories, which are added to `below`. Returns the number
+    /// removed, and whether all of them are gone.
     async fn empty(
         &self,
         dir: &mut PendingDir,
@@ -306,7 +306,7 @@ impl Client {
         Ok(())
     }
 
-    /// Removes names in a directory: how many, and whether none of them is there any more.
+    /// Unlinks names in a directory. Returns the number removed, and whether all of them are gone.
     async fn unlink_all(
         &self,
         (parent, path): (InodeId, &[u8]),
@@ -323,7 +323,7 @@ impl Client {
         };
         match self.mutate(list).await {
             Ok(_) => return Ok((names.len() as u64, true)),
-            // One of them was: the others can go.
+            // One unlink was refused, but the others may succeed.
             Err(error) if is_refusal(&error) => {}
             Err(error) => return Err(error),
         }

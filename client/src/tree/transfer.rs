@@ -22,13 +22,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// What uploads may hold together: bytes that no dataserver has acknowledged.
+/// The memory budget of all uploads, for bytes that no dataserver has acknowledged.
 const HELD_LEN_MAX: u64 = 512 << 20;
 
-/// The most that one upload holds: half of each of three chunks that were ended, and of the next one.
+/// The most that one upload buffers: half of each of three completed chunks, and of the next one.
 const UPLOAD_LEN_MAX: u64 = 128 << 20;
 
-/// It is counted in units of this.
+/// The unit in which the budget is reserved.
 const HELD_UNIT: u64 = 64 << 10;
 
 const _: () = assert!(UPLOAD_LEN_MAX * 4 <= HELD_LEN_MAX && HELD_LEN_MAX / HELD_UNIT <= 1 << 16);
@@ -91,11 +91,11 @@ pub struct Transfer {
     is_full: AtomicBool,
     /// The error with which the cluster refused this client's certificate, or a file that exceeds a quota.
     refusal: OnceLock<Error>,
-    /// Copies within the cluster of files of several names, by what they were made from: for all trees of a command.
+    /// The copies within the cluster of files with hard links, by source. All trees of a command share them.
     copies: Mutex<HashMap<Source, InodeId>>,
 }
 
-/// What a copy was made from: an inode as it was in a snapshot of that version, or as it is.
+/// The source of a copy: an inode, and the version of its snapshot unless it is live.
 pub(super) type Source = (Option<Version>, InodeId);
 
 pub(super) fn source_of(view: View, file: InodeId) -> Source {
@@ -187,7 +187,7 @@ impl Transfer {
         &self.progress
     }
 
-    /// Waits until an upload of so many bytes may hold what it has to; it may as long as it keeps the answer.
+    /// Waits until the budget admits an upload of `len` bytes. The reservation lasts until the permit is dropped.
     pub(super) async fn hold(&self, len: u64) -> Result<SemaphorePermit<'_>> {
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(HELD_UNIT).max(1);
         let held = self.held.acquire_many(units as u32).await;
@@ -199,13 +199,13 @@ impl Transfer {
         (len <= SMALL_LEN_MAX).then_some(&self.small_files)
     }
 
-    /// The copy of a file of several names, as a view shows it, if it was made in this command.
+    /// Returns this transfer's copy of a file with hard links, as seen in `view`.
     pub(super) fn copy_of(&self, view: View, file: InodeId) -> Option<InodeId> {
         let copies = lock(&self.copies);
         copies.get(&source_of(view, file)).copied()
     }
 
-    /// Remembers a copy of a file of several names.
+    /// Records the copy of a file with hard links.
     pub(super) fn keep_copy(&self, view: View, file: InodeId, copy: InodeId) {
         let mut copies = lock(&self.copies);
         copies.insert(source_of(view, file), copy);
@@ -317,11 +317,11 @@ impl Transfer {
         })
     }
 
-    /// Notes how one thing went. Failures of other kinds are no signs of life: they may be local.
+    /// Records an outcome for [`Transfer::given_up`]. Only a success proves the cluster alive: errors may be local.
     pub(super) fn note<T>(&self, outcome: &Result<T>) {
         match outcome {
             Ok(_) => self.unanswered.store(0, Ordering::Relaxed),
-            Err(error) if is_silence(error.code) => {
+            Err(error) if is_unanswered(error.code) => {
                 self.unanswered.fetch_add(1, Ordering::Relaxed);
             }
             Err(error) if error.code == Code::ClusterFull => {
@@ -362,12 +362,12 @@ impl Transfer {
         }
     }
 
-    /// Notes that something of a tree failed, and tells of it.
+    /// Records and reports the failure of one entry of a tree.
     pub(super) fn fail(&self, report: &mut TreeReport, path: PathBuf, error: Error) {
         self.handle(report, path, Err(error));
     }
 
-    /// Tells that the rest of a tree was not tried, if it was not.
+    /// Reports that the rest of a tree was skipped, if the transfer stopped early.
     pub(super) fn end(&self, report: &mut TreeReport, top: &Path, given_up: Option<Error>) {
         if let Some(error) = given_up {
             self.notify(TransferEvent::Failed(top, &error));
@@ -376,8 +376,8 @@ impl Transfer {
     }
 }
 
-/// Whether an error says that nobody answers, or not what became of it.
-pub(super) fn is_silence(code: Code) -> bool {
+/// Whether an error means that the cluster did not serve the request, or that its outcome is unknown.
+pub(super) fn is_unanswered(code: Code) -> bool {
     matches!(
         code,
         Code::Unreachable | Code::UnknownOutcome | Code::Overloaded
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_a_file_as_it_was_is_none_of_the_file_as_it_is() {
+    fn copies_from_different_views_are_distinct() {
         let transfer = Transfer::new(TreeOptions::default(), Arc::default());
         let (dir, file, copy) = (InodeId(1), InodeId(7), InodeId(8));
         let then = |at| View::Snapshot {

@@ -224,7 +224,7 @@ impl Volume {
         self.0.lock.is_none()
     }
 
-    /// Returns whether nobody could open the volume for writing: it is in a snapshot, or its mode has no write bit.
+    /// Returns whether no client can open the volume for writing: it is in a snapshot, or its mode has no write bit.
     pub fn is_frozen(&self) -> bool {
         self.0.is_frozen
     }

@@ -119,7 +119,7 @@ async fn repeated_small_reads_of_a_chunk_use_its_file() {
 }
 
 #[tokio::test]
-async fn who_is_on_no_host_of_the_cluster_or_does_not_want_it_reads_over_the_network() {
+async fn a_remote_or_opted_out_client_reads_over_the_network() {
     let off = Options {
         same_host_reads: false,
         ..on_host("host-1")
@@ -180,7 +180,7 @@ async fn a_file_that_is_whole_in_itself_and_is_not_the_chunk_is_not_read() {
     let (fake, client) = cluster().await;
     publish(&client, 3 * MIB).await;
     for ((disk, _), bytes) in &mut fake.state().chunks {
-        // Its checksums will be right all the same.
+        // The replica's block checksums still match.
         bytes[2 * MIB] ^= u8::from(*disk == DiskId(1));
     }
     assert!(read(&client).await.unwrap() == content(3 * MIB));

@@ -15,8 +15,7 @@ use std::time::{Duration, SystemTime};
 
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 
-/// A dataserver with a thread of its own that answers a read and sends no frame. It is gone when what stops
-/// it is dropped.
+/// Starts a dataserver on its own thread that replies to a read but sends no frame. Dropping its handle stops it.
 fn start(authority: &Authority) -> (String, mpsc::Sender<()>) {
     let name = PeerName::dataserver(CLUSTER, ServerId(1));
     let identity = authority.issue(&name, SERVER_VALID, SystemTime::now());

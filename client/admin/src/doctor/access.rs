@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The search for public buckets must not use up the time of the other checks.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The findings. A cluster that gives nothing away has none.
+/// Returns the findings. A cluster that exposes no data has none.
 pub async fn check(client: &Client) -> Vec<Finding> {
     let mut findings = Vec::from_iter(new_buckets(client).await);
     match tokio::time::timeout(SEARCH_TIMEOUT, public_buckets(client, &mut findings)).await {
@@ -83,7 +83,7 @@ async fn public_buckets(client: &Client, findings: &mut Vec<Finding>) -> Result<
     Ok(())
 }
 
-/// The finding, if new buckets are open to all users. It is a warning only if somebody has an access key.
+/// The finding, if new buckets are open to all users. It is a warning only if some user has an access key.
 async fn new_buckets(client: &Client) -> Option<Finding> {
     if client.is_on(Switch::PrivateBuckets).await.ok()? {
         return None;

@@ -39,7 +39,7 @@ pub struct View {
 }
 
 impl View {
-    /// Connects and asks.
+    /// Connects to the leader and fetches its reports.
     ///
     /// # Errors
     /// [`NoLeader`], or the error of a request.

@@ -81,7 +81,7 @@ pub enum Failure {
     Unresolved(String),
     /// The host reports that nothing listens on the port.
     Closed,
-    /// Nothing comes back.
+    /// No reply arrives.
     Silent,
     /// This machine cannot send to the address.
     Unroutable(io::Error),

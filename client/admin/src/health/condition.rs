@@ -507,7 +507,7 @@ impl fmt::Display for Dataserver {
     }
 }
 
-/// What is wrong with a disk.
+/// A fault of a disk.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DiskFault {
     Failed {
@@ -586,7 +586,7 @@ impl DiskFault {
     }
 }
 
-/// What is wrong with a placement group.
+/// A fault of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum PgFault {
     Unwritable,

@@ -37,7 +37,7 @@ pub struct ClusterReport {
     warnings: Vec<String>,
     /// The delay between the decision to delete a chunk and its deletion.
     doom_grace: Duration,
-    /// What other subsystems add.
+    /// The sections of other subsystems.
     sections: Vec<Section>,
 }
 
@@ -50,7 +50,7 @@ impl ClusterReport {
         Box::pin(ClusterReport::fetch(client, false))
     }
 
-    /// Fetches a report without what the leader would have to count, for frequent polls.
+    /// Fetches a report without the totals that the leader would have to count, for frequent polls.
     ///
     /// # Errors
     /// A request fails.

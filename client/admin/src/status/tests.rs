@@ -384,7 +384,7 @@ fn down_disk_is_rebuilt_only_once_out() {
 }
 
 #[test]
-fn groups_are_clean_or_unclean_and_it_is_said_that_other_columns_count_them_too() {
+fn groups_are_clean_or_unclean_and_a_note_explains_the_other_columns() {
     let mut cluster = healthy();
     assert!(!text(&cluster).contains("may count it too"));
     let counts = &mut cluster.report.pools[0].2;

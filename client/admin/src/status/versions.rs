@@ -1,4 +1,4 @@
-//! What `quarry status` reports about the servers' versions.
+//! Reports the servers' versions in `quarry status`.
 
 use crate::health::Condition;
 use quarry_common::ids::ServerId;

@@ -167,7 +167,7 @@ impl Report<'_> {
         )
     }
 
-    /// The same with their expected end.
+    /// The moves and their expected end in one line.
     #[doc(hidden)]
     pub fn outlook(&self, seconds_left: Option<u64>) -> String {
         let activity = self.activity();
@@ -190,13 +190,13 @@ impl Report<'_> {
         self.text_with(None)
     }
 
-    /// The same with the expected end of the moves.
+    /// Like [`Report::text`], with the expected end of the moves.
     #[doc(hidden)]
     pub fn text_with(&self, seconds_left: Option<u64>) -> String {
         self.text_with_use(seconds_left, &BTreeMap::new())
     }
 
-    /// The same with the result of [`used_percent`].
+    /// Like [`Report::text_with`], with the result of [`used_percent`].
     #[doc(hidden)]
     pub fn text_with_use(&self, seconds_left: Option<u64>, used: &BTreeMap<DiskId, f64>) -> String {
         let status = self.0;
@@ -260,7 +260,7 @@ impl Report<'_> {
         text
     }
 
-    /// The same for programs.
+    /// Renders the report as JSON.
     pub fn json(&self) -> Value {
         let status = self.0;
         let ratio = |thousandths: u32| f64::from(thousandths) / 1_000.0;

@@ -101,7 +101,7 @@ impl<'a> DrainProgress<'a> {
         }
     }
 
-    /// The same for programs.
+    /// Renders the progress as JSON.
     pub fn json(&self) -> Value {
         let state = match (self.removes(), self.phase()) {
             (true, _) => "removing",
@@ -139,7 +139,7 @@ pub fn command(verb: &str, device: Device) -> String {
     }
 }
 
-/// A maintenance window for programs.
+/// A maintenance window in JSON.
 pub fn maintenance_json(window: &Maintenance) -> Value {
     json!({
         "server": window.server,

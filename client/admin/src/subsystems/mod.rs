@@ -20,7 +20,7 @@ pub mod workers;
 use crate::health::{self, Condition};
 use serde_json::Value;
 
-/// What one subsystem adds to the status.
+/// One subsystem's part of the status.
 #[derive(Debug, Default)]
 pub struct Section {
     /// Top-level keys of `--json`.

@@ -121,7 +121,7 @@ impl SpaceReport {
         [disks.text(), kinds, pools.text()].join("\n")
     }
 
-    /// What limits the accuracy of the breakdown.
+    /// The caveats about the accuracy of the breakdown.
     fn caveats(&self) -> Vec<String> {
         let (mut found, age) = (Vec::new(), Duration::from_millis(self.usage.age_ms));
         if self.usage.is_sampled {

@@ -326,7 +326,7 @@ impl Client {
         }
     }
 
-    /// Whether a setting of the cluster is on. None is before feature level 3.
+    /// Whether a cluster setting is on. All are off below feature level 3.
     #[doc(hidden)]
     pub async fn is_on(&self, switch: Switch) -> Result<bool> {
         match self.account(AccountOp::Switch(switch)).await {

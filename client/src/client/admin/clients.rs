@@ -188,7 +188,7 @@ impl Client {
         Ok(found)
     }
 
-    /// Says who holds a lock in the way of `lock`, as in "locked by process 7 on web-3", if the leader can tell.
+    /// Describes the holder of a lock that conflicts with `lock`, as in "locked by process 7 on web-3", if known.
     pub(crate) async fn lock_holder(&self, inode: InodeId, lock: Lock) -> Option<String> {
         match self
             .clients_op(inode.shard(), ClientsOp::Holder(inode, lock))
@@ -199,7 +199,7 @@ impl Client {
         }
     }
 
-    /// Waits while a client that may be dead holds a lock in the way of `lock`, at most until its lease ends.
+    /// Waits while a client that may be dead holds a lock that conflicts with `lock`, at most until its lease ends.
     pub(crate) async fn outlast_silent_holder(
         &self,
         inode: InodeId,

@@ -19,7 +19,8 @@ impl Client {
         expect_reply!(reply, AdminReply::Faults(FaultsReply::Status(faults)) => faults, "a list of faults")
     }
 
-    /// Says why the metadata would stop without the machines of these dataservers and racks, if the leader knows that.
+    /// Explains why the metadata would stop without the machines of these dataservers and racks, if the leader knows
+    /// that.
     ///
     /// # Errors
     /// Same as [`Client::admin`].

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 impl Client {
-    /// Returns all machines to an admin, and to a machine itself.
+    /// Returns the client machines: all of them for an admin, and only itself for a machine.
     #[doc(hidden)]
     pub async fn machines(&self) -> Result<Vec<Machine>> {
         let reply = self.account(AccountOp::Machines).await?;

@@ -140,7 +140,7 @@ impl Client {
         Box::pin(self.map_with_rows(status.epoch)).await
     }
 
-    /// Returns what the chunks of each pool are kept for. A leader before release 0.3.0 has no measurement.
+    /// Returns each pool's chunk usage by purpose. A leader before release 0.3.0 has no measurement.
     ///
     /// # Errors
     /// Those of any metaserver request.

@@ -1,4 +1,4 @@
-//! What a mount needs to continue the work of another process: its sessions, locks and open files.
+//! Hands a mount's sessions, locks and open files over to another process.
 
 use crate::client::Client;
 use crate::context::SnapshotView;
@@ -164,7 +164,7 @@ impl Client {
         Ok(Some(locks))
     }
 
-    /// The local UDP addresses from which the servers hear this client.
+    /// Returns the local UDP addresses from which this client reaches the servers.
     pub fn local_addresses(&self) -> Vec<SocketAddr> {
         let endpoint = self.context.shared.data.transport.endpoint();
         endpoint.map_or_else(Vec::new, |endpoint| endpoint.dialling_addresses())

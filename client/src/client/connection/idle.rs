@@ -1,4 +1,4 @@
-//! Releasing what an idle client costs the servers: its invalidation streams, its sessions and its connections.
+//! Releases the server resources of an idle client: its invalidation streams, its sessions and its connections.
 
 use crate::client::Client;
 use crate::meta::invalidation;

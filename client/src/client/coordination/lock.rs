@@ -303,7 +303,7 @@ impl Keeper {
         }
     }
 
-    /// Logs whom this client waits for at the time `at`, and clears that.
+    /// Logs the lock's holder at the time `at`, and clears `at`.
     async fn warn_once(
         &self,
         at: &mut Option<Instant>,

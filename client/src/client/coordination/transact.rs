@@ -1,4 +1,4 @@
-//! Sends a transaction whose files are already staged. [`Transaction`](crate::Transaction) builds on this.
+//! Sends a transaction whose files are already uploaded. [`Transaction`](crate::Transaction) builds on this.
 
 use crate::client::Client;
 use crate::meta::expect_reply;
@@ -8,7 +8,7 @@ use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Step, Transaction};
 
 impl Client {
-    /// Deletes staged files in the background. If that fails, they end with the session.
+    /// Deletes pending files in the background. If that fails, they end with the session.
     pub(crate) fn release_unnamed_later(&self, mut inodes: Vec<InodeId>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;

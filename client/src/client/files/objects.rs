@@ -187,7 +187,7 @@ impl ObjectReader {
 }
 
 impl Client {
-    /// Looks for an object, and returns it with its metadata.
+    /// Looks up an object, and returns it with its metadata.
     ///
     /// # Errors
     /// `NotFound` if the bucket is missing; `AccessDenied` if a directory on the way cannot be searched.
@@ -223,7 +223,7 @@ impl Client {
         })
     }
 
-    /// Starts to write the contents of a new object at `path`. In a cluster with several shards, look for a path with
+    /// Starts to write the contents of a new object at `path`. In a cluster with several shards, look up a path with
     /// [`Client::find_object`] before writing more than 1 MiB, or the first such put may have to be repeated.
     pub async fn object_writer(&self, path: &ObjectPath) -> ObjectWriter {
         let place = self.place_object(path).await;
@@ -271,15 +271,15 @@ impl Client {
         last
     }
 
-    /// Creates or replaces an object atomically. `staged` is where its contents come from, if they are new. Small
-    /// objects that are put concurrently share a request.
+    /// Creates or replaces an object atomically. `pending` holds its uploaded contents, if they are new. Small objects
+    /// that are put concurrently share a request.
     ///
     /// # Errors
     /// Those of [`ObjectOp::Put`] and [`Client::mutate`]. If [`is_upload_retryable`](crate::is_upload_retryable) says
     /// so, nothing was changed and the contents must be written again. `CrossDevice` if the object cannot share the
     /// chunks of [`Contents::Shared`].
-    pub async fn put_object(&self, put: ObjectPut, staged: Option<StagedObject>) -> Result<Attr> {
-        self.put_object_with(put, None, staged).await
+    pub async fn put_object(&self, put: ObjectPut, pending: Option<StagedObject>) -> Result<Attr> {
+        self.put_object_with(put, None, pending).await
     }
 
     /// Like [`Client::put_object`], for a file that may have permissions of its own.
@@ -288,20 +288,21 @@ impl Client {
         &self,
         put: ObjectPut,
         access: Option<ObjectAccess>,
-        staged: Option<StagedObject>,
+        pending: Option<StagedObject>,
     ) -> Result<Attr> {
         let found;
-        let place = match &staged {
-            Some(staged) if staged.place.found_at.elapsed() < PLACE_TTL => &staged.place,
+        let place = match &pending {
+            Some(pending) if pending.place.found_at.elapsed() < PLACE_TTL => &pending.place,
             _ => {
                 found = self.place_object(&put.path).await;
                 &found
             }
         };
-        let fits_one_command = |staged: &StagedObject| {
-            staged.place.shard() == place.shard() && staged.written.len() <= EXTENTS_PER_COMMAND_MAX
+        let fits_one_command = |pending: &StagedObject| {
+            pending.place.shard() == place.shard()
+                && pending.written.len() <= EXTENTS_PER_COMMAND_MAX
         };
-        if staged.as_ref().is_none_or(fits_one_command) {
+        if pending.as_ref().is_none_or(fits_one_command) {
             let mut direct = put.clone();
             if let Some(path) = &place.path {
                 direct.path = path.clone();
@@ -317,7 +318,7 @@ impl Client {
                 reply => return attr_of(reply?),
             }
         }
-        Box::pin(self.put_in_steps(put, access, staged)).await
+        Box::pin(self.put_in_steps(put, access, pending)).await
     }
 
     /// Puts an object by way of an unnamed file: a transaction across shards carries no receipts, and one command only
@@ -326,15 +327,15 @@ impl Client {
         &self,
         mut put: ObjectPut,
         access: Option<ObjectAccess>,
-        staged: Option<StagedObject>,
+        pending: Option<StagedObject>,
     ) -> Result<Attr> {
-        let Some(staged) = staged.filter(|staged| staged.size > 0) else {
+        let Some(pending) = pending.filter(|pending| pending.size > 0) else {
             return attr_of(self.mutate(put.into_op(access)).await?);
         };
         let dir = self.find_object(&put.path).await?.dir;
         let inode = self.create_unnamed(dir, 0o600).await?.inode;
         put.contents = Contents::Unnamed(inode);
-        let stored = match self.fill_object(dir, inode, staged).await {
+        let stored = match self.fill_object(dir, inode, pending).await {
             Ok(()) => self.mutate(put.into_op(access)).await.and_then(attr_of),
             Err(error) => Err(error),
         };
@@ -344,14 +345,14 @@ impl Client {
         stored
     }
 
-    /// Gives staged contents to an unnamed file that was created in `dir`.
-    async fn fill_object(&self, dir: InodeId, inode: InodeId, staged: StagedObject) -> Result<()> {
-        if staged.place.shard() == inode.shard() {
+    /// Gives pending contents to an unnamed file that was created in `dir`.
+    async fn fill_object(&self, dir: InodeId, inode: InodeId, pending: StagedObject) -> Result<()> {
+        if pending.place.shard() == inode.shard() {
             return self
-                .commit_invisible(inode, &staged.written, Some(staged.size))
+                .commit_invisible(inode, &pending.written, Some(pending.size))
                 .await;
         }
-        let Some(kept) = staged.kept else {
+        let Some(kept) = pending.kept else {
             let text = "the object's directory is now in another shard: send the object again";
             return Err(Error::new(Code::Stale, text));
         };

@@ -283,8 +283,8 @@ impl Client {
             && error.code == Code::CrossDevice
             && let Contents::Extents { size, .. } = contents
         {
-            let staged = self.finish_unnamed(parent, options, unnamed, &written, size);
-            published = match Box::pin(staged).await {
+            let filled = self.finish_unnamed(parent, options, unnamed, &written, size);
+            published = match Box::pin(filled).await {
                 Ok(inode) => {
                     contents = Contents::Unnamed(inode);
                     self.publish_contents(to, options, &contents).await

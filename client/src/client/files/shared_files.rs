@@ -183,7 +183,7 @@ impl Client {
         }
     }
 
-    /// Saves round trips to a distant cluster: small files are staged, and [`Client::just_changed`] answers.
+    /// Saves round trips to a distant cluster: small files are staged, and [`Client::just_changed`] is enabled.
     #[doc(hidden)]
     pub fn assume_distant(&self) {
         self.context

@@ -16,7 +16,7 @@ const ROUNDS_MAX: usize = 8;
 /// The limit on the listed disagreements between shards.
 const DISAGREEMENTS_MAX: usize = 10_000;
 
-/// Returns the wrong counts, and notes in `report` what is left undone.
+/// Returns the wrong counts, and records unfinished work in `report`.
 #[inline(never)]
 pub fn check<'a>(
     client: &'a Client,
@@ -101,7 +101,7 @@ async fn check_shard(
                 break;
             }
             Err(error) if error.code != Code::Stale => return Err(error),
-            // After a leader change or another repair too, the next recount shows what is left to do.
+            // The next recount shows the remaining corrections, also after a leader change or another repair.
             _ => {}
         }
     }

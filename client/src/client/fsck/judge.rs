@@ -80,8 +80,8 @@ impl Finding {
         self
     }
 
-    /// A complete member must have the fragment of its position. What a backfilling one lacks matters only if no other
-    /// disk of the row may have it.
+    /// A complete member must have the fragment of its position. A backfilling member's missing fragment matters only
+    /// if no other disk of the row may have it.
     fn judge_fragment(&mut self, row: &Row, index: FragmentIndex, verdicts: &Verdicts) {
         let (fragment, member) = (
             Some(index),
@@ -113,7 +113,7 @@ impl Finding {
     }
 
     /// A complete member must have the chunk. Backfilling members and holders each have only some of a group's chunks,
-    /// so what they lack matters only if the chunk has fewer replicas than the row has positions.
+    /// so a missing replica there matters only if the chunk has fewer replicas than the row has positions.
     fn judge_replicas(&mut self, row: &Row, verdicts: &Verdicts) {
         let mut partial = Vec::new();
         for disk in row.sources() {
@@ -192,7 +192,7 @@ impl Finding {
         self.good >= self.needed()
     }
 
-    /// What should be searched for on disks outside the group: `None` for a replica, or the indexes of fragments.
+    /// The copies to search for on disks outside the group: `None` for a replica, or the indexes of fragments.
     pub fn to_search(&self) -> BTreeSet<Option<FragmentIndex>> {
         let bad = self.bad.iter();
         let lacking = bad.filter(|one| one.kind == ProblemKind::Missing || !self.is_readable());

@@ -1,8 +1,8 @@
 //! Checks the metadata against the disks, and finds the files that use given chunks.
 //!
 //! `counts` has each shard recount its records and compare them with the other shards. `sources` lists the chunks to
-//! check. `examine` asks their disks and confirms what `judge` makes of the answers, and `repair` has bad replicas
-//! replaced. This module adds up the results, and names the affected files.
+//! check. `examine` asks their disks and confirms the findings of `judge`, and `repair` has bad replicas replaced. This
+//! module adds up the results, and names the affected files.
 
 mod counts;
 mod disks;

@@ -1,4 +1,4 @@
-//! Tells which hosts hold ranges of files, from the cluster map alone.
+//! Finds the hosts that hold ranges of files, from the cluster map alone.
 
 use crate::client::Client;
 use crate::client::namespace::shown;

@@ -131,7 +131,7 @@ impl Client {
     /// tokens. It changes when the user is revoked.
     ///
     /// # Errors
-    /// `NotPermitted` for anybody else; `NotFound` if there is no such user.
+    /// `NotPermitted` for any other caller; `NotFound` if there is no such user.
     pub async fn sign_for_user(&self, user: &str, message: &[u8]) -> Result<[u8; 32]> {
         let (user, message) = (user.to_owned(), message.to_vec());
         self.secret(GatewayOp::Sign { user, message }).await

@@ -10,7 +10,7 @@ use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
 pub struct Acls {
     /// Controls access to the file. For a file without an ACL, this is its mode.
     pub access: Acl,
-    /// What new entries of a directory inherit.
+    /// The ACL that new entries of a directory inherit.
     pub default: Option<Acl>,
 }
 
@@ -94,7 +94,7 @@ fn base_entries(acl: &Acl) -> Vec<Entry> {
     acl.entries().iter().filter(is_base).copied().collect()
 }
 
-/// The group keeps its effective permissions, so that nobody gains access.
+/// The group keeps its effective permissions, so that no user gains access.
 fn cleared(acl: &Acl) -> Result<Acl> {
     let mut entries = base_entries(acl);
     for entry in entries

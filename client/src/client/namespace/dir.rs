@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 /// Entries per request, about 300 KiB with attributes.
 const PAGE: u32 = 2_048;
 
-/// What a listing returns besides names. Each level includes those before it.
+/// The data that a listing returns besides names. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Detail {
     Names,

@@ -11,7 +11,7 @@ use std::future::Future;
 
 /// The entries of one directory in a [`Walk`].
 pub trait Listing {
-    /// What the walk yields for each entry.
+    /// The value that the walk yields for each entry.
     type Entry;
 
     /// Returns the next entry, or `None` after the last one.

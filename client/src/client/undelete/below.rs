@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// Options for [`Client::undelete_below`]. Start from the default, which restores everything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UndeleteOptions {
-    /// Restore only what was deleted at or after this time.
+    /// Restore only entries that were deleted at or after this time.
     pub since: Option<Nanos>,
     /// Report what would be restored, and change nothing. Write permissions are not checked.
     pub dry_run: bool,
@@ -92,7 +92,7 @@ impl Candidate {
 }
 
 impl Visited {
-    /// Records what becomes of the candidates of a name, which are sorted newest first. `restored` is the result of
+    /// Records the outcome for the candidates of a name, which are sorted newest first. `restored` is the result of
     /// restoring the first one, if the name was free.
     fn settle(&mut self, slot: Slot, restored: Option<Result<()>>) {
         let mut entries = slot.candidates.into_iter().map(|one| one.entry).peekable();

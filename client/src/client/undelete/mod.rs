@@ -65,7 +65,7 @@ impl Client {
         }
     }
 
-    /// Lists what users have deleted from a directory.
+    /// Lists the entries that users have deleted from a directory.
     async fn restorable_in(&self, dir: InodeId) -> Result<Vec<Removed>> {
         let mut all = self.removed_from(dir).await?;
         all.retain(|removed| !removed.name.starts_with(PART_PREFIX.as_bytes()));

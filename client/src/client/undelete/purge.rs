@@ -12,7 +12,7 @@ use std::collections::HashSet;
 /// Options for [`Client::purge_deleted`]. Start from the default, which purges everything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeOptions {
-    /// Purge only what was deleted before this time.
+    /// Purge only entries that were deleted before this time.
     pub before: Option<Nanos>,
     /// Report what would be purged, and change nothing. Permissions to purge are not checked.
     pub dry_run: bool,

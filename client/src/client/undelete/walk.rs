@@ -40,7 +40,8 @@ impl DeletedEntry {
     }
 }
 
-/// What [`Client::undelete_below`] or [`Client::purge_deleted`] did with one entry, or would do in a dry run.
+/// The actual or, in a dry run, predicted outcome for one entry of [`Client::undelete_below`] or
+/// [`Client::purge_deleted`].
 #[derive(Debug)]
 pub enum UndeleteEvent {
     /// The entry was restored. A [whole tree](DeletedEntry::is_whole_tree) is one entry.

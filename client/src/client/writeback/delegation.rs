@@ -56,7 +56,7 @@ pub struct Scope {
     /// The root's name there. Empty if the delegation adopts directories, which are then among the ranges.
     pub name: Vec<u8>,
     ranges: Vec<InodeRange>,
-    /// Who must learn of a loss. It is saved separately, because release 0.4.0 lacks it.
+    /// The recipients of a loss report. They are saved separately, because release 0.4.0 lacks this field.
     #[serde(skip)]
     pub audience: Audience,
 }
@@ -125,7 +125,7 @@ impl Scope {
 /// A delegation that this client holds.
 #[derive(Debug)]
 pub struct Delegation {
-    /// What it covers.
+    /// The directories and inode ids that it covers.
     pub scope: Scope,
     /// The session that holds it.
     pub session: SessionId,

@@ -233,7 +233,7 @@ impl Shared {
     }
 
     /// Uploads until that succeeds, fails for good, or the session has ended.
-    async fn upload_patiently(&self, session: SessionId, steps: &mut [Outgoing]) -> Result<()> {
+    async fn upload_with_retries(&self, session: SessionId, steps: &mut [Outgoing]) -> Result<()> {
         let mut backoff = BACKOFF;
         loop {
             self.check_session(session)?;
@@ -250,7 +250,7 @@ impl Shared {
     async fn commit(&self, commit: Commit) -> Result<()> {
         let (session, origin) = (commit.session, commit.origin);
         let mut rest: Vec<Outgoing> = commit.steps.into_iter().map(Outgoing::new).collect();
-        self.upload_patiently(session, &mut rest).await?;
+        self.upload_with_retries(session, &mut rest).await?;
         let (mut count, mut rewrites, mut backoff) = (rest.len(), 0, BACKOFF);
         while !rest.is_empty() {
             count = count.min(rest.len());
@@ -290,7 +290,7 @@ impl Shared {
                         && rewrites < RETRIES_MAX =>
                 {
                     rewrites += 1;
-                    self.upload_patiently(session, &mut rest).await?;
+                    self.upload_with_retries(session, &mut rest).await?;
                 }
                 Err(error) => return Err(error),
             }

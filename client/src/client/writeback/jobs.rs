@@ -1,5 +1,5 @@
-//! What the background tasks of the write-back cache do next, and how their results change its state. This module
-//! performs no IO and reads no clock.
+//! Schedules the background tasks of the write-back cache, and applies their results to its state. This module performs
+//! no IO and reads no clock.
 
 use super::delegation::{Delegation, Phase, Scope};
 use super::queue::{Origin, Step};
@@ -49,7 +49,7 @@ pub struct Commit {
     pub open: Vec<InodeId>,
 }
 
-/// What a tree loses if its queued changes are discarded.
+/// The loss to a tree if its queued changes are discarded.
 #[derive(Debug)]
 pub struct Damage {
     /// The tree.
@@ -232,7 +232,7 @@ impl State {
         }
     }
 
-    /// What a tree loses for the given cause, if it has uncommitted changes.
+    /// Returns a tree's loss for the given cause, if it has uncommitted changes.
     pub fn damage(&self, held: &Delegation, cause: &Error) -> Option<Damage> {
         let first = self.queue.first_of(held.scope.root)?;
         let code = match cause.code {

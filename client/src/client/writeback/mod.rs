@@ -66,7 +66,7 @@ pub struct WritebackCache {
     _tasks: [AbortOnDropHandle<()>; 2],
 }
 
-/// How far a [`WritebackCache`] has got with its queue.
+/// The progress of a [`WritebackCache`] through its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WritebackProgress {
@@ -78,7 +78,7 @@ pub struct WritebackProgress {
     pub losses: u64,
 }
 
-/// What the cache shares with its tasks.
+/// The state that the cache shares with its tasks.
 struct Shared {
     client: Client,
     state: Mutex<State>,

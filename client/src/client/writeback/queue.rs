@@ -105,7 +105,7 @@ impl Size {
     }
 }
 
-/// Who makes a change, and in which tree. A batch has one origin.
+/// The user and the tree of a change. A batch has one origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     /// The root of the tree.

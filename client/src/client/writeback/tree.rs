@@ -82,7 +82,7 @@ pub struct Effect {
     pub others: Vec<InodeId>,
 }
 
-/// Who makes a change and when, and the id for an inode that it creates.
+/// The caller and the time of a change, and the id for an inode that it creates.
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
     /// The user whose permissions apply.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 use std::{fs, io};
 
-/// After this many seconds without use, a file makes room for new data.
+/// After this many seconds without use, a file may be evicted for new data.
 const UNUSED_AGE: u64 = 86_400;
 
 /// After this many seconds, an unfinished file has been abandoned.

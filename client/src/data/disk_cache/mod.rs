@@ -573,7 +573,7 @@ mod tests {
         }
     }
 
-    /// Keeps what is read for a range.
+    /// Caches the blocks that a read of the range would fetch.
     fn keep(cache: &Arc<DiskCache>, all: &[u8], offset: usize, len: usize) {
         let whole = whole_blocks(&range(all, offset, len));
         let (from, to) = (whole.offset as usize, (whole.offset + whole.len) as usize);
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_read_is_there_and_what_was_not_is_not() {
+    async fn only_ranges_that_were_read_are_cached() {
         let folder = tempfile::tempdir().unwrap();
         let cache = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
         let all = chunk(3_000_001);
@@ -605,7 +605,7 @@ mod tests {
         assert!(!has(1_000_000, 400_000).await);
         keep(&cache, &all, 2_900_000, 100_001);
         assert!(has(2_999_999, 2).await);
-        // It survives the client, and is another's as well.
+        // The cache outlives the client, and other clients share it.
         let other = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
         assert!(other.get(&range(&all, 2_999_999, 2)).await.is_some());
         let elsewhere = DiskCache::open(folder.path(), SIZE, ClusterId([8; 16])).unwrap();
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damage_is_as_if_it_were_not_there() {
+    async fn a_damaged_file_is_a_cache_miss() {
         let folder = tempfile::tempdir().unwrap();
         let cache = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
         let all = chunk(200_000);
@@ -654,7 +654,7 @@ mod tests {
             fs::write(&path, &whole[..len]).unwrap();
             assert!(cache.get(&wanted).await.is_none(), "{len} bytes");
         }
-        // What is read then takes its place, and so it does when all was removed.
+        // The next read replaces the damaged file, also after the directory was removed.
         keep(&cache, &all, 70_000, 100);
         assert!(cache.get(&wanted).await.is_some());
         fs::remove_dir_all(&cache.dir).unwrap();
@@ -664,15 +664,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_not_used_for_longest_goes_first() {
+    async fn the_least_recently_used_file_is_evicted_first() {
         let folder = tempfile::tempdir().unwrap();
         let cache = DiskCache::open(folder.path(), 2_500_000, CLUSTER).unwrap();
         while cache.is_evicting.load(Ordering::Acquire) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        // Not in between.
+        // Suppress background evictions.
         cache.is_evicting.store(true, Ordering::Release);
-        // Somebody's, and in nobody's way.
+        // Eviction ignores a foreign file.
         fs::write(cache.dir.join("note"), "x").unwrap();
         let all = chunk(4 << 20);
         let now = SystemTime::now();
@@ -699,7 +699,7 @@ mod tests {
         assert_eq!(left, [false, true, false, true]);
         let unit = range(&all, 0, 1 << 20);
         assert!(!cache.admit(&unit, false));
-        // Unused files make room, even in a cache that is within its limit.
+        // Unused files are evicted, even from a cache that is within its limit.
         let remaining = |now| eviction::evict(&cache.dir, 2_200_000, now).unwrap().0 >> 20;
         assert_eq!(remaining(now), 2);
         assert_eq!(remaining(now + Duration::from_secs(2 * 86_400)), 1);

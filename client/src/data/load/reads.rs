@@ -1,7 +1,7 @@
 //! Assigns the units of long reads to replicas.
 //!
 //! A disk gets only enough requests to stay busy. The other units wait here, in order, for the first of their replicas
-//! that has room. So a disk that is slow or serves other clients gets fewer, and small reads find short queues.
+//! with capacity. So a disk that is slow or serves other clients gets fewer, and small reads find short queues.
 
 use super::Meter;
 use quarry_common::ids::{ChunkId, DiskId};
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A disk has room for the work of this time, and for at least one unit.
+/// A disk's queue holds the work of this time, and at least one unit.
 const QUEUE_SECONDS: f64 = 0.03;
 const UNIT_LEN: f64 = (1 << 20) as f64;
 
@@ -119,26 +119,26 @@ fn choose(disks: &HashMap<DiskId, Disk>, unit: &Unit, now: Instant) -> Option<(D
         .iter()
         .filter_map(|(_, disk, _)| disk.meter.rate())
         .fold(0.0, f64::max);
-    let has_room = |disk: &Disk, is_local: bool| {
-        let room = match disk.meter.rate() {
+    let has_capacity = |disk: &Disk, is_local: bool| {
+        let capacity = match disk.meter.rate() {
             None => UNIT_LEN,
             Some(rate) if rate * SLOW_FACTOR < best => 0.0,
             Some(rate) => (rate * QUEUE_SECONDS).max(UNIT_LEN),
         };
-        (disk.in_flight as f64) < room * if is_local { LOCAL_FACTOR } else { 1.0 }
+        (disk.in_flight as f64) < capacity * if is_local { LOCAL_FACTOR } else { 1.0 }
     };
     let continued = all
         .iter()
         .find(|(_, disk, _)| disk.run == unit.run() && disk.meter.rate() >= Some(RUN_RATE_MIN));
     let (id, disk, _) = continued.or_else(|| {
         all.iter()
-            .find(|(_, disk, is_local)| has_room(disk, *is_local))
+            .find(|(_, disk, is_local)| has_capacity(disk, *is_local))
     })?;
     Some((*id, *disk))
 }
 
 impl State {
-    /// Assigns the waiting units that `is_affected` selects, as far as their replicas have room.
+    /// Assigns the waiting units that `is_affected` selects, as far as their replicas have capacity.
     fn dispatch(&mut self, is_affected: impl Fn(Ticket, &Unit) -> bool) {
         let now = Instant::now();
         for (ticket, entry) in &mut self.units {
@@ -173,7 +173,7 @@ impl State {
 pub struct ReadLoad(Mutex<State>);
 
 impl ReadLoad {
-    /// Waits until a replica has room for the unit. `None` if they are all stuck, or if the ticket is in use.
+    /// Waits until a replica has capacity for the unit. `None` if they are all stuck, or if the ticket is in use.
     pub async fn turn(&self, ticket: Ticket, unit: Unit) -> Option<(DiskId, Turn<'_>)> {
         let (waiter, mut assigned) = oneshot::channel();
         {
@@ -209,7 +209,7 @@ impl ReadLoad {
     }
 }
 
-/// A unit's share of a disk. Dropping it makes room for the next.
+/// A unit's share of a disk. Dropping it admits the next unit.
 pub struct Turn<'a> {
     load: &'a ReadLoad,
     ticket: Ticket,

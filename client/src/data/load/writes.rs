@@ -18,7 +18,7 @@ const SLOW_CHUNKS: u32 = 16;
 
 /// A chunk is held up if it has taken a second, and this many times as long as usual.
 const SLOW_FACTOR: f64 = 3.0;
-const PATIENCE: Duration = Duration::from_secs(1);
+const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 /// A disk that has missed more completions than this gets fewer chunks.
 const MISSED_USUAL: f64 = 2.0;
@@ -179,9 +179,9 @@ impl Pipeline<'_> {
     /// Completes when later stripes have overtaken this one by far, and a member has finished none meanwhile. `len`
     /// returns its length, if it is a stripe.
     pub async fn overtaken(&self, len: impl Fn() -> Option<u64>) {
-        sleep(PATIENCE).await;
+        sleep(SLOW_AFTER).await;
         while !len().is_some_and(|len| self.blame(len)) {
-            sleep(PATIENCE / 4).await;
+            sleep(SLOW_AFTER / 4).await;
         }
     }
 

@@ -518,7 +518,7 @@ mod tests {
         assert_eq!(core.held_len(), 3 << 20);
     }
 
-    /// Where the flushes of a chunk are, if so many bytes are there and nothing is acknowledged.
+    /// Returns the flush offsets of a chunk that receives this many bytes and no acknowledgement.
     fn flushes(core: &mut Core) -> Vec<u32> {
         core.handle_opened();
         let frames = drain(core);
@@ -534,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_less_gets_through_the_shorter_are_the_steps() {
+    fn flush_intervals_shrink_when_chunks_make_no_progress() {
         const KIB: u32 = 1 << 10;
         let mut core = Core::default();
         core.handle_bytes(bytes(3 * MIB, 0));
@@ -554,7 +554,7 @@ mod tests {
         assert_eq!(flushes(&mut core), shortest);
         core.give_up(true);
         assert_eq!(flushes(&mut core), shortest);
-        // What was acknowledged stays.
+        // The acknowledged prefix is kept.
         let crc = Crc::of(&bytes(128 << 10, 0));
         core.handle_ack(durable(128 << 10, crc), false).unwrap();
         let part = core.give_up(true).unwrap();
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_bounded_by_flushes() {
+    fn flushes_bound_the_held_data() {
         let mut core = Core::default();
         core.handle_opened();
         for _ in 0..64 {

@@ -635,7 +635,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_tells_of_another_member_is_the_one_before_it() {
+    fn a_failed_member_is_reported_by_its_predecessor() {
         let members = [DiskId(5), DiskId(7), DiskId(9)];
         let told = |disk| {
             let error = Error::new(Code::Disconnected, "gone");

@@ -1,4 +1,4 @@
-//! What a block device needs of an open file beyond reading and writing.
+//! The operations on an open file that only block devices need.
 
 use super::SharedFile;
 use quarry_common::error::Result;

@@ -1,4 +1,4 @@
-//! Deferred attribute changes, which are committed in one mutation with the buffered writes. Unpacking an archive sets
+//! Deferred attribute changes, which are committed in one mutation with the buffered writes. Extracting an archive sets
 //! attributes three times per file, and would otherwise wait for each change.
 
 use super::write_back::WriteBack;
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_takes_a_right_from_nobody_waits() {
+    fn only_changes_that_revoke_no_access_are_deferred() {
         let file = private();
         assert!(is_superuser_only(&file));
         for mode in [0o640, 0o604, 0o601] {

@@ -166,13 +166,13 @@ mod tests {
 
     type Sent = (Range<u64>, Vec<(u64, Bytes)>);
 
-    /// What a file of bytes would hold.
+    /// The reference model: the file as a vector of bytes.
     #[derive(Debug, Default)]
     struct Model {
-        /// With everything that was written.
+        /// The contents including all writes.
         newest: Vec<Option<u8>>,
         committed: Vec<Option<u8>>,
-        /// What was handed on, in the order of its commits.
+        /// The data in flight, in commit order.
         on_the_way: Vec<Sent>,
     }
 
@@ -208,12 +208,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_written_last_is_read_and_committed_last(steps in steps()) {
+        fn the_latest_write_is_read_and_is_committed_last(steps in steps()) {
             let (mut dirty, mut model) = (Dirty::default(), Model::default());
             for (count, step) in steps.into_iter().enumerate() {
                 match step {
                     Step::Write(offset, len, fill) => {
-                        // Each write's bytes are its own.
+                        // Each write has distinct contents.
                         let bytes = vec![fill ^ count as u8; len];
                         lay(&mut model.newest, offset, &bytes);
                         dirty.write(offset, bytes.into());
@@ -255,7 +255,7 @@ mod tests {
                 let committed = model.committed.len() as u64;
                 prop_assert_eq!(dirty.end().max(committed), end.max(committed));
             }
-            // In the end all goes, the older first.
+            // Finally, commit everything, oldest first.
             while !dirty.is_empty() {
                 for (run, pieces) in model.on_the_way.drain(..) {
                     for (offset, bytes) in pieces {

@@ -12,12 +12,12 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// Bytes in it.
+    /// Returns the number of buffered bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Where the last piece ends.
+    /// Returns the end offset of the last piece.
     pub fn end(&self) -> u64 {
         let last = self.pieces.last_key_value();
         last.map_or(0, |(offset, bytes)| offset + bytes.len() as u64)
@@ -74,7 +74,7 @@ impl Overlay {
         touched.filter_map(cut).collect()
     }
 
-    /// Forgets a range.
+    /// Removes the data within a range.
     pub fn remove(&mut self, range: &Range<u64>) {
         for (offset, part) in self.range(range) {
             let before = self.pieces.range(..=offset).next_back();
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_what_was_not_removed() {
+    fn removing_a_range_keeps_the_rest() {
         let mut overlay = Overlay::default();
         for (offset, bytes) in [part(10, "abcdef"), part(16, "gh"), part(30, "xyz")] {
             overlay.put(offset, bytes);
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_last_counts() {
+    fn the_latest_write_wins() {
         let mut overlay = Overlay::default();
         overlay.put(10, Bytes::from_static(b"abcdef"));
         overlay.put(12, Bytes::from_static(b"XY"));

@@ -5,7 +5,9 @@ use super::deferred_attrs::DeferredAttrs;
 use super::{FRESH_DUE, SharedFile};
 use crate::context::RequestContext;
 use crate::context::commit::RETRIES_MAX;
-use crate::data::assembler::{Assembler, Batch, LARGE_PACK_LEN_MIN, PACKED_LEN_MAX, Written};
+use crate::data::assembler::{
+    Assembler, Batch, COALESCED_WRITE_LEN_MAX, LARGE_COALESCED_LEN_MIN, Written,
+};
 use crate::data::incremental::IncrementalWriter;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
@@ -27,7 +29,7 @@ const IN_FLIGHT_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
 /// Durable ranges are committed at once when this many have accumulated.
 const UNCOMMITTED_MAX: usize = 128;
 
-/// Limit on the ranges of one commit. A pack makes many durable at once.
+/// Limit on the ranges of one commit. A chunk of coalesced writes makes many durable at once.
 const COMMIT_RANGES_MAX: usize = 256;
 
 /// Delay before retrying a commit that was not applied.
@@ -96,11 +98,11 @@ impl SharedFile {
         runs: Vec<Range<u64>>,
     ) -> Result<()> {
         let lens = runs.iter().map(|run| run.end - run.start);
-        let short_len: u64 = lens.filter(|len| *len <= PACKED_LEN_MAX).sum();
+        let short_len: u64 = lens.filter(|len| *len <= COALESCED_WRITE_LEN_MAX).sum();
         // A few writes keep their own chunks, which can grow, and which an overwrite frees.
-        let packed_len_max = match self.state().is_block_device {
+        let coalesced_len_max = match self.state().is_block_device {
             true => SMALL_CHUNK_LEN_MAX as u64 / 2,
-            false if short_len >= LARGE_PACK_LEN_MIN as u64 => PACKED_LEN_MAX,
+            false if short_len >= LARGE_COALESCED_LEN_MIN as u64 => COALESCED_WRITE_LEN_MAX,
             false => 0,
         };
         for run in runs {
@@ -110,9 +112,9 @@ impl SharedFile {
             }
             let pieces = self.change(|state| state.dirty.send(&run));
             self.fewer.notify_waiters();
-            let is_packed = run.end - run.start <= packed_len_max;
+            let is_coalesced = run.end - run.start <= coalesced_len_max;
             for (offset, bytes) in pieces {
-                write_back.writer.write(offset, bytes, is_packed).await?;
+                write_back.writer.write(offset, bytes, is_coalesced).await?;
             }
             self.limit_uncommitted(write_back).await?;
         }
@@ -245,7 +247,7 @@ impl SharedFile {
         });
     }
 
-    /// Commits all earlier writes and sets attributes in one mutation, which halves the work of unpacking small files
+    /// Commits all earlier writes and sets attributes in one mutation, which halves the work of extracting small files
     /// with their times. Returns `None` if that is not possible or was rejected; it is then safe to do both separately.
     #[inline(never)]
     pub(super) fn commit_with<'a>(

@@ -304,14 +304,14 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn nothing_counts_after_a_change_whose_answer_did_not_come() {
+    fn a_mutation_without_a_reply_disables_the_cache() {
         let cache = SharedCache::default();
         cache.is_enabled.store(true, Ordering::Relaxed);
         let until = Instant::now() + Duration::from_secs(60);
         cache.entries_mut().handle_opened(until);
         let mut sent_at = cache.begin_request();
         sent_at.is_sent = true;
-        // Its answer came.
+        // The reply has arrived.
         sent_at.is_sent = false;
         drop(sent_at);
         assert!(cache.generation().is_some());

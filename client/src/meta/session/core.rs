@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_session_gives_no_numbers_and_old_news_change_nothing() {
+    fn a_lost_session_gives_no_numbers_and_stale_events_are_ignored() {
         let mut core = core();
         let old = core.begin(4).unwrap().unwrap();
         assert!(core.handle_lost(SessionId(9)));

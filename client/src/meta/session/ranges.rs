@@ -109,7 +109,7 @@ pub struct Watermarks {
 }
 
 impl Ranges {
-    /// Adds what the metaserver granted.
+    /// Adds a range that the metaserver has granted.
     pub fn handle_granted(&mut self, grant: RangeGrant) {
         let pool = self.pools.entry(grant.range.pool).or_default();
         pool.refilling = false;
@@ -182,17 +182,17 @@ impl Ranges {
             let named = pool.open_ids();
             named.range(..pool.reported_max).count()
         });
-        let mut room = OPEN_CHUNKS_MAX.saturating_sub(below.sum());
+        let mut space = OPEN_CHUNKS_MAX.saturating_sub(below.sum());
         for (id, pool) in &mut self.pools {
             let open = pool.open_ids();
             let named: Vec<ChunkId> = {
-                let new = open.range(pool.reported_max..).take(room);
+                let new = open.range(pool.reported_max..).take(space);
                 open.range(..pool.reported_max)
                     .chain(new)
                     .copied()
                     .collect()
             };
-            room -= open.range(pool.reported_max..).count().min(room);
+            space -= open.range(pool.reported_max..).count().min(space);
             let unnamed = open.iter().nth(named.len()).copied();
             let until = unnamed.unwrap_or(ChunkId(u64::MAX));
             let used_up = pool.used_up.iter().copied();
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_tell_what_may_still_be_committed() {
+    fn marks_bound_the_chunks_that_may_still_be_committed() {
         let ranges = ranges(&[(1, 2), (50, 10)]);
         let first = next(&ranges, |_| 0).unwrap();
         drop(next(&ranges, |_| 0).unwrap());
@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(marks.open, []);
     }
 
-    /// What the metaserver makes of reports: the mark of each range, and what is open below marks.
+    /// The metaserver's state after the reports: each range's mark, and the open chunks below the marks.
     #[derive(Default)]
     struct Reported {
         ranges: Vec<(u64, u64, u64)>,
@@ -422,21 +422,21 @@ mod tests {
                 let odd = round % 3 == 0;
                 taken.extend(next(&ranges, |chunk| u32::from(odd && chunk.0 % 5 == 0)));
             }
-            // Some are committed or given up, not in the order in which they were taken.
+            // Some chunks are committed or abandoned, out of order.
             while taken.len() > 4_000 || (round % 40 > 20 && taken.len() > 100) {
                 seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 taken.swap_remove((seed >> 33) as usize % taken.len());
             }
             let report = ranges.lock().unwrap().marks();
             server.handle(&report);
-            // An answer may be lost.
+            // A reply may be lost.
             if round % 7 > 0 {
                 ranges.lock().unwrap().handle_reported(&report);
             }
             let lost = taken.iter().find(|open| !server.may_commit(open.chunk.0));
             assert!(lost.is_none(), "round {round}: {lost:?}");
         }
-        // What was held back is made up for.
+        // The marks catch up once the chunks are closed.
         taken.clear();
         let report = ranges.lock().unwrap().marks();
         server.handle(&report);
@@ -464,7 +464,7 @@ mod tests {
         assert!(take(&ranges, POOL, 99_000, |_| 0).is_none());
     }
 
-    /// What the metaserver makes of grants and marks: ranges by their first id, with count and mark.
+    /// A model of the metaserver's grants and marks: ranges by their first id, with count and mark.
     #[derive(Default)]
     struct Metaserver {
         ranges: BTreeMap<u64, (u64, u64)>,
@@ -525,9 +525,9 @@ mod tests {
         }
     }
 
-    /// Else nothing that it wrote and gave up, or that was removed, could be deleted before it ends.
+    /// Otherwise its abandoned and removed chunks could not be garbage collected before it exits.
     #[test]
-    fn a_client_that_lives_for_months_holds_back_only_what_it_has_open() {
+    fn a_client_that_lives_for_months_holds_back_only_its_open_chunks() {
         const DAY: u64 = 24 * 3600;
         let mut metaserver = Metaserver {
             next: 1,
@@ -543,7 +543,7 @@ mod tests {
             random ^= random << 17;
             random % below
         };
-        // A renewal every hour, of which some get no answer, and some idle days.
+        // One renewal per hour, some without a reply, and some idle days.
         for hour in 0..24 * 100_u64 {
             let now = hour * 3600;
             let idle = (hour / 24) % 7 == 6;
@@ -551,7 +551,7 @@ mod tests {
                 // Some disks are full for weeks.
                 let bad = hour / 500;
                 let score = |chunk: ChunkId| u32::from((chunk.0 ^ chunk.0 >> 3) % 7 == bad);
-                // As a session does: what expired over night is found out by taking.
+                // As in a session, taking an id detects the ranges that expired overnight.
                 let taken = loop {
                     let taken = take(&ranges, POOL, now, score);
                     if ranges.lock().unwrap().begin_refill(POOL) {
@@ -565,7 +565,7 @@ mod tests {
                 assert!(metaserver.may_commit(taken.chunk.0), "{taken:?}");
                 written.insert(taken.chunk.0);
                 open.push_back(taken);
-                // Committed or given up, in any order; few are open at a time.
+                // Chunks are committed or abandoned in any order, and few are open at a time.
                 while open.len() as u64 > roll(40) {
                     let at = roll(open.len() as u64) as usize;
                     open.swap_remove_back(at);

@@ -28,7 +28,7 @@ impl Replay {
         self.take_steps(target.inode, both, Stage::Complete).await
     }
 
-    /// Takes the access that `source` does not grant from an inode, before it gets new contents, entries or names.
+    /// Revokes the access that `source` does not grant, before an inode gets new contents, entries or names.
     pub(super) async fn restrict(&self, source: &Attr, target: &Attr) -> Result<()> {
         let grants = |name: &[u8]| is_acl(name) || is_s3_setting(name);
         let wanted = self.source.client.xattrs_inode(source, grants).await?;

@@ -42,7 +42,7 @@ impl Counterpart {
         self.old.parent != self.new.parent
     }
 
-    /// Whether somebody may have access to the old state or the new one, but not to both.
+    /// Whether some user may have access to the old state or the new one, but not to both.
     pub fn may_lose_access(&self) -> bool {
         let access = |attr: &Attr| (attr.mode, attr.uid, attr.gid, attr.has_acl);
         self.is_modified

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 const DIR: InodeId = InodeId(1);
 
-/// A directory at one time: its names and where they lead, and of each inode when it was changed last and the value of `user.a`.
+/// One state of a directory: its entries, and each inode's last change and value of `user.a`.
 #[derive(Clone, Copy)]
 struct Shown {
     names: &'static [(&'static str, u64)],
@@ -63,7 +63,7 @@ impl Shown {
     }
 }
 
-/// What the snapshot shows, and the present.
+/// A metaserver with a snapshot and a live state.
 struct Fake {
     old: Shown,
     new: Shown,
@@ -170,7 +170,7 @@ impl Transport for Fake {
     }
 }
 
-/// What differs, as `quarry snapshot diff` shows it.
+/// Returns the differences as `quarry snapshot diff` shows them.
 async fn differences(old: Shown, new: Shown) -> Vec<String> {
     let file = ClientFile {
         cluster: ClusterId::default(),

@@ -7,8 +7,8 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::{Attr, FileKind};
 
 impl Client {
-    /// Fails if restoring `old` from this client's snapshot over `there` would make a file unreadable. It looks only for
-    /// admins, since nobody else may ask the disks.
+    /// Fails if restoring `old` from this client's snapshot over `there` would make a file unreadable. The check runs
+    /// only for admins, because other users may not query the disks.
     pub(super) async fn check_no_loss(&self, old: &Attr, to: &[u8], there: &Attr) -> Result<()> {
         let present = self.live();
         if !present.user().await?.admin {

@@ -23,27 +23,27 @@ use staying::{Narrowed, buckets, private};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// How the name begins under which copies are made. One that is left after an interruption can be removed.
+/// The prefix of the copies' temporary names. A copy that an interruption leaves behind can be removed.
 const ASIDE: &str = ".quarry-restore-";
 
 /// The access bits that it takes to add an entry to a directory.
 const WRITE_AND_SEARCH: u8 = 0o3;
 
-/// A directory that stays, since another one in its place would not have its settings.
+/// A directory that stays in place, because a replacement would not have its settings.
 struct Staying {
     /// Its path, for messages.
     path: Vec<u8>,
-    /// What it was.
+    /// Its attributes in the snapshot.
     was: Attr,
-    /// The copy of what it was.
+    /// The temporary copy of its old state.
     copy: InodeId,
-    /// Itself.
+    /// The live directory.
     dir: InodeId,
     /// The metadata that it gets if it has become more private.
     private: Option<Metadata>,
 }
 
-/// Something that takes its place, or leaves it.
+/// The replacement, creation or removal of one live entry.
 struct Swap {
     /// The directory with the copy, and its name there.
     copy: (InodeId, Vec<u8>),
@@ -52,14 +52,15 @@ struct Swap {
     comes: bool,
     /// The kind of the current entry, and whether it has snapshots in or below it, which prevent its removal.
     there: Option<(FileKind, bool)>,
-    /// What the place has to lead to still, or nothing is changed; `None`: whatever is there is replaced.
+    /// The precondition on the live entry. With `None`, any entry is replaced.
     expected: Option<Expectation>,
     /// Directories that may move to another parent, which requires write permission for them.
     moved: Vec<Attr>,
 }
 
 impl Swap {
-    /// What is there is removed, so that it can be had back by its name; trees that cannot be are moved to the place of the copy.
+    /// Deletes the live entry under its own name, so that it can be undeleted, and moves the copy in. A tree that
+    /// cannot be deleted moves to the copy's temporary name instead.
     fn ops(&self, removes_trees: bool) -> Vec<Op> {
         let (parent, name) = self.place.clone();
         let rename = |from: &(InodeId, Vec<u8>), to: &(InodeId, Vec<u8>), mode| Op::Rename {
@@ -101,8 +102,8 @@ pub enum Replaced {
     Removed(Vec<u8>),
 }
 
-/// What was not touched since stays where it is, with its number and whoever has it open. Of a file with several names the others may have to
-/// come back as copies: then all do.
+/// Whether an entry is unmodified since the snapshot, so that it keeps its inode and its open handles. A file with hard
+/// links never is: its other names may be restored as copies, and then all must be.
 fn is_unchanged(then: &DirEntry, there: &DirEntry) -> bool {
     let (Some(was), Some(is)) = (&then.attr, &there.attr) else {
         return false;
@@ -111,22 +112,22 @@ fn is_unchanged(then: &DirEntry, there: &DirEntry) -> bool {
     is_same && is.kind != FileKind::Directory && is.links == 1
 }
 
-/// What becomes of a directory that stays, and of those in it that do.
+/// The changes to a directory that stays, and to its subdirectories that stay.
 #[derive(Default)]
 struct Plan {
     swaps: Vec<Swap>,
     staying: Vec<Staying>,
-    /// Copies of what stays where it is: the directory with each, and its name.
+    /// The unneeded copies of unchanged entries, each as a directory and a name.
     spare: Vec<(InodeId, Vec<u8>)>,
 }
 
-/// Names that change places in one step: each takes two operations at most.
+/// The limit on swaps per mutation. Each takes at most two operations.
 const AT_ONCE: usize = LIST_NAMES_MAX / 2;
 
-/// Bytes of what says so, of the most that a request may have: names are in it four times.
+/// The limit on their estimated size in a request. A swap contains its name four times.
 const AT_ONCE_LEN: usize = MUTATION_LEN_MAX / 5 * 4;
 
-/// How many of these change places next, `most` at most.
+/// Returns how many of `swaps` fit in the next mutation, up to `most`.
 fn next(swaps: &[Swap], most: usize) -> usize {
     let mut len = 0;
     let fits = |swap: &&Swap| {
@@ -136,7 +137,7 @@ fn next(swaps: &[Swap], most: usize) -> usize {
     swaps.iter().take(most).take_while(fits).count()
 }
 
-/// Says that a restore has done nothing.
+/// Adds context to the error of a restore that has changed nothing.
 fn undone(error: Error, to: &[u8]) -> Error {
     match error.code {
         Code::Changed => error.context(format!(
@@ -147,7 +148,7 @@ fn undone(error: Error, to: &[u8]) -> Error {
     }
 }
 
-/// A path without its last name.
+/// Returns a path without its last component.
 fn above(path: &[u8]) -> &[u8] {
     match path.iter().rposition(|byte| *byte == b'/') {
         Some(slash) => &path[..=slash],
@@ -164,10 +165,10 @@ impl Client {
     /// Restores `path` from this client's snapshot view to `to` in the live file system.
     ///
     /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules, a quota, a
-    /// policy or settings of S3 keep these: they stay in place with their ancestors, and get
-    /// their old contents and attributes. That is
-    /// also atomic, unless more than 5,000 of their direct entries are added, removed or changed; every subdirectory
-    /// counts as changed. The limit is lower with long names, many snapshots or deeply nested directories.
+    /// policy or S3 settings keep these: they stay in place with their ancestors, and get their old contents and
+    /// attributes. That is also atomic, unless more than 5,000 of their direct entries are added, removed or changed;
+    /// every subdirectory counts as changed. The limit is lower with long names, many snapshots or deeply nested
+    /// directories.
     ///
     /// A directory that is created anew gets the settings of its source, or a warning if the caller may not set them.
     /// Its schedules are paused unless `to` is `path`.
@@ -281,7 +282,8 @@ impl Client {
         Err(Error::new(Code::Io, text))
     }
 
-    /// Removes what is aside, if anything is. What has snapshots stays. `are_aside` says whether directories that were replaced are there.
+    /// Removes the temporary tree `aside` if it exists and has no snapshots. `are_aside` is set if it holds replaced
+    /// directories.
     async fn remove_replaced(&self, aside: Vec<u8>, are_aside: bool) -> Result<Option<Replaced>> {
         match remove_own_tree(self, &aside).await {
             Ok(()) => Ok(are_aside.then_some(Replaced::Removed(aside))),
@@ -315,7 +317,7 @@ impl Client {
         }
     }
 
-    /// Gives a directory that stays, and those in it that do, the contents and attributes that they had.
+    /// Restores the contents and attributes of a directory that stays, and of its subdirectories that stay.
     async fn restore_contents(
         &self,
         (path, attr): (&[u8], Attr),
@@ -387,8 +389,8 @@ impl Client {
         replaced
     }
 
-    /// Lets copies take their places, in one step if they are few. They were made `aside`, which goes if nothing was changed.
-    /// Returns whether directories went there that are to be removed.
+    /// Moves the copies into place, in one mutation if they are few. A failure that changed nothing removes `aside`.
+    /// Returns whether replaced directories were moved to `aside` for removal.
     async fn swap_all(&self, to: &[u8], aside: &[u8], swaps: &[Swap]) -> Result<bool> {
         let mut reopened = Reopened::default();
         let swapped = self.swap_with(to, aside, swaps, &mut reopened).await;
@@ -423,13 +425,13 @@ impl Client {
                 }
                 Err(error) => error,
             };
-            // They have very many names or snapshots each, or are very deep.
+            // The entries have very many names or snapshots, or are very deep.
             if error.code == Code::TooBig && some.len() > 1 {
                 most = some.len() / 2;
                 continue;
             }
-            // Only a superuser removes a whole tree or moves a read-only directory. Nobody removes a tree that spans
-            // shards in one step.
+            // Only a superuser removes a whole tree or moves a read-only directory. No user can remove a tree that
+            // spans shards in one step.
             let may_not = matches!(
                 error.code,
                 Code::NotPermitted | Code::AccessDenied | Code::NotSupported
@@ -444,7 +446,7 @@ impl Client {
                 remove_own_tree(self, aside).await?;
                 return Err(undone(error, to));
             }
-            // Something of what was there may be in it by now.
+            // The temporary tree may hold replaced entries by now.
             let text = format!(
                 "{}: may be partly restored. {} holds the entries that were not restored and may hold replaced ones: \
                  move out any that you need, remove it, and run the restore again",
@@ -457,7 +459,7 @@ impl Client {
         Ok(!removes_trees && swaps.iter().any(is_tree))
     }
 
-    /// What changes places between a directory and its copy, and those in them that stay.
+    /// Plans the swaps between a directory and its copy, and likewise for its subdirectories that stay.
     async fn plan(
         &self,
         present: &Client,
@@ -479,7 +481,7 @@ impl Client {
                 mode: Some(0o700),
                 ..SetAttr::default()
             };
-            // Its owner takes everything out of it, also if nobody could then.
+            // The owner must be able to move entries out of the copy, even if its old mode forbids that.
             present.set_attr_inode(copy, open).await?;
             let current = present.stat_inode(dir).await?;
             reopened.open(present, &current).await?;

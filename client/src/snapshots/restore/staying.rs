@@ -135,7 +135,7 @@ impl Staying {
         change(&snapshot.live(), self.dir, wanted).await
     }
 
-    /// Takes the access that the directory did not grant, before its old entries return.
+    /// Revokes the access that the directory did not grant in the snapshot, before its old entries return.
     pub(super) async fn narrow(
         &self,
         snapshot: &Client,

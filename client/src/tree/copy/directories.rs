@@ -7,7 +7,7 @@ use crate::context::attr_of;
 use crate::tree::mismatch::Aspect;
 use crate::tree::naming::{OWNER_ALL, reopen_directory};
 use crate::tree::preserve::{Change, Metadata, exposure, initial};
-use crate::tree::transfer::is_silence;
+use crate::tree::transfer::is_unanswered;
 use crate::tree::{into_itself, path_of};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -179,7 +179,7 @@ impl Context {
                     match self.admit(&entry).await {
                         Ok(true) => listed.entries.push(entry),
                         Ok(false) => {}
-                        Err(error) if is_silence(error.code) => {
+                        Err(error) if is_unanswered(error.code) => {
                             listed.failed.push((listing.from.clone(), error));
                             break;
                         }
@@ -206,9 +206,9 @@ impl Context {
         let made = self.each(below.iter().map(mkdir).collect()).await;
         for (entry, made) in below.into_iter().zip(made) {
             let failed = listed.failed.last();
-            if let Some((_, silence)) = failed.filter(|(_, error)| is_silence(error.code)) {
-                let silence = silence.clone();
-                listed.failed.push((entry.from, silence));
+            if let Some((_, unanswered)) = failed.filter(|(_, error)| is_unanswered(error.code)) {
+                let unanswered = unanswered.clone();
+                listed.failed.push((entry.from, unanswered));
                 continue;
             }
             let there = match made.and_then(attr_of) {
@@ -230,7 +230,7 @@ impl Context {
         listed
     }
 
-    /// Returns the attributes of what the symbolic link `from` leads to.
+    /// Returns the attributes of the target of the symbolic link `from`.
     async fn follow(&self, from: &[u8], to: &[u8], top: InodeId) -> Result<Attr> {
         let attr = self.source.stat(from).await?;
         let is_live_directory =

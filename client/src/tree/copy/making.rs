@@ -9,7 +9,7 @@ use crate::tree::naming::set_xattrs;
 use crate::tree::path_of;
 use crate::tree::preserve::{Change, Metadata, Options, Settled, exposure};
 use crate::tree::resume::ResumableUpload;
-use crate::tree::transfer::{is_silence, source_of};
+use crate::tree::transfer::{is_unanswered, source_of};
 use crate::tree::xattrs::{Xattrs, is_user};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
@@ -22,10 +22,10 @@ use quarry_common::wire::meta::{
 /// The mode of a copy before it has a name.
 const UNNAMED_MODE: u16 = 0o600;
 
-/// A file that is copied in several steps is begun so often, if it is written to between them.
+/// The limit on attempts to copy a file in several steps while it is being modified.
 const TRIES_MAX: u32 = 5;
 
-/// A file that is to be made.
+/// A regular file to create.
 pub(super) struct Planned {
     pub entry: Entry,
     mode: NewMode,
@@ -44,7 +44,7 @@ impl Planned {
         self.entry.attr.size <= STEP_LEN && self.early.is_empty() && !self.moves_data
     }
 
-    /// Lets a copy share the chunks of a range.
+    /// Returns the operation that clones a range into the copy.
     fn share(&self, view: View, to: InodeId, (offset, len): (u64, u64)) -> Op {
         Op::Clone(CloneRange {
             view,
@@ -58,7 +58,7 @@ impl Planned {
 }
 
 impl Context {
-    /// Whether what is copied has that inode. What a snapshot shows is another thing, though it may have the same number.
+    /// Whether `inode` is the source itself. A file in a snapshot never is, even with the same inode number.
     pub(super) fn is_itself(&self, attr: &Attr, inode: InodeId) -> bool {
         self.source.view() == View::Live
             && attr.inode == inode
@@ -82,7 +82,7 @@ impl Context {
         Ok(!self.existing(entry).await?.is_some_and(is_current))
     }
 
-    /// Returns what has the name of an entry's copy.
+    /// Returns the entry that already has the destination's name.
     async fn existing(&self, entry: &Entry) -> Result<Option<Attr>> {
         if !entry.may_be_there {
             return Ok(None);
@@ -103,7 +103,9 @@ impl Context {
             .collect();
         for run in runs {
             let replies = match done.last() {
-                Some(Err(error)) if is_silence(error.code) => vec![Err(error.clone()); run.len()],
+                Some(Err(error)) if is_unanswered(error.code) => {
+                    vec![Err(error.clone()); run.len()]
+                }
                 _ => self.each_in_shard(run).await,
             };
             done.extend(replies);
@@ -122,7 +124,7 @@ impl Context {
                 Ok(OpReply::List(replies)) if replies.len() == ops.len() => {
                     return replies.into_iter().map(Ok).collect();
                 }
-                Err(error) if is_silence(error.code) => {
+                Err(error) if is_unanswered(error.code) => {
                     return ops.iter().map(|_| Err(error.clone())).collect();
                 }
                 _ => {}
@@ -131,7 +133,7 @@ impl Context {
         let mut done: Vec<Result<OpReply>> = Vec::with_capacity(ops.len());
         for op in ops {
             let one = match done.last() {
-                Some(Err(error)) if is_silence(error.code) => Err(error.clone()),
+                Some(Err(error)) if is_unanswered(error.code) => Err(error.clone()),
                 _ => self.client.mutate(op.clone()).await,
             };
             done.push(one);
@@ -139,7 +141,7 @@ impl Context {
         done
     }
 
-    /// Copies anything but directories, each into a new inode or as one more name of a copy.
+    /// Copies entries other than directories, each to a new inode or as a hard link to an earlier copy.
     pub(super) async fn copy_all(
         &self,
         entries: Vec<(Entry, Option<InodeId>)>,
@@ -154,9 +156,9 @@ impl Context {
                 self.transfer
                     .warn(path_of(&entry.to), vec![Mismatch::hard_link()]);
             }
-            // One answer that does not come is waited for: minutes.
-            if let Some(silence) = silence_of(&done) {
-                done.push((entry, Err(silence)));
+            // Wait for only one missing reply, because each takes minutes.
+            if let Some(unanswered) = unanswered_error(&done) {
+                done.push((entry, Err(unanswered)));
             } else if let Some(copy) = first {
                 let linked = self.link(copy, &entry).await;
                 done.push((entry, linked.map(|()| None)));
@@ -172,9 +174,9 @@ impl Context {
                 }
             }
         }
-        let files = match silence_of(&done) {
-            Some(silence) => (planned.into_iter())
-                .map(|file| (file, Err(silence.clone())))
+        let files = match unanswered_error(&done) {
+            Some(unanswered) => (planned.into_iter())
+                .map(|file| (file, Err(unanswered.clone())))
                 .collect(),
             None => self.make_files(planned).await,
         };
@@ -237,7 +239,7 @@ impl Context {
         done
     }
 
-    /// What has no data: a symbolic link, a pipe, a device.
+    /// Copies an entry without data: a symbolic link, a pipe, a socket or a device.
     async fn node(&self, entry: &Entry) -> Result<Option<InodeId>> {
         let attr = &entry.attr;
         let there = self.existing(entry).await?;
@@ -283,14 +285,14 @@ impl Context {
         )
     }
 
-    /// Gives a copy one more name; another file that has it goes.
+    /// Creates a hard link to a copy, replacing any other file of that name.
     async fn link(&self, copy: InodeId, entry: &Entry) -> Result<()> {
         let place = (entry.parent, &entry.name[..]);
         let linked = self.transfer.link(&self.client, copy, place).await;
         linked.map_err(|error| error.context(shown(&entry.to)))
     }
 
-    /// Looks at what has the name of a file that is to be made.
+    /// Checks the destination of a regular file, and chooses the copy's mode and attributes.
     async fn plan(&self, entry: Entry) -> std::result::Result<Planned, (Box<Entry>, Error)> {
         let there = match self.existing(&entry).await {
             Ok(there) => there,
@@ -303,7 +305,7 @@ impl Context {
                 let text = "cannot replace a directory with a file";
                 Some(Error::new(Code::IsDirectory, text).context(to))
             }
-            // What is made for it and cannot have its name would be held as long as the session lives.
+            // Refuse early: an unnamed copy that cannot be published would last as long as the session.
             Some(_) if !self.transfer.options.replace => {
                 Some(Error::new(Code::Exists, "already exists").context(to))
             }
@@ -352,7 +354,7 @@ impl Context {
         })
     }
 
-    /// Assembles copies in files without names, and gives each its name in one step.
+    /// Assembles copies in unnamed files, and publishes each atomically.
     pub(super) async fn assemble(&self, files: &mut [Planned]) -> Vec<Result<Attr>> {
         if files.is_empty() {
             return Vec::new();
@@ -377,7 +379,7 @@ impl Context {
                 ops.push(self.publish(file, Contents::Unnamed(copy.inode)));
             }
         }
-        // What is wrong, and with which of them, is told when each is done by itself.
+        // If this combined request fails, the separate steps below report each file's own error.
         let is_in_one_shard = ops
             .iter()
             .all(|op| shard_of(op) == files[0].entry.parent.shard());
@@ -398,17 +400,17 @@ impl Context {
                     let published = replies.into_iter().skip(1).step_by(2);
                     return published.map(attr_of).collect();
                 }
-                Err(error) if is_silence(error.code) => {
+                Err(error) if is_unanswered(error.code) => {
                     return files.iter().map(|_| Err(error.clone())).collect();
                 }
                 _ => {}
             }
         }
-        let mut silence = None;
+        let mut unanswered = None;
         for (file, copy) in files.iter_mut().zip(&mut copies) {
             let Ok(unnamed) = copy else { continue };
             let (inode, mut upload) = (unnamed.inode, None);
-            *copy = match &silence {
+            *copy = match &unanswered {
                 Some(error) => Err(Error::clone(error)),
                 None => self.assemble_one(file, unnamed, &mut upload).await,
             };
@@ -416,7 +418,7 @@ impl Context {
                 Box::pin(upload.finish(copy.as_ref().err())).await;
             }
             match copy {
-                Err(error) if is_silence(error.code) => silence = Some(error.clone()),
+                Err(error) if is_unanswered(error.code) => unanswered = Some(error.clone()),
                 // If this fails too, the end of the session releases the inode.
                 Err(_) => drop(self.client.release_unnamed(file.entry.parent, inode).await),
                 Ok(_) => {}
@@ -433,7 +435,7 @@ impl Context {
     ) -> Result<Attr> {
         let (copy, mut tries) = (unnamed.inode, 1);
         loop {
-            self.look_again(&mut file.entry.attr).await?;
+            self.refresh_attr(&mut file.entry.attr).await?;
             let filled = match file.moves_data {
                 true => Box::pin(self.copy_data(file, unnamed, upload)).await,
                 false => self.share_all(file, copy).await,
@@ -460,8 +462,8 @@ impl Context {
         attr_of(published.map_err(|error| error.context(shown(&file.entry.to)))?)
     }
 
-    /// What is copied may have been written to since its directory was listed.
-    async fn look_again(&self, attr: &mut Attr) -> Result<()> {
+    /// Refreshes a source's attributes, because it may have been modified since its directory was listed.
+    async fn refresh_attr(&self, attr: &mut Attr) -> Result<()> {
         if self.source.view() == View::Live {
             let now = self.source.stat_inode(attr.inode).await?;
             (attr.size, attr.mtime, attr.data_version) = (now.size, now.mtime, now.data_version);
@@ -469,16 +471,16 @@ impl Context {
         Ok(())
     }
 
-    /// Lets a copy share all chunks of a file.
+    /// Clones all chunks of a file into the copy.
     ///
     /// # Errors
-    /// `Changed`: it was written to since it was looked at, where that was not copied yet.
+    /// `Changed` if a range that was not cloned yet has been modified since the attributes were read.
     async fn share_all(&self, file: &Planned, copy: InodeId) -> Result<()> {
         let (view, attr) = (self.source.view(), &file.entry.attr);
         let mut steps = Steps::new(attr.size);
         while let Some((offset, len)) = steps.next() {
             let op = match view {
-                // One step takes the file as it is by then, to its end.
+                // A single step clones the current contents, up to the current end.
                 _ if len == attr.size => file.share(view, copy, (0, FILE_LEN_MAX)),
                 View::Snapshot { .. } => file.share(view, copy, (offset, len)),
                 // A log may grow meanwhile.
@@ -535,9 +537,9 @@ fn same_file(entry: &Entry) -> Error {
     Error::new(Code::Invalid, text)
 }
 
-/// That nobody answered the last request.
-fn silence_of<T>(done: &[(Entry, Result<T>)]) -> Option<Error> {
+/// Returns the error of the last request, if it got no reply.
+fn unanswered_error<T>(done: &[(Entry, Result<T>)]) -> Option<Error> {
     let (_, last) = done.last()?;
     let error = last.as_ref().err()?;
-    is_silence(error.code).then(|| error.clone())
+    is_unanswered(error.code).then(|| error.clone())
 }

@@ -12,7 +12,7 @@ mod steps;
 pub use crossing::move_by_copy;
 
 use super::preserve::Change;
-use super::transfer::is_silence;
+use super::transfer::is_unanswered;
 use super::{Copied, Transfer, TreeReport, path_of};
 use crate::client::Client;
 use crate::client::namespace::dir::{Detail, Dir};
@@ -40,7 +40,7 @@ const JOBS_MAX: usize = UNNAMED_FILES_MAX / ENTRIES_AT_ONCE / 2;
 pub struct CopyRules {
     /// Leave an existing destination alone unless it is older than its source, as `cp -u` does.
     pub only_newer: bool,
-    /// Inside a tree, copy what a symbolic link leads to instead of the link, as `cp -L` does.
+    /// Inside a tree, copy the target of a symbolic link instead of the link, as `cp -L` does.
     pub follow_links: bool,
 }
 
@@ -121,7 +121,7 @@ fn copy_file_boxed<'a>(
             let progress = &transfer.progress;
             note_found(progress, &attr);
             progress.walk_done.store(true, Ordering::Relaxed);
-            let first = match has_names(&attr) && keep_names {
+            let first = match has_hard_links(&attr) && keep_names {
                 true => transfer.copy_of(client.view(), attr.inode),
                 false => None,
             };
@@ -153,7 +153,7 @@ fn copy_file_boxed<'a>(
             for (entry, copied) in context.copy_all(vec![(entry, first)]).await {
                 let copied = copied.map_err(|error| error.context(shown(from)))?;
                 if let Some(copy) = copied
-                    && has_names(&entry.attr)
+                    && has_hard_links(&entry.attr)
                 {
                     transfer.keep_copy(client.view(), entry.attr.inode, copy);
                 }
@@ -300,18 +300,18 @@ fn note_copied(progress: &Progress, attr: &Attr) {
 }
 
 /// Whether the entry has several names. One is copied, and the others become hard links to the copy.
-fn has_names(attr: &Attr) -> bool {
+fn has_hard_links(attr: &Attr) -> bool {
     attr.kind != FileKind::Directory && attr.links > 1
 }
 
-/// Anything but a directory that is to be copied.
+/// An entry to copy, other than a directory.
 struct Entry {
     from: Vec<u8>,
     to: Vec<u8>,
     attr: Attr,
     parent: InodeId,
     name: Vec<u8>,
-    /// Whether something may have its name: its directory was not made for it.
+    /// Whether the destination may exist, because this copy did not create its directory.
     may_be_there: bool,
     /// The target of a symbolic link, if the listing included it.
     target: Option<Vec<u8>>,
@@ -341,48 +341,48 @@ struct Listing {
     ancestors: Vec<InodeId>,
 }
 
-/// Some entries of a directory.
+/// One page of a directory's entries.
 #[derive(Default)]
 struct Listed {
     entries: Vec<Entry>,
-    /// Those that are directories; they were made.
+    /// The subdirectories, whose copies have been created.
     directories: Vec<Made>,
     failed: Vec<(Vec<u8>, Error)>,
     has_more: bool,
 }
 
-/// What a task has done.
+/// The result of a task.
 enum Done {
     Listed(Box<Listing>, Listed),
-    /// With the inode of each copy, unless it is one more name of it.
+    /// Each entry has the inode of its copy, or `None` if it became a hard link.
     Copied(Vec<(Entry, Result<Option<InodeId>>)>),
 }
 
-/// The copy of a file of several names.
+/// The copy of a file with hard links.
 enum FirstName {
     /// Its other names wait for it.
-    UnderWay(Vec<Entry>),
+    InFlight(Vec<Entry>),
     Copied(InodeId),
 }
 
-/// One copy of a tree: directories and entries are done in the background, deepest first.
+/// The copy of one tree. Background tasks list directories and copy entries, depth first.
 struct Copy {
     context: Arc<Context>,
     report: TreeReport,
-    /// What is made. However the paths are spelled: a copy that is copied again has no end.
+    /// The top of the destination. Walking into it would never end, and paths cannot identify it reliably.
     top: InodeId,
     running: JoinSet<Done>,
     listings: Vec<Listing>,
     entries: Vec<Entry>,
     copies: HashMap<InodeId, FirstName>,
-    /// Directories that are not listed to their end.
+    /// The number of directories that are not completely listed.
     unlisted: usize,
-    /// Their attributes come last, when nothing changes in them any more.
+    /// Their attributes are set last, after all changes to their entries.
     made: Vec<Made>,
 }
 
 impl Copy {
-    /// Returns why it was ended early, if it was.
+    /// Returns the reason if it stopped early.
     async fn work(&mut self) -> Option<Error> {
         loop {
             let given_up = self.context.transfer.given_up();
@@ -399,7 +399,7 @@ impl Copy {
         }
     }
 
-    /// Begins with one thing; `false` if nothing is left to begin with.
+    /// Starts one task, and returns false if there is none to start.
     fn begin(&mut self) -> bool {
         let context = self.context.clone();
         let mut some = Vec::new();
@@ -407,9 +407,9 @@ impl Copy {
             && let Some(entry) = self.entries.pop()
         {
             let mut first = None;
-            if has_names(&entry.attr) {
+            if has_hard_links(&entry.attr) {
                 match self.copies.get_mut(&entry.attr.inode) {
-                    Some(FirstName::UnderWay(waiting)) => {
+                    Some(FirstName::InFlight(waiting)) => {
                         waiting.push(entry);
                         continue;
                     }
@@ -419,7 +419,7 @@ impl Copy {
                         first = context.transfer.copy_of(view, entry.attr.inode);
                         let known = match first {
                             Some(copy) => FirstName::Copied(copy),
-                            None => FirstName::UnderWay(Vec::new()),
+                            None => FirstName::InFlight(Vec::new()),
                         };
                         self.copies.insert(entry.attr.inode, known);
                     }
@@ -478,7 +478,7 @@ impl Copy {
             FileKind::Symlink => Copied::Link,
             _ => Copied::File(entry.attr.size),
         };
-        if has_names(&entry.attr) {
+        if has_hard_links(&entry.attr) {
             match &outcome {
                 Ok(Some(copy)) => {
                     let view = self.context.source.view();
@@ -486,13 +486,13 @@ impl Copy {
                     transfer.keep_copy(view, entry.attr.inode, *copy);
                     let known = FirstName::Copied(*copy);
                     let waiting = self.copies.insert(entry.attr.inode, known);
-                    self.go_on(waiting);
+                    self.requeue(waiting);
                 }
                 Ok(None) => copied = Copied::Link,
-                // The next one is the first.
+                // The next waiting name is copied instead.
                 Err(_) => {
                     let waiting = self.copies.remove(&entry.attr.inode);
-                    self.go_on(waiting);
+                    self.requeue(waiting);
                 }
             }
         }
@@ -504,8 +504,8 @@ impl Copy {
         transfer.handle(&mut self.report, path_of(&entry.from).into(), outcome);
     }
 
-    fn go_on(&mut self, waiting: Option<FirstName>) {
-        if let Some(FirstName::UnderWay(waiting)) = waiting {
+    fn requeue(&mut self, waiting: Option<FirstName>) {
+        if let Some(FirstName::InFlight(waiting)) = waiting {
             self.entries.extend(waiting);
         }
     }
@@ -536,14 +536,15 @@ impl Copy {
         self.made.push(made);
     }
 
-    /// Returns why the rest was not tried, if it was not. After all was put into them: that changes their times.
+    /// Sets the directories' attributes, last because filling them changes their times. Returns the reason if it
+    /// stopped early.
     async fn finish(&mut self) -> Option<Error> {
         let transfer = self.context.transfer.clone();
         let made = std::mem::take(&mut self.made);
         for some in made.rchunks(LIST_OPS_MAX) {
             let given_up = transfer.given_up();
-            if let Some(silence) = given_up.filter(|error| is_silence(error.code)) {
-                return Some(silence);
+            if let Some(unanswered) = given_up.filter(|error| is_unanswered(error.code)) {
+                return Some(unanswered);
             }
             let kept = self.context.keep_all(some).await;
             for (made, kept) in some.iter().zip(kept) {
@@ -562,7 +563,7 @@ impl Copy {
 
 struct Context {
     client: Client,
-    /// Sees what is copied: the present, or a snapshot.
+    /// Reads the source: the live tree or a snapshot.
     source: Client,
     transfer: Arc<Transfer>,
     keep: Keep,

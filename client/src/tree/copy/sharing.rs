@@ -13,7 +13,7 @@ impl Context {
     /// Returns the operation that copies an entry, if it is a symbolic link that needs no further request.
     pub(super) fn plain_symlink(&self, entry: &Entry) -> Option<Op> {
         let attr = &entry.attr;
-        // After following a link, `attr` describes what it leads to.
+        // After following a link, `attr` describes its target.
         let is_plain = attr.kind == FileKind::Symlink && !attr.has_xattrs && !entry.may_be_there;
         Some(Op::Symlink {
             target: entry.target.clone().filter(|_| is_plain)?,

@@ -3,12 +3,12 @@
 use quarry_common::error::{Code, Result};
 use quarry_common::limits::CHUNK_LEN_MAX;
 
-/// Bytes of a file that share their chunks in the first step: an extent is at most a chunk long, so usual
-/// files stay well below what one command may hold. Where extents are shorter, steps are; in holes they grow.
+/// The bytes that the first step clones. A typical file has one extent per chunk, and so stays well below the limit of
+/// one command. Steps shrink where extents are short, and grow in holes.
 pub const STEP_LEN: u64 = 256 * CHUNK_LEN_MAX as u64;
 
-/// The ranges in which the chunks of a file are shared, one after the other. One in which there is too much for a step is
-/// halved; after each that was done the next one is twice as long.
+/// The consecutive ranges in which a file is cloned. A range with too many extents is halved, and the length doubles
+/// after each success.
 pub struct Steps {
     size: u64,
     offset: u64,
@@ -16,7 +16,7 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// All of `size` bytes.
+    /// Covers a file of `size` bytes.
     pub fn new(size: u64) -> Steps {
         let (offset, step) = (0, STEP_LEN);
         Steps { size, offset, step }
@@ -28,10 +28,10 @@ impl Steps {
         (len > 0).then_some((self.offset, len))
     }
 
-    /// How that step went.
+    /// Records the result of a step.
     ///
     /// # Errors
-    /// Its own, if shorter steps do not help.
+    /// The step's error, unless a shorter step can help.
     pub fn handle(&mut self, (offset, len): (u64, u64), done: Result<()>) -> Result<()> {
         match done {
             Ok(()) => {

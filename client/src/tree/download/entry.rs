@@ -25,7 +25,8 @@ use tokio::sync::Semaphore;
 /// A file longer than this counts against the limit of concurrent long downloads.
 const LONG_FILE_LEN: u64 = 8 << 20;
 
-/// The number of attempts for a file that changes during the download. The last one is kept, because a log never rests.
+/// The number of attempts for a file that changes during the download. The last one is kept, because a log may never
+/// stop growing.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// An entry as it was when its directory was listed.
@@ -106,7 +107,7 @@ impl Downloader<'_> {
         Ok(copied)
     }
 
-    /// Checks what has the local name, and returns whether the new entry may replace something.
+    /// Checks the existing local entry, and returns whether the new entry may replace something.
     fn may_replace(&self, entry: &Entry, kind: FileKind) -> Result<bool> {
         let replace = self.transfer.options.replace;
         let there = match &entry.names {

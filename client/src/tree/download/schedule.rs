@@ -7,7 +7,7 @@ use crate::client::namespace::child_path;
 use crate::client::namespace::dir::{Content, Detail, Dir};
 use crate::file::progress::Progress;
 use crate::tree::local::{self, Names, local_name};
-use crate::tree::transfer::is_silence;
+use crate::tree::transfer::is_unanswered;
 use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, path_of};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::InodeId;
@@ -69,7 +69,7 @@ impl Listing {
                 Some(attr) => Ok(attr),
                 None => match context.client.stat_inode(entry.inode).await {
                     // Every further entry would wait for its own timeout.
-                    Err(error) if is_silence(error.code) => return Err(error),
+                    Err(error) if is_unanswered(error.code) => return Err(error),
                     found => found,
                 },
             };

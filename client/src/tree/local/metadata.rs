@@ -85,8 +85,8 @@ pub(super) fn apply_to_file(
     set(Node::Open(file), saved, selection)
 }
 
-/// Takes the access that `saved` does not grant from an existing directory, before it gets new entries. Another
-/// user's directory stays as it is, which [`apply`] reports.
+/// Revokes the access that `saved` does not grant, before an existing directory gets new entries. Another user's
+/// directory stays as it is, which [`apply`] reports.
 ///
 /// # Errors
 /// The directory cannot be examined, or the file system fails.

@@ -31,7 +31,8 @@ const SHORT_LEN_MAX: usize = 256 << 10;
 fn close_twin(file: &File) -> io::Result<()> {
     loop {
         let twin = file.try_clone()?.into_raw_fd();
-        // SAFETY: it is ours alone, and not used afterwards, whatever comes of it. (The standard library and rustix keep the result.)
+        // SAFETY: this function owns the descriptor, and never uses it again, even if closing fails. (The standard
+        // library and rustix discard the result of close.)
         if unsafe { libc::close(twin) } == 0 {
             return Ok(());
         }
@@ -55,13 +56,13 @@ pub struct NewFile {
     gathered_len: usize,
     gathered_at: u64,
     at: u64,
-    /// Where the last bytes end that were written: holes are not.
+    /// The end of the last data that was written, excluding a trailing hole.
     written: u64,
-    /// The caller's thread writes it if it is short.
+    /// Whether the caller's thread writes the file if it is short.
     by_caller: bool,
     queue: Option<BlockingQueue>,
     mismatches: Vec<Mismatch>,
-    /// [`close_twin`], but for tests.
+    /// [`close_twin`], except in tests.
     close_twin: fn(&File) -> io::Result<()>,
 }
 
@@ -70,7 +71,7 @@ pub struct NewFile {
 pub struct Committed {
     /// The file's length in bytes.
     pub len: u64,
-    /// How the file's metadata differs from what was saved.
+    /// The differences from the saved metadata.
     pub mismatches: Vec<Mismatch>,
 }
 
@@ -108,8 +109,8 @@ impl NewFile {
         }
     }
 
-    /// Like [`NewFile::new`], but starts with what an earlier download of `source` has left, and leaves its own data
-    /// for the next one if it is dropped.
+    /// Like [`NewFile::new`], but starts with the data of an earlier download of `source`, and leaves its own data for
+    /// the next one if it is dropped.
     pub(in crate::tree) async fn resume(target: &Path, source: SourceId) -> Result<NewFile> {
         let opened = NewFile::new(target).blocking(move |new| {
             match local_part::open(&new.target, source) {

@@ -31,7 +31,7 @@ pub struct LocalFile {
     progress: Option<Arc<Progress>>,
     counted: u64,
     finished: bool,
-    /// It was written to while it was read.
+    /// Whether the file was modified while it was read.
     changed: bool,
 }
 
@@ -43,33 +43,33 @@ pub struct Opened {
     pub meta: Metadata,
     /// The extended attributes that are preserved.
     pub xattrs: Xattrs,
-    /// The extended attributes that are not.
+    /// The extended attributes that are not preserved.
     pub left_out: Vec<Mismatch>,
 }
 
-/// Where reading is.
+/// The read position in an open file.
 struct Cursor {
     file: File,
-    /// What it was when it was opened.
+    /// The metadata at the time of opening.
     meta: Metadata,
     at: u64,
-    /// Up to here there is data, as far as is known.
+    /// The end of the data region that was last found.
     data_until: u64,
     sparse: bool,
-    /// All of it was read.
+    /// Whether the end of the file was reached.
     ended: bool,
-    /// It was written to until then.
+    /// Whether the file was modified before that.
     changed: bool,
 }
 
-/// What one read found.
+/// The result of one read.
 enum Step {
     Data(Bytes),
     Zeros(u64),
     End,
 }
 
-/// What follows a read.
+/// The state after a read.
 enum Rest {
     More(Box<Cursor>),
     /// The file has been read and closed. `changed` is set if it was written to meanwhile.
@@ -89,7 +89,7 @@ impl Cursor {
         }
     }
 
-    /// Reads on; at the end looks whether the file is still the one that was opened.
+    /// Reads the next piece. At the end, checks whether the file has changed since it was opened.
     fn step(&mut self) -> io::Result<Step> {
         let step = self.read()?;
         self.ended = match &step {
@@ -110,10 +110,10 @@ impl Cursor {
         Ok(self.at >= was && self.file.metadata()?.len() > was)
     }
 
-    /// Whether the file was written to since it was opened. (Some of the kernel's files are shorter than they say.)
+    /// Whether the file was modified since it was opened. Some kernel files are shorter than their reported length.
     ///
     /// # Errors
-    /// It became shorter before all of it was read.
+    /// The file shrank before it was read completely.
     fn has_changed(&self) -> io::Result<bool> {
         let now = self.file.metadata()?;
         let (len, was) = (now.len(), self.meta.len());
@@ -138,7 +138,7 @@ impl Cursor {
                 Ok(data) => data,
                 // No data up to the end.
                 Err(rustix::io::Errno::NXIO) => size,
-                // This file system does not tell: everything is read.
+                // The file system cannot report holes, so read everything.
                 Err(rustix::io::Errno::INVAL | rustix::io::Errno::OPNOTSUPP) => {
                     self.sparse = false;
                     self.at
@@ -183,8 +183,8 @@ impl Cursor {
                 bytes.reserve_exact(wanted as usize - bytes.len());
             }
             let at = self.at + bytes.len() as u64;
-            let room = rustix::buffer::spare_capacity(&mut bytes);
-            match rustix::io::pread(&self.file, room, at) {
+            let spare = rustix::buffer::spare_capacity(&mut bytes);
+            match rustix::io::pread(&self.file, spare, at) {
                 Ok(0) => break,
                 Ok(_) => {}
                 Err(rustix::io::Errno::INTR) => {}
@@ -200,8 +200,8 @@ impl Cursor {
 }
 
 impl LocalFile {
-    /// Opens a regular file and reads its first block. The bytes are counted in `progress`, and
-    /// taken back if the transfer does not come to its end.
+    /// Opens a regular file and reads its first block. The bytes are counted in `progress`, and subtracted again if the
+    /// transfer does not complete.
     ///
     /// # Errors
     /// As open(2), naming the file.
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_written_to_while_it_is_read_is_told() {
+    async fn a_file_that_is_modified_while_it_is_read_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("file");
         let touched = File::create(&path).unwrap();

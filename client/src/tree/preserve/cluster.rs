@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::context::attr_of;
 use crate::tree::mismatch::{Aspect, Mismatch};
 use crate::tree::naming::{OWNER_ALL, reopen_directory};
-use crate::tree::transfer::is_silence;
+use crate::tree::transfer::is_unanswered;
 use crate::tree::xattrs::{Xattrs, is_acl, is_privileged};
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
@@ -191,7 +191,7 @@ impl Settler {
             (change, steps, reply)
         };
         let submitted: Vec<_> = changes.into_iter().map(submit).collect();
-        let (mut all, mut silence) = (Vec::with_capacity(submitted.len()), None);
+        let (mut all, mut unanswered) = (Vec::with_capacity(submitted.len()), None);
         for (mut change, steps, reply) in submitted {
             let mut is_done = steps.is_empty();
             if let Some(reply) = reply {
@@ -200,19 +200,19 @@ impl Settler {
                         change.apply(&steps, Some(copy));
                         is_done = true;
                     }
-                    Err(error) if is_silence(error.code) => silence = Some(error),
+                    Err(error) if is_unanswered(error.code) => unanswered = Some(error),
                     // The second attempt finds out which part was refused.
                     Err(_) => {}
                 }
             }
-            let settled = match &silence {
+            let settled = match &unanswered {
                 Some(error) if !is_done => Err(error.clone()),
                 _ => self.settle(client, change).await,
             };
             if let Err(error) = &settled
-                && is_silence(error.code)
+                && is_unanswered(error.code)
             {
-                silence = Some(error.clone());
+                unanswered = Some(error.clone());
             }
             all.push(settled);
         }

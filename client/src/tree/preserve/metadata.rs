@@ -109,14 +109,14 @@ impl Metadata {
         }
     }
 
-    /// Whether everybody can see the contents.
+    /// Whether all users can read the contents.
     pub fn is_public(&self) -> bool {
         self.safe_mode() & self.read_bits() == self.read_bits()
     }
 
     /// The warnings for a directory whose entries go into a shared one, which keeps its own metadata.
     pub fn unapplied(&self) -> Vec<Mismatch> {
-        let text = "is not readable by everybody, but its entries went into a shared directory, which keeps its own permissions";
+        let text = "is not readable by all users, but its entries went into a shared directory, which keeps its own permissions";
         let private = (!self.is_public()).then(|| Mismatch::new(Aspect::Acl, text));
         let settings = self.xattrs.iter().filter(|(name, _)| is_s3_setting(name));
         settings

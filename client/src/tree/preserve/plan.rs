@@ -18,7 +18,7 @@ const OWNER_WRITES: u16 = 0o200;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     pub(crate) user: bool,
-    /// Without it, the destination's group and ACL may write a copy of something that everybody can read.
+    /// Without it, the destination's group and ACL may write a copy of a world-readable source.
     pub(crate) group: bool,
     /// Whether the source's ACLs replace those of the copy.
     pub(crate) acls: bool,
@@ -148,7 +148,7 @@ pub fn initial(wanted: &Metadata, group: Option<Gid>, options: Options) -> (u16,
     if is_same && options.acls && wanted.has_acl() {
         xattrs.extend(wanted.acl().map(|acl| (ACCESS.to_vec(), acl.to_bytes())));
     }
-    // A program must not run as anybody before it has its owner.
+    // A program must not be set-ID before it has its final owner.
     let special = match wanted.kind {
         FileKind::Directory => SET_IDS | STICKY,
         _ => STICKY,
@@ -161,8 +161,8 @@ pub fn initial(wanted: &Metadata, group: Option<Gid>, options: Options) -> (u16,
 
 /// Returns the steps that take a copy from `present` to `wanted`, as far as `stage` allows.
 ///
-/// After each step, nobody but an owner has access that neither `present` nor `wanted` grants. After the last one,
-/// nobody has more than `wanted` grants. Where the group or the ACL cannot be kept, the mode is narrowed to that end.
+/// After each step, only an owner has access that neither `present` nor `wanted` grants. After the last one, no user
+/// has more than `wanted` grants. Where the group or the ACL cannot be kept, the mode is narrowed to that end.
 pub fn plan(
     wanted: &Metadata,
     present: &Metadata,
@@ -231,8 +231,8 @@ pub(crate) fn set_ids(wanted: &Metadata, copy: &Metadata, options: Options) -> u
     wanted.mode & kept
 }
 
-/// The permission bits of a copy that lacks the source's ACL. `is_same`: its group bits apply to the source's group
-/// and to nobody else.
+/// The permission bits of a copy that lacks the source's ACL. `is_same`: its group bits apply to the source's group and
+/// to no other user.
 fn mode_without_acl(wanted: &Metadata, is_same: bool, options: Options) -> u16 {
     if !is_same && (options.group || !wanted.is_public()) {
         return wanted.safe_mode();

@@ -177,8 +177,8 @@ impl<'a> Parts<'a> {
             .await
     }
 
-    /// Returns what a part holds of this source. One that has been undeleted since may have been edited, and holds
-    /// nothing.
+    /// Returns the prefix of this source that a part holds. One that has been undeleted since may have been edited, and
+    /// holds nothing.
     pub(super) async fn contents(&self, part: Part) -> Result<Option<Prefix>> {
         let record = self.client.get_xattr_inode(part.inode, RECORD).await?;
         Ok(match decode(&record)[..] {

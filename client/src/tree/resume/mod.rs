@@ -1,6 +1,6 @@
 //! Resumes the transfer of a large file after an interruption.
 //!
-//! A transfer keeps what has arrived in a *part*, with the identity of its source and a checksum. Parts are only an
+//! A transfer keeps the data so far in a *part*, with the identity of its source and a checksum. Parts are only an
 //! optimization: a transfer that cannot create, find or verify one starts from the beginning.
 
 mod cluster_part;

@@ -30,7 +30,7 @@ pub(in crate::tree) struct ResumableUpload<'a> {
     client: &'a Client,
     unnamed: InodeId,
     parts: Parts<'a>,
-    /// What the unnamed file has taken over.
+    /// The prefix that the unnamed file has taken over.
     resumed: Prefix,
     scanner: Scanner,
     /// The parts that this upload's next part supersedes.
@@ -42,7 +42,7 @@ pub(in crate::tree) struct ResumableUpload<'a> {
 }
 
 impl<'a> ResumableUpload<'a> {
-    /// Gives the empty file `unnamed` what earlier uploads of `source` to `place` have stored.
+    /// Gives the empty file `unnamed` the data of earlier uploads of `source` to `place`.
     pub async fn start(
         client: &'a Client,
         place: (InodeId, &[u8]),
@@ -86,7 +86,7 @@ impl<'a> ResumableUpload<'a> {
         self.resumed.len
     }
 
-    /// Reads a source from its start up to the offset, and compares it with what was uploaded. Timestamps can be
+    /// Reads a source from its start up to the offset, and compares it with the uploaded data. Timestamps can be
     /// coarse, and a write through a mapping need not change them.
     ///
     /// # Errors

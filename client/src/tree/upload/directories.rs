@@ -6,7 +6,7 @@ use super::{Context, Directory, name_of};
 use crate::context::attr_of;
 use crate::tree::local::{Mismatch, origin};
 use crate::tree::preserve::Change;
-use crate::tree::transfer::is_silence;
+use crate::tree::transfer::is_unanswered;
 use crate::tree::xattrs::{self, Xattrs, is_portable};
 use crate::tree::{local_error, path_of};
 use quarry_common::error::{Code, Error, Result};
@@ -18,7 +18,7 @@ use std::fs::Metadata;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// What a local path on a mount is in its cluster.
+/// The cluster and inode of a local path on a mount.
 type Origin = (ClusterId, InodeId);
 
 /// The contents of a local directory, in the order of their names.
@@ -97,7 +97,7 @@ impl Context {
             }
             for entry in some {
                 let one = match made.last() {
-                    Some(Err(error)) if is_silence(error.code) => Err(error.clone()),
+                    Some(Err(error)) if is_unanswered(error.code) => Err(error.clone()),
                     _ => self.make_directory(parent, mkdir(entry), &entry.0).await,
                 };
                 made.push(one);

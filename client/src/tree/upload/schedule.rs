@@ -6,7 +6,7 @@ use super::entry::{Entry, Uploader};
 use super::{Context, Directory, name_of};
 use crate::client::namespace::{child_path, shown};
 use crate::file::progress::Progress;
-use crate::tree::transfer::is_silence;
+use crate::tree::transfer::is_unanswered;
 use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, path_of};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::InodeId;
@@ -219,8 +219,8 @@ impl Upload {
         for some in directories.rchunks(LIST_OPS_MAX) {
             // A full cluster still accepts attributes.
             let given_up = context.transfer.given_up();
-            if let Some(silence) = given_up.filter(|error| is_silence(error.code)) {
-                return Some(silence);
+            if let Some(unanswered) = given_up.filter(|error| is_unanswered(error.code)) {
+                return Some(unanswered);
             }
             let finished = context.finish_directories(some).await;
             for (directory, finished) in some.iter().zip(finished) {

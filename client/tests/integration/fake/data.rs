@@ -77,7 +77,7 @@ pub fn open_write(fake: &Fake, header: WriteChunk) -> Result<WriteStream> {
         tokio::spawn(async move {
             tokio::time::sleep(given_up_after).await;
             let error = Error::new(Code::Disconnected, "the writer sent nothing");
-            // A writer that has gone hears nothing.
+            // The writer may be gone.
             let _gone = replies.send(WriteReply::Failed { disk, error });
         });
     }
@@ -101,7 +101,7 @@ struct Sink {
     replies: mpsc::UnboundedSender<WriteReply>,
 }
 
-/// Takes the time that so many bytes of a stream take.
+/// Sleeps for the transfer time of this many bytes.
 async fn flow(fake: &Fake, len: u64) {
     let rate = fake.state().faults.stream_rate;
     let mut left = len;
@@ -134,7 +134,7 @@ impl FrameSink for Sink {
                         .get(&self.members[0])
                         .copied();
                     if breaks.is_some_and(|after| self.bytes.len() as u64 > after) {
-                        // The other end goes with it.
+                        // The reply stream breaks too.
                         self.replies = mpsc::unbounded_channel().0;
                         return Err(Error::new(Code::Disconnected, "the stream broke"));
                     }
@@ -145,7 +145,7 @@ impl FrameSink for Sink {
                             (self.replies.clone(), self.fake.state().faults.refusals_late);
                         tokio::spawn(async move {
                             tokio::time::sleep(late).await;
-                            // A writer that has gone hears nothing.
+                            // The writer may be gone.
                             let _gone = replies.send(WriteReply::Failed { disk, error });
                         });
                         return Err(Error::new(Code::Disconnected, "the stream broke"));
@@ -176,7 +176,7 @@ impl FrameSink for Sink {
                     let mut state = fake.state();
                     state.link_moved += state.faults.link_rate / 10;
                 }
-                // A writer that has gone hears nothing.
+                // The writer may be gone.
                 let _gone = replies.send(ack);
             };
             match late.is_zero() {
@@ -199,7 +199,7 @@ impl ReplySource for Replies {
     }
 }
 
-/// Whole blocks around a range, damaged where the disk is.
+/// Returns the whole blocks around a range, corrupted if the disk is faulty.
 async fn blocks_of(fake: &Fake, read: &ReadChunk) -> Result<(u32, u32, Vec<u8>, Vec<Crc>)> {
     let slow = {
         let mut state = fake.state();
@@ -368,7 +368,7 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
     }
 }
 
-/// The bytes of a chunk stand in two runs, with a gap in a block between them.
+/// Stores a chunk's bytes in two runs, with a gap inside a block.
 fn runs(len: usize) -> [FileRun; 2] {
     let first = (len as u32).min(70_001);
     let run = |file_at, len| FileRun { file_at, len };
@@ -417,7 +417,7 @@ pub async fn open_read(fake: Fake, read: ReadChunk) -> Result<ReadStream> {
     };
     let corrupt = fake.state().faults.corrupt.contains(&read.disk);
     if corrupt {
-        // Frames are damaged below, where their checksums show it.
+        // Frames are corrupted below, after their checksums are computed.
         bytes[0] ^= 1;
     }
     let end = start + bytes.len() as u32;
@@ -426,7 +426,7 @@ pub async fn open_read(fake: Fake, read: ReadChunk) -> Result<ReadStream> {
         let offset = start + (at * FRAME_LEN_MAX) as u32;
         let whole = [Bytes::copy_from_slice(piece)];
         let crcs = compute_crcs(offset, &whole);
-        // Readers have taken some bytes by then.
+        // The reader has already accepted some data by this offset.
         if corrupt && offset >= 2 << 20 {
             piece[5] ^= 1;
         }

@@ -11,25 +11,25 @@ use std::collections::{BTreeMap, HashMap};
 pub struct Meta {
     nodes: HashMap<InodeId, Node>,
     last_inode: u64,
-    /// Of the last change of contents.
+    /// The version of the last change of contents.
     version: Version,
     pub sessions: u64,
-    /// What the last renewal said is open.
+    /// The inodes that the last renewal reported as open.
     pub announced: Vec<InodeId>,
     answers: HashMap<(SessionId, RequestNumber), Result<OpReply>>,
     /// The greatest number that each lost session had used.
     pub lost: HashMap<SessionId, RequestNumber>,
-    /// Those of lost sessions do not count.
+    /// The locks of lost sessions are ignored.
     locks: Vec<(SessionId, InodeId, Lock)>,
     next_chunk: u64,
-    /// Whose operation is carried out.
+    /// The session of the operation that is being applied.
     asking: SessionId,
     /// Chunk ids and the sessions that were given them.
     grants: Vec<(SessionId, Range)>,
-    /// Mutations that were carried out, by kind of interest.
+    /// Counts of the applied mutations that tests check.
     pub appends: u32,
     pub closed: u32,
-    /// What is told of directories with snapshots.
+    /// The reply about directories with snapshots.
     pub with_snapshots: Vec<Settled>,
     /// Dataservers that were reported.
     pub suspects: Vec<ServerId>,
@@ -58,7 +58,7 @@ fn capability(access: Access, first: ChunkId, last: ChunkId) -> Capability {
     }
 }
 
-/// What is left of an extent from `from` on, of `len` bytes.
+/// Returns the `len` bytes of an extent that start at `from`.
 fn part(source: &ExtentSource, from: u64, len: u64) -> ExtentSource {
     match source {
         ExtentSource::Inline(bytes) => {
@@ -114,7 +114,7 @@ fn receipts_of(op: &Op) -> &[Receipt] {
         })
         | Op::CommitExtents { receipts, .. }
         | Op::Append { receipts, .. } => receipts,
-        // No list has several.
+        // At most one operation of a list has receipts.
         Op::List { ops, .. } => {
             let mut all = ops.iter().map(receipts_of);
             all.find(|receipts| !receipts.is_empty())
@@ -190,7 +190,7 @@ impl State {
                     self.meta.lost.insert(session, last.unwrap_or_default());
                 }
                 if let Some(last) = self.meta.lost.get(&session) {
-                    // As the state machine says it.
+                    // This matches the real state machine.
                     let answer = self.meta.answers.get(&(session, number));
                     let ends = matches!(op, Op::Lock { .. } | Op::GrantRange { .. });
                     match answer {
@@ -217,7 +217,7 @@ impl State {
                 } else if let Some(code) = self.refuses(&op) {
                     Err(no(code, "such things are refused"))
                 } else if let Some(code) = self.remove_first(&op) {
-                    Err(no(code, "somebody else has removed it"))
+                    Err(no(code, "another client has removed it"))
                 } else {
                     lose = self.faults.answers_lost > 0;
                     if self.faults.ends_session.take_if(|is| is(&op)).is_some() {
@@ -266,7 +266,7 @@ impl State {
         }
     }
 
-    /// Removes what an operation is about to remove, if somebody else is to be faster; nothing of a list.
+    /// Simulates another client that removes the operation's target first. Lists are not affected.
     fn remove_first(&mut self, op: &Op) -> Option<Code> {
         let code = |name: &Vec<u8>| self.faults.removed_first.get(name).copied();
         match op {

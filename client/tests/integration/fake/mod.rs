@@ -33,58 +33,58 @@ pub const POOL: PoolId = PoolId(1);
 
 pub type Refuses = Box<dyn Fn(&Op) -> Option<Code> + Send>;
 
-/// What goes wrong.
+/// The injected faults.
 #[derive(Default)]
 pub struct Faults {
-    /// So many mutations are carried out, and their answers are lost.
+    /// This many mutations are applied, but their replies are lost.
     pub answers_lost: u32,
-    /// So many mutations are lost on their way.
+    /// This many mutations are lost before they arrive.
     pub requests_lost: u32,
-    /// So many mutations are refused, since there is too much to do.
+    /// This many mutations are refused as overloaded.
     pub overloaded: u32,
-    /// The answer to the next mutation comes so late.
+    /// The delay of the reply to the next mutation.
     pub answer_late: Duration,
-    /// Answers are so long that of each session only the oldest request is carried out.
+    /// The reply cache is full, so only each session's oldest request is applied.
     pub long_answers: bool,
-    /// No metaserver is reached.
+    /// All metaservers are unreachable.
     pub meta_cut: bool,
     /// The certificates of these metaservers are refused.
     pub meta_refused: BTreeSet<ServerId>,
-    /// At the addresses of these metaservers others answer.
+    /// Other servers respond at the addresses of these metaservers.
     pub meta_others: BTreeSet<ServerId>,
     /// The next map comes in two pages, and the first row changes between them.
     pub map_in_pages: bool,
-    /// So many mutations with receipts are refused, as if the members had changed.
+    /// This many mutations with receipts are refused, as if the members had changed.
     pub old_receipts: u32,
-    /// Files of these names can not be removed.
+    /// Files of these names cannot be removed.
     pub denied: BTreeSet<Vec<u8>>,
-    /// Mutations for which there is a code here are refused with it.
+    /// Returns the code with which to refuse a mutation, if any.
     pub refuses: Option<Refuses>,
-    /// What has one of these names is gone just before it is removed, which is refused with that code.
+    /// Entries with these names disappear just before their removal, which fails with this code.
     pub removed_first: BTreeMap<Vec<u8>, Code>,
-    /// These directories can not be listed.
+    /// These directories cannot be listed.
     pub closed: BTreeSet<InodeId>,
     /// Every session is unknown from now on.
     pub sessions_lost: bool,
-    /// So many sessions were lost since that nobody knows the answers of these any more.
+    /// The replies of lost sessions have been evicted from the reply cache.
     pub forgets_answers: bool,
-    /// The next mutation that is one of these is carried out, and its session ends with the answer, which is lost.
+    /// The next matching mutation is applied, and then its reply and its session are lost.
     pub ends_session: Option<fn(&Op) -> bool>,
-    /// The answers of reads of the metadata, as it was when they came, take so long.
+    /// The delay of replies to metadata reads. They show the state at the request's arrival.
     pub reads_late: Duration,
     /// These metaservers do not answer.
     pub silent: BTreeSet<ServerId>,
-    /// These metaservers do not lead, and know nobody who does.
+    /// These metaservers are followers that know of no leader.
     pub followers: BTreeSet<ServerId>,
-    /// Who the metaservers are, according to each that answers.
+    /// The membership that each metaserver reports.
     pub members: BTreeMap<ServerId, Members>,
-    /// A pipeline with this disk fails after so many bytes.
+    /// A pipeline with this disk fails after this many bytes.
     pub fails_after: BTreeMap<DiskId, u64>,
-    /// A pipeline with this head breaks after so many bytes, without a word.
+    /// A pipeline with this head breaks after this many bytes, without an error reply.
     pub breaks_after: BTreeMap<DiskId, u64>,
-    /// The refusal of a stream comes so long after the stream took no more.
+    /// The delay between a stream's last accepted frame and its refusal.
     pub refusals_late: Duration,
-    /// The next streams are given up after so long, since nothing came on them.
+    /// The next streams are closed as idle after these times.
     pub given_up_after: VecDeque<Duration>,
     /// The certificates of these dataservers are refused.
     pub refused: BTreeSet<ServerId>,
@@ -100,13 +100,13 @@ pub struct Faults {
     pub bad_files: BTreeSet<DiskId>,
     /// The files of these disks are cut short.
     pub short_files: BTreeSet<DiskId>,
-    /// So many bytes a second go through each stream.
+    /// The rate of each stream, in bytes per second.
     pub stream_rate: Option<u64>,
-    /// An acknowledgement comes so long after it was asked for.
+    /// The delay of each acknowledgement.
     pub acks_late: Duration,
-    /// So many bytes a second go over the links meanwhile.
+    /// The rate of other traffic on the links, in bytes per second.
     pub link_rate: u64,
-    /// After so many bytes a read gets no more.
+    /// A read hangs after this many bytes.
     pub reads_hang_after: Option<u64>,
     /// No file is handed out for a ticket.
     pub no_files: bool,
@@ -118,7 +118,7 @@ pub struct Faults {
     pub round_trip: Duration,
     /// A batch takes this long.
     pub batches_late: Duration,
-    /// No dataserver is reached.
+    /// All dataservers are unreachable.
     pub cut: bool,
 }
 
@@ -144,11 +144,11 @@ pub struct State {
     pub reads: BTreeMap<DiskId, u32>,
     /// Bytes that went over each link.
     pub link_moved: u64,
-    /// Tickets for files, in the order in which they were asked for; a secret is a number in it.
+    /// The tickets for files, in the order of their requests. A secret is an index into this list.
     pub tickets: Vec<(DiskId, ChunkId)>,
-    /// What each metaserver was asked.
+    /// The requests that each metaserver has received.
     pub asked: BTreeMap<ServerId, u32>,
-    /// Bad copies that readers told of.
+    /// The bad replicas that readers have reported.
     pub reported: BTreeSet<(DiskId, ChunkId)>,
 }
 

@@ -4,9 +4,9 @@ use super::*;
 use quarry_client::put_tree;
 
 #[tokio::test]
-async fn a_commit_waits_while_there_is_too_much_to_do() {
+async fn a_commit_waits_out_an_overload() {
     let fake = Fake::new(3);
-    let client = impatient(&fake).await;
+    let client = short_deadline_client(&fake).await;
     let mut file = client.open(b"/file", OpenOptions::writing()).await.unwrap();
     file.write_at(0, content(100).into()).await.unwrap();
     fake.state().faults.overloaded = u32::MAX;
@@ -37,7 +37,7 @@ async fn a_writer_gives_up_when_no_chunk_ids_can_be_had() {
 }
 
 #[tokio::test]
-async fn an_old_receipt_is_not_waited_for_and_who_has_the_bytes_writes_them_again() {
+async fn an_old_receipt_fails_at_once_and_buffered_data_is_rewritten() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let begun = Instant::now();
@@ -66,7 +66,7 @@ async fn an_old_receipt_is_not_waited_for_and_who_has_the_bytes_writes_them_agai
         .unwrap();
     assert!(read(&client, b"/file").await.unwrap() == content(MIB));
     assert_eq!(fake.state().faults.old_receipts, 0);
-    // A refusal is certain, so that this is no reason to replace anything.
+    // A refusal is definite, so the retry does not need to replace anything.
     old();
     let transfer = super::transfer(TreeOptions {
         replace: false,
@@ -86,18 +86,18 @@ async fn an_old_receipt_is_not_waited_for_and_who_has_the_bytes_writes_them_agai
 }
 
 #[tokio::test]
-async fn what_a_lost_session_had_not_committed_is_written_again() {
+async fn uncommitted_data_of_a_lost_session_is_rewritten() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let mut file = client.open(b"/file", OpenOptions::writing()).await.unwrap();
-    // So much that it leaves, and in two ranges: the first of them is durable and not committed.
+    // Enough data to start write-back, in two ranges. The first becomes durable but is not committed.
     let mut bytes = vec![0; 11 * MIB];
     for (at, part) in [(2, 0), (0, 1), (1, 2), (10, 3), (9, 4), (8, 5)] {
         let part = content(MIB + part)[part..].to_vec();
         bytes[at * MIB..][..MIB].copy_from_slice(&part);
         file.write_at((at * MIB) as u64, part.into()).await.unwrap();
     }
-    // Else the session is lost before anything is written with it.
+    // Otherwise the session is lost before it has written anything.
     while fake.state().chunks.is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -113,7 +113,7 @@ async fn what_a_lost_session_had_not_committed_is_written_again() {
 }
 
 #[tokio::test]
-async fn what_was_committed_is_not_kept_to_be_written_again() {
+async fn committed_data_is_not_kept_for_rewriting() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let mut file = client.open(b"/file", OpenOptions::writing()).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_file_whose_receipts_never_count_is_not_written_for_ever() {
     let error = synced.await.expect("it ends").unwrap_err();
     assert_eq!(error.code, Code::OldReceipt, "{error}");
     assert!(fake.state().write_streams < 20);
-    // And says so to whoever comes later.
+    // Later calls report the failure too.
     fake.state().faults.old_receipts = 0;
     let error = file.close().await.unwrap_err();
     assert_eq!(error.code, Code::OldReceipt, "{error}");

@@ -102,7 +102,7 @@ async fn a_log_of_short_records_is_read_without_a_task_for_each() {
         reading.as_mut().poll(context)
     });
     assert_eq!(read.await.unwrap(), 18_000);
-    // Who waits for a task is polled again.
+    // Each wait for a task would cost another poll.
     assert!(polls < 5, "{polls}");
 }
 
@@ -195,7 +195,7 @@ async fn close_reports_a_write_that_failed() {
 }
 
 #[tokio::test]
-async fn a_stream_takes_no_bytes_that_can_not_be_written() {
+async fn a_stream_accepts_no_bytes_that_cannot_be_written() {
     let client = Fake::new(3).client().await;
     publish(&client, b"/file", b"there").await.unwrap();
     let mut file = client.open(b"/file", OpenOptions::reading()).await.unwrap();
@@ -215,7 +215,7 @@ async fn a_stream_takes_no_bytes_that_can_not_be_written() {
 }
 
 #[tokio::test]
-async fn a_sync_that_nobody_waits_for_any_more_goes_on() {
+async fn a_cancelled_sync_continues() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let mut file = client.open(b"/file", OpenOptions::writing()).await.unwrap();

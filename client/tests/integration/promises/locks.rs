@@ -35,10 +35,10 @@ async fn locked(fake: &Fake) -> (Client, InodeId, Arc<SharedFile>, Arc<SharedFil
     (client, inode, file, theirs)
 }
 
-/// The same; the first has written bytes that are not committed, and then lost its session.
+/// Like `locked`, but the first client has uncommitted writes and has lost its session.
 async fn cut_off(fake: &Fake) -> (Client, InodeId, Arc<SharedFile>, Arc<SharedFile>) {
     let (client, inode, file, theirs) = locked(fake).await;
-    // So few that they stand in the commit itself.
+    // Few enough bytes to be inline in the commit.
     file.write_at(0, b"mine"[..].into()).await.unwrap();
     let lost = (SessionId(1), RequestNumber(0));
     fake.state().meta.lost.insert(lost.0, lost.1);
@@ -56,7 +56,7 @@ async fn until_unusable(file: &Arc<SharedFile>) {
 }
 
 #[tokio::test]
-async fn what_was_written_under_a_lock_that_others_have_is_never_committed() {
+async fn writes_under_a_lock_that_another_client_took_are_never_committed() {
     let fake = Fake::new(3);
     let (client, inode, file, theirs) = cut_off(&fake).await;
     assert!(has(&theirs).await);
@@ -67,7 +67,7 @@ async fn what_was_written_under_a_lock_that_others_have_is_never_committed() {
     assert!(error.text.contains("locks were lost"), "{error}");
     until_unusable(&file).await;
     assert_eq!(read(&client, b"/file").await.unwrap(), b"theirs");
-    // Whoever opens it anew goes on.
+    // A new open works.
     let again = client.open_shared(inode).await.unwrap().0;
     assert!(!has(&again).await);
     theirs.unlock(LockKind::Whole, OWNER, 0..END).await.unwrap();
@@ -118,7 +118,7 @@ async fn where_nothing_happened_locks_and_bytes_are_there_in_a_new_session() {
     assert!(has(&theirs).await);
 }
 
-/// The next commit is carried out, and its answer is lost with the session.
+/// The next commit is applied, and its reply is lost with the session.
 fn lose_answer(fake: &Fake) {
     let commits = |op: &Op| matches!(op, Op::CommitExtents { .. });
     fake.state().faults.ends_session = Some(commits);
@@ -136,7 +136,7 @@ async fn a_commit_of_ones_own_whose_answer_was_lost_costs_no_lock() {
             fake.state().faults.ends_session.is_none(),
             "nothing was lost"
         );
-        // Now it hears that the session has ended.
+        // The client now learns that the session has ended.
         file.write_at(5, b"more"[..].into()).await.unwrap();
         file.sync().await.unwrap();
         let mut expected = content(len);
@@ -147,7 +147,7 @@ async fn a_commit_of_ones_own_whose_answer_was_lost_costs_no_lock() {
 }
 
 #[tokio::test]
-async fn what_others_wrote_after_a_commit_of_ones_own_costs_the_locks() {
+async fn a_foreign_write_after_an_own_commit_loses_the_locks() {
     let fake = Fake::new(3);
     let (_client, _, file, theirs) = locked(&fake).await;
     file.write_at(0, content(1_000).into()).await.unwrap();
@@ -163,7 +163,7 @@ async fn what_others_wrote_after_a_commit_of_ones_own_costs_the_locks() {
 }
 
 #[tokio::test]
-async fn an_open_file_that_went_with_its_session_can_not_be_used() {
+async fn an_open_file_that_was_purged_with_its_session_is_unusable() {
     let fake = Fake::new(3);
     let (client, inode, gone, _) = cut_off(&fake).await;
     fake.state().meta.purge(inode);
@@ -173,7 +173,7 @@ async fn an_open_file_that_went_with_its_session_can_not_be_used() {
 }
 
 #[tokio::test]
-async fn who_has_no_lock_asks_nobody_at_a_close() {
+async fn a_close_without_locks_sends_no_request() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let inode = client.create(b"/file", 0o644, true).await.unwrap().inode;

@@ -15,11 +15,11 @@ async fn a_metaserver_that_is_refused_is_left_for_another_one() {
     client.mkdir(b"/before", 0o755).await.unwrap();
     fake.state().faults.meta_refused = [ServerId(1)].into();
     client.mkdir(b"/dir", 0o755).await.unwrap();
-    // All are: it is said at once.
+    // If all are refused, the request fails at once.
     fake.state().faults.meta_refused = [ServerId(1), ServerId(2)].into();
     let error = client.mkdir(b"/none", 0o755).await.unwrap_err();
     assert_eq!(error.code, Code::Configuration, "{error}");
-    // An earlier attempt may have been carried out.
+    // An earlier attempt may have been applied.
     fake.state().faults.meta_refused.clear();
     fake.state().faults.requests_lost = 2;
     let asking = client.clone();
@@ -33,7 +33,7 @@ async fn a_metaserver_that_is_refused_is_left_for_another_one() {
 }
 
 #[tokio::test]
-async fn others_at_the_addresses_of_metaservers_are_told_at_once() {
+async fn wrong_servers_at_metaserver_addresses_are_reported_at_once() {
     let fake = Fake::new(3);
     fake.state().faults.meta_others = [ServerId(1)].into();
     let error = fake.try_client(Options::default()).await.err().unwrap();
@@ -44,7 +44,7 @@ async fn others_at_the_addresses_of_metaservers_are_told_at_once() {
             .contains("another one answers; use a client file"),
         "{error}"
     );
-    // Where it was reached before, it may have moved.
+    // A metaserver that was reached before may have moved.
     fake.state().faults.meta_others.clear();
     let client = fake.client().await;
     fake.state().faults.meta_others = [ServerId(1)].into();
@@ -57,7 +57,7 @@ async fn others_at_the_addresses_of_metaservers_are_told_at_once() {
 }
 
 #[tokio::test]
-async fn metaservers_that_answer_and_do_not_lead_are_told_apart_from_silence() {
+async fn followers_without_a_leader_are_distinguished_from_silence() {
     let fake = Fake::new(3);
     fake.state().faults.followers = [ServerId(1)].into();
     let soon = || Options {
@@ -106,14 +106,15 @@ async fn each_metaserver_is_asked_by_itself() {
 }
 
 #[tokio::test]
-async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
+async fn the_newest_membership_determines_the_metaservers() {
     let fake = Fake::new(3);
     let address = |id| (ServerId(id), format!("meta-{id}"));
     let of = |at, voters: [u32; 3]| Members {
         at: Some(at),
         voters: voters.map(address).into(),
     };
-    // The file names the first three. Two of them were replaced since, and the second, which still runs, was not told.
+    // The file names the first three. Two of them were replaced since, and the second, which still runs, does not know
+    // that.
     let peers = (1..=3).map(|id| Peer {
         server: ServerId(id),
         address: format!("meta-{id}"),
@@ -142,7 +143,7 @@ async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
 }
 
 #[tokio::test]
-async fn what_changes_while_the_map_comes_in_pages_comes_with_the_next_one() {
+async fn a_change_between_map_pages_arrives_with_the_next_fetch() {
     let fake = Fake::new(3);
     fake.state().faults.map_in_pages = true;
     let client = fake.client().await;
@@ -151,7 +152,7 @@ async fn what_changes_while_the_map_comes_in_pages_comes_with_the_next_one() {
     assert_eq!(map.epoch, Epoch(2));
 }
 
-/// Two metaservers, of which the first one, that leads, has fallen silent.
+/// Two metaservers, of which the first is the leader and has stopped responding.
 async fn silent_leader() -> (Fake, Client) {
     let fake = Fake::new(3);
     let second = (ServerId(2), "meta-2".into());
@@ -175,7 +176,7 @@ async fn a_leader_that_is_silent_is_left_soon_for_the_one_that_leads_now() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_of_many_who_wait_asks_who_leads() {
+async fn one_of_many_waiting_requests_probes_for_the_leader() {
     let (fake, client) = silent_leader().await;
     fake.state().faults.followers = [ServerId(2)].into();
     let mut waiting = tokio::task::JoinSet::new();
@@ -188,7 +189,7 @@ async fn one_of_many_who_wait_asks_who_leads() {
     let of = |server| asked.get(&ServerId(server)).copied().unwrap_or(0);
     assert!((100..110).contains(&of(1)), "{asked:?}");
     assert!((1..30).contains(&of(2)), "{asked:?}");
-    // All of them hear of it.
+    // All waiting requests find the new leader.
     fake.state().faults.followers.clear();
     let begun = tokio::time::Instant::now();
     while let Some(answered) = waiting.join_next().await {

@@ -57,8 +57,8 @@ async fn first_choice(fake: &Fake, client: &Client, path: &[u8]) -> DiskId {
     most.unwrap().0
 }
 
-/// A client that asks the metaservers for a fifth of a second only.
-async fn impatient(fake: &Fake) -> Client {
+/// A client with a metadata deadline of 200 ms.
+async fn short_deadline_client(fake: &Fake) -> Client {
     let options = Options {
         meta_deadline: Duration::from_millis(200),
         ..Options::default()

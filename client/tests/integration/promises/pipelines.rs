@@ -14,7 +14,7 @@ async fn a_dataserver_that_is_refused_is_a_failure_of_its_disks_only() {
             assert!(read(&client, b"/file").await.unwrap() == content(len));
         }
     }
-    // Where all are, something is wrong with us.
+    // If all are refused, the client's configuration is wrong.
     fake.state().faults.refused = (1..=6).map(ServerId).collect();
     let error = publish(&client, b"/file", &content(MIB)).await.unwrap_err();
     assert_eq!(error.code, Code::Configuration, "{error}");
@@ -33,7 +33,7 @@ async fn a_failing_member_costs_a_new_chunk_and_no_byte() {
         publish(&client, b"/small", &content(len)).await.unwrap();
         assert!(read(&client, b"/small").await.unwrap() == content(len));
     }
-    // The metaserver hears of it.
+    // The client reports it to the metaserver.
     let suspects = fake.state().meta.suspects.clone();
     let killed = |server: &ServerId| [1, 2].contains(&server.0);
     assert!(
@@ -67,7 +67,7 @@ async fn where_every_stream_breaks_soon_the_bytes_get_through_in_small_steps() {
     fake.state().faults.breaks_after = (1..=3).map(|disk| (DiskId(disk), 200_000)).collect();
     let bytes = content(MIB);
     publish(&client, b"/file", &bytes).await.unwrap();
-    // The first one breaks with nothing acknowledged, the second one too, and then each brings 128 KiB.
+    // The first two streams break without an acknowledgement, and each later one stores 128 KiB.
     assert!(fake.state().write_streams > 8);
     assert!(read(&client, b"/file").await.unwrap() == bytes);
 }
@@ -165,7 +165,7 @@ async fn a_pipeline_that_did_all_it_was_asked_for_ends_a_row_of_failures() {
     writer.write_all(&bytes[..3 * MIB]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(35)).await;
     assert_eq!(fake.state().write_streams, 2);
-    // Deadlines are of the real clock.
+    // Deadlines use the real clock.
     std::thread::sleep(deadline);
     tokio::time::sleep(Duration::from_secs(35)).await;
     assert_eq!(fake.state().write_streams, 3);

@@ -13,7 +13,7 @@ async fn a_wrong_checksum_makes_the_reader_take_another_replica() {
         fake.state().faults.corrupt = [DiskId(1), DiskId(3)].into();
         assert!(read(&client, b"/file").await.unwrap() == content(len));
     }
-    // Each disk that gave wrong bytes hears of it, and no other.
+    // Exactly the disks that returned corrupt data are notified.
     tokio::time::sleep(Duration::from_millis(50)).await;
     let told = fake.state().reported.clone();
     let told: Vec<DiskId> = told.into_iter().map(|(disk, _)| disk).collect();
@@ -109,7 +109,7 @@ async fn a_holder_that_never_had_a_chunk_is_asked_last_and_is_not_called_bad() {
     publish(&fake.client().await, b"/file", &content(5_000))
         .await
         .unwrap();
-    // The first disk was away when the file was written.
+    // The first disk was down when the file was written.
     {
         let mut state = fake.state();
         state.map.epoch = Epoch(2);
@@ -133,7 +133,7 @@ async fn a_holder_that_never_had_a_chunk_is_asked_last_and_is_not_called_bad() {
         assert!(read(&client, b"/file").await.unwrap() == content(5_000));
     }
     assert_eq!(fake.state().reads.get(&DiskId(1)), None);
-    // It is asked when the others are dead and late, and fails.
+    // The holder is asked when the other replicas are dead or slow, and fails.
     fake.state().faults.dead = [DiskId(2)].into();
     fake.state().faults.slow = [(DiskId(3), Duration::from_secs(1))].into();
     for _ in 0..3 {
@@ -146,7 +146,7 @@ async fn a_holder_that_never_had_a_chunk_is_asked_last_and_is_not_called_bad() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_once_is_read_from_the_own_disk_by_the_next_client_too() {
+async fn the_disk_cache_serves_the_next_client_too() {
     let folder = tempfile::tempdir().unwrap();
     let fake = Fake::new(3);
     let client = async || {
@@ -164,7 +164,7 @@ async fn what_was_read_once_is_read_from_the_own_disk_by_the_next_client_too() {
         loop {
             fake.state().reads.clear();
             assert!(read(&first, &path).await.unwrap() == content(len));
-            // It is kept in the background.
+            // The cache is written in the background.
             if fake.state().reads.is_empty() {
                 break;
             }
@@ -174,13 +174,13 @@ async fn what_was_read_once_is_read_from_the_own_disk_by_the_next_client_too() {
         let next = client().await;
         assert!(read(&next, &path).await.unwrap() == content(len));
         assert!(fake.state().reads.is_empty());
-        // Other bytes of that name are other chunks.
+        // New contents under the same name are in new chunks.
         publish(&next, &path, &content(len + 1)).await.unwrap();
         assert!(read(&next, &path).await.unwrap() == content(len + 1));
     }
 }
 
-/// As merging does it: a reader that has not heard of it yet, after a sleep of its machine say, finds the old chunk deleted.
+/// After extent merging, a reader with old extents, as after a suspend, finds its chunk deleted.
 #[tokio::test]
 async fn bytes_that_are_in_another_chunk_by_now_are_found_there() {
     let fake = Fake::new(3);

@@ -27,7 +27,7 @@ async fn a_request_open_when_its_session_is_lost_has_its_answer_or_is_unknown() 
         let fake = Fake::new(3);
         let client = fake.client().await;
         client.mkdir(b"/before", 0o755).await.unwrap();
-        // The answer is lost, and with it goes the session.
+        // The reply is lost with the session.
         let lost = client.clone();
         fake.state().faults.answers_lost = 1;
         let request = tokio::spawn(async move { lost.mkdir(b"/dir", 0o755).await });
@@ -62,7 +62,7 @@ async fn a_request_refused_by_a_lost_session_is_done_in_a_new_one() {
         .unwrap();
 }
 
-/// What the reader gave is gone: only who has the bytes can write them again.
+/// The reader has been consumed, so only the caller can write the data again.
 #[tokio::test]
 async fn an_upload_whose_session_was_lost_says_that_it_is_to_be_done_again() {
     let fake = Fake::new(3);
@@ -98,7 +98,7 @@ async fn a_request_that_was_lost_before_its_session_was_is_done_in_a_new_one() {
 #[tokio::test]
 async fn a_mutation_that_was_refused_each_time_is_known_not_to_be_done() {
     let fake = Fake::new(3);
-    let client = impatient(&fake).await;
+    let client = short_deadline_client(&fake).await;
     client.mkdir(b"/before", 0o755).await.unwrap();
     fake.state().faults.overloaded = u32::MAX;
     let error = client.mkdir(b"/dir", 0o755).await.unwrap_err();
@@ -122,13 +122,13 @@ async fn a_request_that_waits_for_others_goes_on_when_they_have_their_answers() 
     };
     let both = Box::pin(async { tokio::join!(late, next) });
     let both = tokio::time::timeout(Duration::from_secs(5), both).await;
-    let (late, next) = both.expect("the second is told that the first has its answer");
+    let (late, next) = both.expect("the second request wakes when the first has its reply");
     late.unwrap();
     next.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_read_for_long_is_announced_as_open_and_a_short_read_needs_no_session() {
+async fn a_long_read_is_reported_as_open_and_a_short_read_needs_no_session() {
     let fake = Fake::new(3);
     publish(&fake.client().await, b"/file", &content(MIB))
         .await
@@ -140,7 +140,7 @@ async fn what_is_read_for_long_is_announced_as_open_and_a_short_read_needs_no_se
     let long = Duration::from_secs(25);
     tokio::time::sleep(long).await;
     assert_eq!(fake.state().meta.sessions, sessions);
-    // Nobody takes what is read.
+    // The output is never consumed.
     let (mut writer, _reader) = tokio::io::duplex(1_000);
     let reading = client.clone();
     let slow =
@@ -171,7 +171,7 @@ async fn cut_off(fake: &Fake) -> (Client, Arc<SharedFile>, Arc<SharedFile>) {
     let inode = client.create(b"/file", 0o644, true).await.unwrap().inode;
     let file = client.open_shared(inode).await.unwrap().0;
     let theirs = other.open_shared(inode).await.unwrap().0;
-    // What others did before does not count, though nobody here has looked.
+    // Earlier writes by other clients are no conflict, even if this client has not read them.
     theirs.write_at(0, content(MIB).into()).await.unwrap();
     theirs.sync().await.unwrap();
     client.stat(b"/").await.unwrap();
@@ -184,7 +184,7 @@ async fn cut_off(fake: &Fake) -> (Client, Arc<SharedFile>, Arc<SharedFile>) {
 }
 
 #[tokio::test]
-async fn what_was_written_before_a_session_was_lost_does_not_replace_what_others_wrote_since() {
+async fn writes_of_a_lost_session_do_not_replace_later_foreign_writes() {
     for (offset, len) in [(8, 1), (199_999, 2), (400_000, 200_000)] {
         let fake = Fake::new(3);
         let (client, file, theirs) = cut_off(&fake).await;
@@ -199,7 +199,7 @@ async fn what_was_written_before_a_session_was_lost_does_not_replace_what_others
             "{error}"
         );
         assert!(read(&client, b"/file").await.unwrap() == expected);
-        // Whoever opens it anew goes on.
+        // A new open works.
         let again = client.open_shared(theirs.inode()).await.unwrap().0;
         again.write_at(8, b"again"[..].into()).await.unwrap();
         again.sync().await.unwrap();
@@ -207,7 +207,7 @@ async fn what_was_written_before_a_session_was_lost_does_not_replace_what_others
 }
 
 #[tokio::test]
-async fn what_was_written_before_a_session_was_lost_is_committed_where_nobody_else_wrote() {
+async fn writes_of_a_lost_session_are_committed_if_nothing_conflicts() {
     let fake = Fake::new(3);
     let (client, file, theirs) = cut_off(&fake).await;
     client.mkdir(b"/noticed", 0o755).await.unwrap();

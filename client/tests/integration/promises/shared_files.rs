@@ -19,7 +19,7 @@ async fn seen(file: &Arc<SharedFile>, offset: u64, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn all_handles_see_what_one_wrote_and_other_clients_what_is_synced() {
+async fn all_handles_see_a_write_and_other_clients_see_it_after_sync() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (inode, one) = made(&client, b"/file").await;
@@ -39,7 +39,7 @@ async fn all_handles_see_what_one_wrote_and_other_clients_what_is_synced() {
 }
 
 #[tokio::test]
-async fn who_compares_times_sees_the_last_of_several_commits() {
+async fn the_last_of_several_commits_changes_the_mtime() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
@@ -64,12 +64,12 @@ async fn who_compares_times_sees_the_last_of_several_commits() {
 }
 
 #[tokio::test]
-async fn what_nobody_syncs_is_committed_soon() {
+async fn unsynced_writes_are_committed_soon() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
     file.write_at(0, content(100).into()).await.unwrap();
-    // Also what nobody holds any more.
+    // A file without handles is committed too.
     drop(file);
     let begun = Instant::now();
     while read(&client, b"/file").await.unwrap() != content(100) {
@@ -86,7 +86,7 @@ fn commits_are_refused(fake: &Fake) {
 }
 
 #[tokio::test]
-async fn of_bytes_that_are_lost_all_are_told_who_have_the_file_open() {
+async fn lost_writes_are_reported_to_every_handle() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (inode, one) = made(&client, b"/file").await;
@@ -102,7 +102,7 @@ async fn of_bytes_that_are_lost_all_are_told_who_have_the_file_open() {
     fake.state().faults.refuses = None;
     assert!(other.write_at(50, content(5).into()).await.is_err());
     assert!(other.append(content(5).into()).await.is_err());
-    // What is durable is read on, and who opens the file from now on finds it well.
+    // Durable data stays readable, and a new open works.
     assert_eq!(seen(&one, 0, 100).await, content(10));
     let again = client.open_shared(inode).await.unwrap().0;
     again.write_at(10, content(5).into()).await.unwrap();
@@ -112,7 +112,7 @@ async fn of_bytes_that_are_lost_all_are_told_who_have_the_file_open() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_lost_unasked_are_told_by_the_next_sync() {
+async fn a_background_loss_is_reported_by_the_next_sync() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
@@ -163,7 +163,7 @@ async fn a_commit_that_replaces_too_much_is_made_in_parts() {
         let Op::CommitExtents { extents, .. } = op else {
             return None;
         };
-        // One at a time, and about two places only few bytes.
+        // Accept one extent per commit, and only short ones in two regions.
         let is_dense = |extent: &NewExtent| matches!(extent.offset.0, 300..400 | 2_000..2_100);
         let is_too_big = |extent: &NewExtent| is_dense(extent) && extent.len > 13;
         let is_refused = extents.len() > 1 || extents.iter().any(is_too_big);
@@ -192,14 +192,14 @@ async fn the_time_of_a_write_is_that_of_its_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_again_while_it_leaves_is_committed_after_it() {
+async fn an_overwrite_of_data_in_flight_is_committed_after_it() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
     let mut random = StdRng::seed_from_u64(7);
     let mut model = vec![0; 16 * MIB];
     for at in 0..16 {
-        // Bytes everywhere.
+        // Fill the whole file.
         file.write_at((at * MIB) as u64, vec![0; MIB].into())
             .await
             .unwrap();
@@ -221,7 +221,7 @@ async fn what_is_written_again_while_it_leaves_is_committed_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_length_never_shrinks_while_what_was_written_is_committed() {
+async fn the_length_never_shrinks_during_a_commit() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
@@ -257,7 +257,7 @@ async fn the_length_never_shrinks_while_what_was_written_is_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_never_goes_back() {
+async fn reads_are_monotonic() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/file").await;
@@ -287,7 +287,7 @@ async fn what_was_read_never_goes_back() {
     assert!(looks > 20, "{looks}");
 }
 
-/// A writer that is faster than the dataservers takes no more memory than it may.
+/// A writer that outruns the dataservers stays within the memory budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_wait_while_too_much_is_not_committed() {
     let fake = Fake::new(3);
@@ -307,7 +307,7 @@ async fn writers_wait_while_too_much_is_not_committed() {
         }
     };
     tokio::join!(write(&one), write(&other));
-    // Of 24 MiB at most 8, and a piece of each file, are on the way at the end.
+    // Of the 24 MiB, at most 8 and one piece of each file are uncommitted at the end.
     let least = Duration::from_secs(1);
     assert!(begun.elapsed() > least, "{:?}", begun.elapsed());
     fake.state().faults.stream_rate = None;
@@ -321,10 +321,9 @@ async fn writers_wait_while_too_much_is_not_committed() {
     }));
 }
 
-/// Random operations through two handles, with sessions that are lost and pipelines that break in between, against a
-/// vector of bytes.
+/// Compares random operations through two handles with a vector of bytes, while sessions and pipelines fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_operations_give_what_they_give_on_a_vector() {
+async fn random_operations_match_a_vector() {
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);
         let fake = Fake::new(3);
@@ -398,7 +397,7 @@ async fn random_operations_give_what_they_give_on_a_vector() {
 }
 
 #[tokio::test]
-async fn who_writes_a_log_does_not_wait_for_each_line() {
+async fn a_log_writer_does_not_wait_for_each_line() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/log").await;
@@ -421,7 +420,7 @@ async fn who_writes_a_log_does_not_wait_for_each_line() {
 }
 
 #[tokio::test]
-async fn a_lost_line_is_told_once_to_each_writer_and_the_log_goes_on() {
+async fn a_lost_append_is_reported_once_to_each_writer_and_the_log_continues() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let (_, file) = made(&client, b"/log").await;
@@ -429,11 +428,11 @@ async fn a_lost_line_is_told_once_to_each_writer_and_the_log_goes_on() {
         matches!(op, Op::Append { .. }).then_some(Code::ClusterFull)
     }));
     file.append_deferred((&b"lost"[..]).into()).await.unwrap();
-    // Who only looks does not take the error from whoever wrote.
+    // Reading the attributes does not consume the writer's error.
     assert_eq!(file.attr().await.unwrap().size, 0);
     fake.state().faults.refuses = None;
     file.sync().await.unwrap();
-    // Each of two writers: the bytes of both may have been lost together.
+    // Both writers get the error, because one loss may include the data of both.
     for told in [AtomicU64::new(0), AtomicU64::new(0)] {
         let error = file.check_appended(&told).unwrap_err();
         assert_eq!(error.code, Code::ClusterFull, "{error}");
@@ -446,7 +445,7 @@ async fn a_lost_line_is_told_once_to_each_writer_and_the_log_goes_on() {
     assert_eq!(read(&client, b"/log").await.unwrap(), b"kept");
 }
 
-/// As tar does it: what was written and its time are one command, and two where that is refused.
+/// As with tar, the data and its time are committed in one command, or in two if that is refused.
 #[tokio::test]
 async fn a_time_that_is_set_travels_with_the_bytes_before_it() {
     let fake = Fake::new(3);

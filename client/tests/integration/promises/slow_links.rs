@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn over_a_slow_link_no_byte_is_sent_twice_and_nobody_is_blamed() {
+async fn over_a_slow_link_no_byte_is_sent_twice_and_no_server_is_blamed() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     // A frame takes half a minute.
@@ -29,7 +29,7 @@ async fn an_acknowledgement_is_awaited_while_bytes_flow_towards_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_acknowledges_nothing_is_given_up_however_busy_its_link_is() {
+async fn a_pipeline_that_acknowledges_nothing_times_out_on_a_busy_link() {
     for (link_rate, most) in [(0, 13), (100 << 20, 13), (100_000, 63)] {
         let fake = Fake::new(3);
         let client = fake.client().await;

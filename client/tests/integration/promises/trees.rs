@@ -24,7 +24,7 @@ async fn directories_are_made_along_any_spelling_of_a_path() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_removed_of_a_tree_stays_and_the_rest_goes() {
+async fn an_unremovable_entry_stays_and_the_rest_is_removed() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     for dir in ["/top", "/top/a", "/top/a/b", "/top/c"] {
@@ -54,7 +54,7 @@ async fn what_can_not_be_removed_of_a_tree_stays_and_the_rest_goes() {
 }
 
 #[tokio::test]
-async fn a_directory_that_can_not_be_listed_stays_and_the_rest_goes() {
+async fn an_unlistable_directory_stays_and_the_rest_is_removed() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     for dir in ["/top", "/top/closed", "/top/open"] {
@@ -67,7 +67,7 @@ async fn a_directory_that_can_not_be_listed_stays_and_the_rest_goes() {
     let mut failed = Vec::new();
     let removed = client.remove_tree_with(b"/top", false, |error| failed.push(error));
     assert_eq!(removed.await.unwrap(), 3);
-    // Not that it is not empty, and nothing of what it is in.
+    // The error is the refused listing, not `NotEmpty`, and the ancestors add none.
     let [error] = &failed[..] else {
         panic!("{failed:?}");
     };
@@ -77,7 +77,7 @@ async fn a_directory_that_can_not_be_listed_stays_and_the_rest_goes() {
 }
 
 #[tokio::test]
-async fn an_empty_directory_goes_though_nobody_may_look_into_it() {
+async fn an_empty_unlistable_directory_is_removed() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     let closed = client.mkdir(b"/closed", 0o700).await.unwrap().inode;
@@ -87,7 +87,7 @@ async fn an_empty_directory_goes_though_nobody_may_look_into_it() {
 }
 
 #[tokio::test]
-async fn nothing_goes_of_a_tree_with_snapshots_deep_in_it() {
+async fn nothing_is_removed_from_a_tree_with_nested_snapshots() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     client.mkdir_all(b"/top/a", 0o755).await.unwrap();
@@ -103,7 +103,7 @@ async fn nothing_goes_of_a_tree_with_snapshots_deep_in_it() {
 }
 
 #[tokio::test]
-async fn what_somebody_else_removes_at_the_same_time_is_no_failure() {
+async fn a_concurrent_removal_is_not_a_failure() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     for dir in ["/top", "/top/a", "/top/b"] {
@@ -113,7 +113,7 @@ async fn what_somebody_else_removes_at_the_same_time_is_no_failure() {
             client.create(path.as_bytes(), 0o644, true).await.unwrap();
         }
     }
-    // The directory that something was in may be gone as well.
+    // The entry's directory may be gone too.
     let removed_first = [
         ("one", Code::NotFound),
         ("two", Code::Stale),
@@ -122,7 +122,7 @@ async fn what_somebody_else_removes_at_the_same_time_is_no_failure() {
     ];
     let removed_first = removed_first.map(|(name, code)| (name.into(), code));
     fake.state().faults.removed_first = removed_first.into();
-    // A name in each, and the top.
+    // One name in each directory, and the top.
     assert_eq!(client.remove_tree(b"/top").await.unwrap(), 3 + 1);
     assert!(client.stat(b"/top").await.is_err());
 }
@@ -156,7 +156,7 @@ async fn a_tree_comes_back_as_it_was() {
         report.failed
     );
     assert_eq!((report.files, report.directories, report.links), (42, 4, 2));
-    // Once more over what is there.
+    // Repeat it over the existing tree.
     let report = put_tree(&client, &from, b"/copy", &transfer).await.unwrap();
     assert_eq!(report.failed.len(), 0, "{:?}", report.failed);
 

@@ -29,7 +29,7 @@ async fn extended_attributes_come_along() {
     put_file(&client, &at("link"), b"/file", &transfer)
         .await
         .unwrap();
-    // What is not of users stays in the cluster.
+    // Attributes outside the `user.` namespace are not downloaded.
     let mode = XattrMode::Set;
     client
         .set_xattr(b"/tree/dir", b"trusted.secret", b"x", mode)
@@ -62,10 +62,10 @@ async fn extended_attributes_come_along() {
 }
 
 #[tokio::test]
-async fn an_attribute_that_can_not_be_kept_here_is_named_and_the_file_is_there() {
+async fn an_attribute_that_cannot_be_stored_is_reported_and_the_file_is_kept() {
     let client = Fake::new(3).client().await;
     publish(&client, b"/file", b"x").await;
-    // Longer than Linux has them.
+    // Longer than Linux allows.
     let name = format!("user.{}", "long".repeat(100));
     let mode = XattrMode::Set;
     client

@@ -127,7 +127,7 @@ async fn a_second_name_takes_the_place_of_nothing_odd() {
 }
 
 #[tokio::test]
-async fn a_directory_of_a_tree_is_not_looked_for_behind_a_link() {
+async fn a_link_in_place_of_a_subdirectory_is_not_followed() {
     let client = Fake::new(3).client().await;
     client.mkdir_all(b"/tree/dir", 0o755).await.unwrap();
     publish(&client, b"/tree/dir/a", b"new").await;
@@ -138,7 +138,7 @@ async fn a_directory_of_a_tree_is_not_looked_for_behind_a_link() {
     std::fs::create_dir(at("to")).unwrap();
     std::fs::set_permissions(at("outside"), Permissions::from_mode(0o711)).unwrap();
     symlink("../outside", at("to/dir")).unwrap();
-    // The top itself may be behind one, as with cp.
+    // The top itself may be a symbolic link, as with cp.
     symlink("to", at("top")).unwrap();
     let report = fetch_tree(&client, b"/tree", &at("top")).await;
     assert_eq!(failed(&report), [("/tree/dir".into(), Code::Exists)]);
@@ -151,7 +151,7 @@ async fn a_directory_of_a_tree_is_not_looked_for_behind_a_link() {
 }
 
 #[tokio::test]
-async fn who_gets_a_file_that_runs_as_another_user_gets_one_that_does_not() {
+async fn a_download_drops_the_set_id_bits_of_another_user() {
     let fake = Fake::new(3);
     let client = fake.client().await;
     client.mkdir(b"/tree", 0o2755).await.unwrap();
@@ -214,7 +214,7 @@ async fn a_file_that_was_replaced_since_its_directory_was_listed_is_fetched_as_i
     for name in ["a", "b"] {
         publish(&client, format!("/tree/{name}").as_bytes(), &[1; 100_000]).await;
     }
-    // With one file at a time, `b` is looked at while `a` can not be read yet.
+    // With one job, `b` is listed while `a` cannot be read yet.
     fake.state().faults.cut = true;
     let folder = tempfile::tempdir().unwrap();
     let (to, getting) = (folder.path().to_path_buf(), client.clone());
@@ -248,7 +248,7 @@ async fn two_names_of_one_file_that_were_both_replaced_since_are_two_files() {
         publish(&client, format!("/tree/{name}").as_bytes(), &[1; 100_000]).await;
     }
     client.link(b"/tree/a", b"/tree/b").await.unwrap();
-    // With one file at a time, both names are looked at while `0` can not be read yet.
+    // With one job, both names are listed while `0` cannot be read yet.
     fake.state().faults.cut = true;
     let folder = tempfile::tempdir().unwrap();
     let (to, getting) = (folder.path().to_path_buf(), client.clone());

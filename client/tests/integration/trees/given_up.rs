@@ -8,8 +8,11 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// A client that asks the metaservers for a tenth of a second only, and what was told of a transfer of it.
-async fn impatient(fake: &Fake, jobs: usize) -> (Client, Arc<Transfer>, Arc<Mutex<Vec<Code>>>) {
+/// A client with a metadata deadline of 100 ms, a transfer, and the errors that the transfer reports.
+async fn short_deadline_client(
+    fake: &Fake,
+    jobs: usize,
+) -> (Client, Arc<Transfer>, Arc<Mutex<Vec<Code>>>) {
     let client = fake.client_with(Options {
         meta_deadline: Duration::from_millis(100),
         ..Options::default()
@@ -28,9 +31,9 @@ async fn impatient(fake: &Fake, jobs: usize) -> (Client, Arc<Transfer>, Arc<Mute
 }
 
 #[tokio::test]
-async fn a_tree_is_given_up_when_nobody_answers_any_more() {
+async fn a_transfer_stops_when_the_cluster_stops_responding() {
     let fake = Fake::new(3);
-    let (client, transfer, heard) = impatient(&fake, 4).await;
+    let (client, transfer, heard) = short_deadline_client(&fake, 4).await;
     let folder = tempfile::tempdir().unwrap();
     let from = folder.path().join("from");
     std::fs::create_dir(&from).unwrap();
@@ -47,10 +50,10 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
     let begun = Instant::now();
     let report = put_tree(&client, &from, b"/tree", &transfer).await.unwrap();
     assert_eq!(report.files, 0);
-    // Those of the directories that are asked for together, and that the rest was not tried.
+    // One failure for each directory in flight, and one for the skipped rest.
     let count = report.failed.len();
     assert!((5..=20 + 6).contains(&count), "{report:?}");
-    assert_eq!(heard.lock().unwrap().len(), count, "each was told");
+    assert_eq!(heard.lock().unwrap().len(), count, "each was reported");
     let (path, last) = report.failed.last().unwrap();
     assert_eq!((path, last.code), (&from, Code::Unreachable));
     assert!(
@@ -61,7 +64,7 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
     assert!(transfer.given_up().is_some());
 
     fake.state().faults.overloaded = 0;
-    let (client, transfer, heard) = impatient(&fake, 4).await;
+    let (client, transfer, heard) = short_deadline_client(&fake, 4).await;
     let to = folder.path().join("to");
     let (fetching, going) = (to.clone(), transfer.clone());
     let cut = fake.clone();
@@ -81,7 +84,7 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
         "{last}"
     );
     assert_eq!(heard.lock().unwrap().len(), report.failed.len());
-    // What was made has its mode nevertheless.
+    // The directories that were created still get their modes.
     assert_eq!(
         to.metadata().unwrap().mode(),
         from.metadata().unwrap().mode()
@@ -89,9 +92,9 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
 }
 
 #[tokio::test]
-async fn files_that_nobody_would_answer_for_are_not_begun_with() {
+async fn no_more_files_start_while_the_cluster_is_unresponsive() {
     let fake = Fake::new(3);
-    let (client, transfer, heard) = impatient(&fake, 4).await;
+    let (client, transfer, heard) = short_deadline_client(&fake, 4).await;
     let folder = tempfile::tempdir().unwrap();
     for number in 0..50 {
         std::fs::write(folder.path().join(format!("{number}")), "x").unwrap();
@@ -107,7 +110,7 @@ async fn files_that_nobody_would_answer_for_are_not_begun_with() {
     fake.state().faults.refuses = Some(Box::new(is_silent));
     let report = put_tree(&client, folder.path(), b"/tree", &transfer).await;
     let report = report.unwrap();
-    // As many as there are jobs, those under way by then, and that the rest was not tried.
+    // One failure per job, those in flight by then, and one for the skipped rest.
     assert!((5..=5 + 8).contains(&report.failed.len()), "{report:?}");
     assert_eq!(heard.lock().unwrap().len(), report.failed.len());
     let last = &report.failed.last().unwrap().1;
@@ -118,9 +121,9 @@ async fn files_that_nobody_would_answer_for_are_not_begun_with() {
 }
 
 #[tokio::test]
-async fn who_is_silent_now_and_then_is_not_given_up() {
+async fn occasional_timeouts_do_not_stop_a_transfer() {
     let fake = Fake::new(3);
-    let (client, transfer, _) = impatient(&fake, 1).await;
+    let (client, transfer, _) = short_deadline_client(&fake, 1).await;
     let folder = tempfile::tempdir().unwrap();
     let local = folder.path().join("file");
     std::fs::write(&local, "x").unwrap();
@@ -133,9 +136,9 @@ async fn who_is_silent_now_and_then_is_not_given_up() {
 }
 
 #[tokio::test]
-async fn a_tree_is_given_up_when_the_cluster_is_full_and_what_is_there_gets_its_mode() {
+async fn a_full_cluster_stops_a_transfer_and_directories_get_their_modes() {
     let fake = Fake::new(3);
-    let (client, transfer, heard) = impatient(&fake, 2).await;
+    let (client, transfer, heard) = short_deadline_client(&fake, 2).await;
     let folder = tempfile::tempdir().unwrap();
     let from = folder.path().join("from");
     std::fs::create_dir(&from).unwrap();
@@ -156,9 +159,9 @@ async fn a_tree_is_given_up_when_the_cluster_is_full_and_what_is_there_gets_its_
     assert_eq!(client.stat(b"/tree").await.unwrap().mode, 0o555);
 }
 
-/// Each question to nobody takes its time.
+/// Each unanswered request waits for the whole deadline.
 #[tokio::test]
-async fn nobody_is_asked_once_for_each_directory_or_name_who_does_not_answer() {
+async fn an_unresponsive_cluster_is_not_asked_for_each_directory_or_name() {
     const COUNT: usize = 60;
     let folder = tempfile::tempdir().unwrap();
     let [directories, deep, names] = ["dirs", "deep", "names"].map(|at| folder.path().join(at));
@@ -183,7 +186,7 @@ async fn nobody_is_asked_once_for_each_directory_or_name_who_does_not_answer() {
     ];
     for (from, is_silent) in silences {
         let fake = Fake::new(3);
-        let (client, transfer, heard) = impatient(&fake, 4).await;
+        let (client, transfer, heard) = short_deadline_client(&fake, 4).await;
         client.mkdir(b"/tree", 0o755).await.unwrap();
         fake.state().faults.refuses = Some(Box::new(move |op| {
             let any = match op {

@@ -20,12 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 const GIB: u64 = 1 << 30;
 
-/// What is made first in a cluster; the next ones have the next numbers.
+/// The first inode that a cluster creates. Later ones follow consecutively.
 const FIRST: InodeId = InodeId(3);
 
 type Before = dyn Fn(&Fake, &MetaBody) + Send + Sync;
 
-/// A cluster where somebody does something just before requests are answered, and where files share bytes.
+/// A cluster that supports clones, and runs another client's change just before it serves a request.
 struct Meanwhile {
     fake: Fake,
     before: Box<Before>,
@@ -102,7 +102,7 @@ fn ask(fake: &Fake, body: MetaBody) -> MetaReply {
     fake.state().answer(request).unwrap().result.unwrap()
 }
 
-/// Somebody else changes something.
+/// Applies a change as another client.
 fn change(fake: &Fake, op: Op) {
     static NUMBER: AtomicU64 = AtomicU64::new(1);
     let number = RequestNumber(NUMBER.fetch_add(1, Ordering::Relaxed));
@@ -115,7 +115,7 @@ fn change(fake: &Fake, op: Op) {
     ask(fake, mutate);
 }
 
-/// Writes a short text at a place of a file, and dates it.
+/// Writes a short text at an offset of a file, and sets its time.
 fn write(fake: &Fake, inode: InodeId, at: u64, text: &str) {
     let extent = NewExtent {
         offset: FileOffset(at),
@@ -145,7 +145,7 @@ fn extents(fake: &Fake, inode: InodeId) -> ExtentPage {
     }
 }
 
-/// Makes each clone a write of the short texts that are in its range now.
+/// Turns each clone into a write of the short texts that its range holds now.
 fn share(fake: &Fake, op: &mut Op) {
     if let Op::List { ops, .. } = op {
         ops.iter_mut().for_each(|op| share(fake, op));
@@ -185,7 +185,7 @@ fn share(fake: &Fake, op: &mut Op) {
     };
 }
 
-/// Whether a request does something of a kind.
+/// Whether a request contains a matching operation.
 fn does(body: &MetaBody, is_it: impl Fn(&Op) -> bool) -> bool {
     match body {
         MetaBody::Mutate {
@@ -197,12 +197,12 @@ fn does(body: &MetaBody, is_it: impl Fn(&Op) -> bool) -> bool {
     }
 }
 
-/// Whether a request asks where the bytes of a file are, from a place in this range on.
+/// Whether a request fetches a file's extents from an offset in this range.
 fn reads(body: &MetaBody, from: std::ops::Range<u64>) -> bool {
     matches!(body, MetaBody::Read(Read::Extents { offset, .. }) if from.contains(&offset.0))
 }
 
-/// Whether a request goes on with a copy that has begun.
+/// Whether a request continues a copy.
 fn goes_on(body: &MetaBody) -> bool {
     does(
         body,
@@ -210,7 +210,7 @@ fn goes_on(body: &MetaBody) -> bool {
     )
 }
 
-/// Files that are written to just before the first request that is one of these, and a client.
+/// Returns a client, and files that are modified just before the first matching request.
 async fn written_before(is_it: fn(&MetaBody) -> bool) -> Client {
     let done = AtomicU64::new(0);
     let (_, client) = Meanwhile::client(move |fake, body| {
@@ -263,7 +263,7 @@ async fn files_that_were_written_to_since_they_were_listed_are_copied_as_they_ar
     }
 }
 
-/// Where the second part of a long file is: far from what is asked of it first.
+/// The offset of a long file's second part, far beyond the first window of extents.
 const SECOND: u64 = 20 * GIB;
 
 /// A file with a text at its beginning and one far away.
@@ -283,7 +283,7 @@ fn parts(local: &Path) -> [u8; 2] {
     })
 }
 
-/// A client, and a file both parts of which are written to so many times while it is read or copied.
+/// A client, and a file whose two parts are modified this many times while it is read or copied.
 async fn busy(times: u64) -> Client {
     let done = AtomicU64::new(0);
     let (fake, client) = Meanwhile::client(move |fake, body| {
@@ -309,7 +309,7 @@ async fn a_file_that_is_written_to_while_it_is_fetched_is_no_mixture() {
 }
 
 #[tokio::test]
-async fn a_file_that_never_rests_is_fetched_as_it_was_read_and_that_is_told() {
+async fn a_file_that_keeps_changing_is_downloaded_as_read_and_reported() {
     let client = busy(u64::MAX).await;
     let folder = tempfile::tempdir().unwrap();
     let local = folder.path().join("file");
@@ -325,7 +325,7 @@ async fn a_file_that_never_rests_is_fetched_as_it_was_read_and_that_is_told() {
     assert!(folder.path().join("tree/file").exists());
 }
 
-/// Each time it is looked at it is one byte longer when it is read.
+/// The log grows by one byte between each stat and the following read.
 #[tokio::test]
 async fn a_log_that_is_read_at_once_is_whole_though_it_grows_all_the_time() {
     let len = AtomicU64::new(1);

@@ -84,7 +84,7 @@ async fn a_file_by_itself_goes_where_a_link_leads_and_in_a_tree_it_takes_its_pla
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_to_while_it_is_stored_is_told_and_there() {
+async fn a_file_that_is_modified_during_its_upload_is_stored_and_reported() {
     const LEN: u64 = 32 << 20;
     let client = Fake::new(3).client().await;
     let folder = tempfile::tempdir().unwrap();
@@ -118,7 +118,7 @@ async fn a_file_that_is_written_to_while_it_is_stored_is_told_and_there() {
 }
 
 #[tokio::test]
-async fn only_what_was_copied_is_counted_as_files() {
+async fn only_copied_entries_are_counted_as_files() {
     let client = Fake::new(3).client().await;
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
@@ -142,7 +142,7 @@ async fn only_what_was_copied_is_counted_as_files() {
     assert_eq!((report.failed.len(), copied(&getting)), (1, 1));
 }
 
-/// Stores the files of `from` one after the other, and does something when `first` is there and a long one can not be stored yet.
+/// Uploads the files of `from` one at a time, and runs a change once `first` exists and a long file is blocked.
 async fn put_around(client: &Client, fake: &Fake, from: &Path, first: &[u8], change: impl Fn()) {
     fake.state().faults.cut = true;
     let (putting, from) = (client.clone(), from.to_path_buf());
@@ -170,7 +170,7 @@ async fn contents(client: &Client, path: &[u8]) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// As when its number is used again for another file.
+/// This is how a reused inode number looks.
 #[tokio::test]
 async fn a_name_that_is_listed_when_its_file_has_other_contents_is_no_second_name() {
     let fake = Fake::new(3);
@@ -181,7 +181,7 @@ async fn a_name_that_is_listed_when_its_file_has_other_contents_is_no_second_nam
     std::fs::write(at("a"), "old").unwrap();
     std::fs::hard_link(at("a"), at("dir/b")).unwrap();
     std::fs::hard_link(at("a"), at("dir/c")).unwrap();
-    // The directory is listed when the last file here is begun.
+    // The subdirectory is listed when the last file of this directory starts.
     std::fs::write(at("long"), [1; 100_000]).unwrap();
     std::fs::write(at("next"), "x").unwrap();
     put_around(&client, &fake, folder.path(), b"/tree/a", || {

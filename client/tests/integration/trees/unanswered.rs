@@ -9,7 +9,7 @@ use quarry_common::wire::meta::{
 };
 use std::os::unix::fs::FileExt;
 
-/// Puts a file whose session is lost with the answer to its publishing; then `meanwhile` happens.
+/// Uploads a file, loses the session with the reply to its publish, and then runs `meanwhile`.
 async fn put_without_answer(
     fake: &Fake,
     bytes: &[u8],
@@ -43,7 +43,7 @@ fn many_extents(path: &Path) {
 }
 
 #[tokio::test]
-async fn a_long_file_that_nobody_sees_yet_is_put_again_when_its_session_is_lost() {
+async fn a_long_unpublished_file_is_uploaded_again_when_its_session_is_lost() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     many_extents(&at("file"));
@@ -67,7 +67,7 @@ async fn a_long_file_that_nobody_sees_yet_is_put_again_when_its_session_is_lost(
     }
 }
 
-/// What has a name in the root.
+/// Looks up a name in the root.
 fn look_up(state: &mut fake::State, name: &[u8]) -> Attr {
     let read = Read::Lookup {
         view: View::Live,
@@ -87,7 +87,7 @@ fn look_up(state: &mut fake::State, name: &[u8]) -> Attr {
     }
 }
 
-/// What another client does.
+/// Applies a change as another client.
 fn change(state: &mut fake::State, op: Op) {
     let request = MetaRequest {
         shard: ShardId::FIRST,
@@ -173,9 +173,9 @@ async fn a_put_that_lost_its_answer_replaces_nothing_that_came_after_it() {
     }
 }
 
-/// No chunk says of a short file whose it is.
+/// A short file has no chunk that would identify it.
 #[tokio::test]
-async fn a_short_file_is_what_was_put_only_if_all_of_it_is_the_same() {
+async fn a_short_file_counts_as_published_only_if_it_is_identical() {
     let bytes = [7; 100];
     for (other_bytes, other_mode) in [(true, false), (false, true)] {
         let fake = Fake::new(3);

@@ -9,7 +9,7 @@ use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubRun, ScrubStatus}
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// What a disk is doing, in one word.
+/// A disk's scrub state in one word.
 fn state(disk: &DiskScrub) -> &'static str {
     let report = disk.report.as_ref().filter(|_| disk.is_reporting);
     match (report, disk.run()) {
@@ -51,7 +51,7 @@ fn progress(disk: &DiskScrub, now: Nanos) -> String {
     }
 }
 
-/// One disk.
+/// One disk in JSON.
 pub fn disk_json(disk: &DiskScrub, now: Nanos) -> Value {
     let report = disk.report.as_ref();
     let run = disk.run().map(|run| {

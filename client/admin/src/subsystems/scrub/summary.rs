@@ -13,7 +13,7 @@ use quarry_common::wire::meta::scrub::{
 use quarry_common::wire::meta::{AdminOp, Liveness};
 use serde_json::{Value, json};
 
-/// What scrubbing adds to `quarry status`.
+/// The part of `quarry status` about scrubbing.
 ///
 /// # Errors
 /// Those of the request.

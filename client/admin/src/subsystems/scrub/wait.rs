@@ -24,7 +24,7 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_MIN: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_secs(2);
 
-/// What changes while a disk makes progress: the slices left, the bytes read and the bad replicas.
+/// The counters that show a disk's progress: the slices left, the bytes read and the bad replicas.
 type Mark = (u16, u64, u64);
 
 /// Decides when waiting is over.
@@ -117,7 +117,7 @@ impl Outcome {
         runs.filter(|run| run.slices_left == 0).count()
     }
 
-    /// What was not verified or not repaired.
+    /// Describes the data that was not verified or not repaired.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
         let mut unverified: BTreeMap<&str, Vec<DiskId>> = BTreeMap::new();
@@ -153,7 +153,7 @@ impl Outcome {
         problems
     }
 
-    /// One line.
+    /// The result in one line.
     pub fn text(&self) -> String {
         let found = match (self.sum(|run| run.found), self.remaining().0) {
             (0, 0) => "no bad replicas".to_owned(),

@@ -105,7 +105,7 @@ fn only_the_inodes_and_names_of_the_own_shard_are_cached() {
 }
 
 #[test]
-fn an_answer_that_was_on_its_way_when_others_changed_something_is_not_kept() {
+fn a_reply_that_was_in_flight_during_an_invalidation_is_not_cached() {
     let mut world = World::new();
     let attr = attr(1);
     let shown = [
@@ -137,7 +137,7 @@ fn an_answer_that_was_on_its_way_when_others_changed_something_is_not_kept() {
 }
 
 #[test]
-fn nothing_is_known_after_the_lease_or_without_a_watch() {
+fn nothing_is_cached_after_the_lease_or_without_a_stream() {
     let mut world = World::new();
     let attr = attr(1);
     let shown = [
@@ -157,14 +157,14 @@ fn nothing_is_known_after_the_lease_or_without_a_watch() {
     world
         .known
         .handle_opened(world.now + Duration::from_secs(1));
-    // Asked while the first one lived.
+    // The request was sent during the first stream.
     world.answer(sent_at, &shown, &Watched::default());
     assert_eq!((world.version(), world.leads_to("a")), (None, None));
     assert_eq!(world.known.is_unchanged(sent_at, FILE, world.now), None);
 }
 
 #[test]
-fn nothing_is_known_while_it_is_not_known_what_was_changed_here() {
+fn the_cache_is_disabled_while_a_mutation_is_in_doubt() {
     let mut world = World::new();
     let attr = attr(1);
     let shown = [Shown::Inode(FILE, Some(&attr))];
@@ -183,7 +183,7 @@ fn nothing_is_known_while_it_is_not_known_what_was_changed_here() {
 }
 
 #[test]
-fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
+fn own_changes_stay_cached_from_version_to_version() {
     let mut world = World::new();
     let (first, second, third) = (attr(1), attr(2), attr(3));
     let sent_at = world.generation();
@@ -201,7 +201,7 @@ fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
         contents,
     };
     assert_eq!((own, world.version()), (vec![change], Some(2)));
-    // Somebody else was faster.
+    // Another client's change came first.
     let sent_at = world.generation();
     world.known.handle_changed(&inode());
     let shown = [Shown::Inode(FILE, Some(&third))];
@@ -210,7 +210,7 @@ fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
 }
 
 #[test]
-fn what_was_changed_before_the_watch_was_known_is_forgotten_as_well() {
+fn changes_from_before_the_stream_opened_are_invalidated_too() {
     let mut world = World::new();
     let attr = attr(1);
     let sent_at = world.generation();
@@ -224,7 +224,7 @@ fn what_was_changed_before_the_watch_was_known_is_forgotten_as_well() {
 }
 
 #[test]
-fn a_name_that_is_moved_leads_where_it_led() {
+fn a_renamed_entry_keeps_its_inode() {
     let mut world = World::new();
     let led = [
         Shown::Name(DIR, b"a", Some(InodeId(1))),
@@ -241,17 +241,17 @@ fn a_name_that_is_moved_leads_where_it_led() {
     world.answer(world.generation(), &[moved(a, c)], &here(names(&["a"])));
     assert_eq!(world.leads_to("a"), None);
     assert_eq!(world.leads_to("c"), Some(Some(2)));
-    // Others have put something else there before, of which the word is on its way.
+    // Another client has replaced the source, and that invalidation is still in flight.
     let sent_at = world.generation();
     world.answer(sent_at, &[moved(c, a)], &here(names(&["a"])));
     assert_eq!(world.leads_to("a"), None);
-    // Of what was not known nothing is known afterwards.
+    // Renaming an uncached name caches nothing.
     world.answer(world.generation(), &[moved(a, b)], &here(names(&["b"])));
     assert_eq!(world.leads_to("b"), None);
 }
 
 #[test]
-fn names_that_are_not_kept_any_more_are_named() {
+fn evicted_names_are_reported() {
     let mut world = World::new();
     let mut gone = 0;
     for number in 0..3 * NAMES_MAX as u32 {
@@ -279,7 +279,7 @@ fn dir(size: u64) -> Attr {
     }
 }
 
-/// This client has changed these names, and the directory has so many afterwards.
+/// This client has changed these names, and the directory then has `size` entries.
 fn changed(changed: &[&str], size: u64) -> Watched {
     Watched {
         here: Changes {
@@ -292,7 +292,7 @@ fn changed(changed: &[&str], size: u64) -> Watched {
 }
 
 #[test]
-fn a_directory_is_known_as_a_whole_while_all_its_names_are() {
+fn a_directory_is_complete_while_all_its_names_are_cached() {
     let mut world = World::new();
     let is_complete = |world: &World| world.known.is_complete(DIR, world.now);
     assert!(!is_complete(&world));
@@ -315,13 +315,13 @@ fn a_directory_is_known_as_a_whole_while_all_its_names_are() {
     assert_eq!(entries.len(), 1);
     assert_eq!((&entries[0].name[..], entries[0].inode), (b.1, FILE));
     assert_eq!(world.known.entries(DIR, 0, world.now), None, "too many");
-    // Others have made something there, of which the word is on its way.
+    // Another client has created an entry, and that invalidation is still in flight.
     let removed = [Shown::Name(DIR, b"b", None)];
     world.answer(world.generation(), &removed, &changed(&["b"], 1));
     assert!(!is_complete(&world));
     world.answer(world.generation(), &made, &Watched::default());
     assert!(is_complete(&world), "that was all");
-    // Its attributes are changed, and the answer does not show them: nobody would tell of new names.
+    // The reply omits the changed attributes, so no invalidation would report new names.
     let inodes = vec![DIR];
     let itself = Changes {
         inodes,
@@ -332,7 +332,7 @@ fn a_directory_is_known_as_a_whole_while_all_its_names_are() {
 }
 
 #[test]
-fn what_this_client_moved_is_not_believed_where_it_was_though_others_were_faster() {
+fn an_overtaken_rename_still_invalidates_its_source() {
     let mut world = World::new();
     let [a, b] = [b"a", b"b"].map(|name| (DIR, &name[..]));
     let led = [Shown::Name(DIR, b"a", Some(FILE))];
@@ -343,7 +343,7 @@ fn what_this_client_moved_is_not_believed_where_it_was_though_others_were_faster
 }
 
 #[test]
-fn what_others_put_in_the_place_of_what_was_moved_did_not_move() {
+fn a_new_entry_at_the_source_of_a_rename_is_not_moved() {
     let [a, b] = [b"a", b"b"].map(|name| (DIR, &name[..]));
     let moved = [Shown::Moved { from: a, to: b }, Shown::Left(a.0, a.1)];
     let (old, new) = (InodeId(1), InodeId(2));
@@ -351,7 +351,7 @@ fn what_others_put_in_the_place_of_what_was_moved_did_not_move() {
         let mut world = World::new();
         let led = [Shown::Name(a.0, a.1, Some(old))];
         world.answer(world.generation(), &led, &Watched::default());
-        // It is moved, others make another one in its place, and that is looked up before the answer comes.
+        // The entry is renamed, another client reuses its name, and a lookup of that overtakes the reply.
         let sent_at = world.generation();
         if is_told {
             world.known.handle_changed(&names(&["a"]));
@@ -372,7 +372,7 @@ fn what_others_put_in_the_place_of_what_was_moved_did_not_move() {
 }
 
 #[test]
-fn a_directory_from_which_a_name_is_being_taken_is_not_whole() {
+fn a_directory_is_not_complete_during_a_removal() {
     let mut world = World::new();
     let dir = |size| Attr {
         inode: DIR,
@@ -388,7 +388,7 @@ fn a_directory_from_which_a_name_is_being_taken_is_not_whole() {
     let nothing = Watched::default();
     world.known.handle_reply(Some(sent_at), &shown, &nothing);
     assert!(world.known.is_complete(DIR, world.now));
-    // It is gone, which nobody has said yet, and another one is there, of which only the directory tells.
+    // The entry was removed without an invalidation yet, and only the directory's attributes show a new one.
     world.known.begin_removal(&[DIR, DIR]);
     assert!(!world.known.is_complete(DIR, world.now));
     world.known.end_removal(&[DIR]);

@@ -20,14 +20,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::AsyncRead;
 
 /// A file that is ready to get its name.
-pub(super) struct StagedFile {
+pub(super) struct PendingFile {
     pub contents: Staged,
     pub mode: NewMode,
     pub mtime: Option<Nanos>,
 }
 
 /// The unnamed inodes of one attempt to commit. Dropping this deletes them.
-pub(super) struct Staging {
+pub(super) struct PendingFiles {
     client: Client,
     progress: Option<Arc<Progress>>,
     unnamed: Mutex<Vec<InodeId>>,
@@ -113,9 +113,9 @@ pub(super) async fn check_local(path: PathBuf) -> Result<()> {
     })
 }
 
-impl Staging {
-    pub fn new(client: Client, progress: Option<Arc<Progress>>) -> Staging {
-        Staging {
+impl PendingFiles {
+    pub fn new(client: Client, progress: Option<Arc<Progress>>) -> PendingFiles {
+        PendingFiles {
             client,
             progress,
             unnamed: Mutex::default(),
@@ -132,7 +132,7 @@ impl Staging {
     }
 
     /// Uploads the file that is to appear at `path`.
-    pub async fn stage(&self, path: &[u8], upload: Upload) -> Result<StagedFile> {
+    pub async fn add(&self, path: &[u8], upload: Upload) -> Result<PendingFile> {
         let stream = |reader: Box<dyn AsyncRead + Send + Unpin>, mode: NewMode| {
             (
                 Origin::Stream(ReaderSource::new(reader)),
@@ -176,7 +176,7 @@ impl Staging {
             _ => Staged::Unnamed(self.upload(path, &mut input, xattrs).await?),
         };
         input.finish()?;
-        Ok(StagedFile {
+        Ok(PendingFile {
             contents,
             mode,
             mtime,
@@ -247,7 +247,7 @@ impl Staging {
     }
 }
 
-/// Whether an error only rules out one directory as the place to stage a file.
+/// Whether an error only rules out one directory as the parent of a pending file.
 fn is_unusable(error: &Error) -> bool {
     use Code::{AccessDenied, NotDirectory, NotFound, Stale, TooManySymlinks};
     matches!(
@@ -256,7 +256,7 @@ fn is_unusable(error: &Error) -> bool {
     )
 }
 
-impl Drop for Staging {
+impl Drop for PendingFiles {
     fn drop(&mut self) {
         let unnamed = std::mem::take(&mut *self.unnamed());
         if !unnamed.is_empty() {
