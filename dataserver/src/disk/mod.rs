@@ -451,6 +451,14 @@ fn twice<T>(mut look: impl FnMut() -> Result<T>) -> Result<T> {
     })
 }
 
+/// Runs disk IO, which may hang, on the blocking pool. It runs to completion even if the future is dropped.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let done = quarry_common::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
+}
+
 /// Whether an error means that one replica is bad, as opposed to a failure of the disk.
 fn is_of_chunk(error: &Error) -> bool {
     error.kind() == Kind::Corrupt && error.code != Code::DiskFailed

@@ -17,12 +17,11 @@ mod unconfirmed;
 
 use self::collector::Collector;
 use self::schedule::Group;
-use crate::disk::{ChunkName, Disk};
+use crate::disk::{ChunkName, Disk, blocking};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::map::{ClusterMap, pg_of};
-use quarry_common::task;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
@@ -96,9 +95,7 @@ impl Context {
         work: impl FnOnce(Disk) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let disk = self.disk.clone();
-        task::spawn_blocking(move || work(disk))
-            .await
-            .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
+        blocking(move || work(disk)).await
     }
 }
 

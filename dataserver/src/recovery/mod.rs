@@ -13,7 +13,6 @@ use crate::disk::Disk;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::disks::probe_disk;
-use quarry_common::task;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
 use quarry_common::wire::meta::{AdminOp, DiskReport, MetaBody, MetaReply, Registration};
@@ -167,11 +166,4 @@ async fn call(metaservers: &Metaservers, op: RecoveryOp) -> Result<RecoveryReply
         MetaReply::Admin(AdminReply::Recovery(reply)) => Ok(reply),
         _ => Err(Error::malformed("unexpected reply type")),
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let done = task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

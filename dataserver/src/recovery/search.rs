@@ -1,8 +1,8 @@
 //! Searches a disk after a restore: reports the placement groups of its chunks, and recovers deleted chunks that the
 //! restored metadata refers to.
 
-use super::{blocking, call};
-use crate::disk::{DeletedChunk, Disk, Salvage};
+use super::call;
+use crate::disk::{DeletedChunk, Disk, Salvage, blocking};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{PgId, PoolId};

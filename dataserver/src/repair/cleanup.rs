@@ -13,17 +13,16 @@ use super::core::Group;
 use super::fragments::{leftovers, stored_pools};
 use super::list::PAGE_LEN;
 use super::worker::page;
-use crate::disk::{ChunkInfo, ChunkName, ChunkState, Disk};
+use crate::disk::{ChunkInfo, ChunkName, ChunkState, Disk, blocking};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::membership::Membership;
+use quarry_common::Result;
 use quarry_common::checksum::Crc;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row, pg_of, placement};
-use quarry_common::task;
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo, ReplicaState};
-use quarry_common::{Error, Result};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -259,14 +258,6 @@ async fn clean_up_group(
             None => return Ok(left),
         }
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    task::spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
 /// Iterates over a member's listing of a placement group, in the same order as the local one.

@@ -18,7 +18,7 @@ pub mod startup;
 
 use crate::config::{DataserverConfig, DataserverOptions};
 use crate::disk::directory::contacts;
-use crate::disk::size_thread_pools;
+use crate::disk::{blocking, size_thread_pools};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::membership::Membership;
@@ -498,12 +498,4 @@ async fn insist(metaservers: &Metaservers, body: MetaBody) -> Result<MetaReply> 
         }
         tokio::time::sleep(REGISTER_EVERY).await;
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    task::spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

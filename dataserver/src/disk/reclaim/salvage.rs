@@ -3,7 +3,6 @@
 //! The disk must be [held](Disk::is_held), so that neither the trash nor the segments change during the search.
 
 use super::compaction::Records;
-use crate::disk::Disk;
 use crate::disk::directory::health::io_error;
 use crate::disk::format::entry::Entry;
 use crate::disk::format::name::ChunkName;
@@ -11,6 +10,7 @@ use crate::disk::reads::reading;
 use crate::disk::recovery::{FileState, examine};
 use crate::disk::shared::{Shared, parse_segment};
 use crate::disk::writes::replica;
+use crate::disk::{Disk, blocking};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::{Code, Error, Result};
@@ -131,7 +131,7 @@ impl Disk {
         let (disk, DeletedChunk { name, remains }) = (self.clone(), deleted);
         let data = match remains {
             Remains::File(path) => {
-                return replica::blocking(move || {
+                return blocking(move || {
                     undelete_file(&disk.0.shared, name, &path, len, Some(crc))
                 })
                 .await;
@@ -145,7 +145,7 @@ impl Disk {
             true => disk.create_copy(name.pool, name.chunk, len).map(Some),
             false => Ok(None),
         };
-        let Some(mut writer) = replica::blocking(create).await? else {
+        let Some(mut writer) = blocking(create).await? else {
             return Ok(false);
         };
         writer.append(vec![data], &[crc]).await?;
@@ -161,7 +161,7 @@ impl Disk {
         let Remains::File(path) = remains else {
             return Ok(false);
         };
-        replica::blocking(move || undelete_file(&disk.0.shared, name, &path, len, None)).await
+        blocking(move || undelete_file(&disk.0.shared, name, &path, len, None)).await
     }
 }
 

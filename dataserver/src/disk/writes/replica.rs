@@ -10,18 +10,17 @@ use crate::disk::format::entry::Entry;
 use crate::disk::format::name::ChunkName;
 use crate::disk::reads::reading;
 use crate::disk::shared::Shared;
-use crate::disk::{ChunkWriter, Disk};
+use crate::disk::{ChunkWriter, Disk, blocking};
 use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, SMALL_CHUNK_LEN_MAX};
-use quarry_common::task;
 use quarry_common::{Code, Error, Kind as ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
 
 /// Writes a replica of a chunk; see [`Disk::create_copy`]. If dropped before the seal, it leaves
-/// nothing behind.
+/// nothing behind. It occupies at most one blocking thread.
 pub struct CopyWriter {
     disk: Disk,
     name: ChunkName,
@@ -171,15 +170,6 @@ impl CopyWriter {
         disk.store_small(claim, data, crc, true).await?;
         blocking(move || unmark(&disk.0.shared, name)).await
     }
-}
-
-/// Runs disk IO, which may hang, on the blocking pool. Each copy in progress occupies at most one thread.
-pub(in crate::disk) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    task::spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
 /// Whether the disk already has a good replica that starts with these bytes. One may have been written since repair

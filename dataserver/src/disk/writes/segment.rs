@@ -10,6 +10,7 @@
 //! torn batch.
 
 use super::open_chunks::ChunkGuard;
+use super::writer::answer;
 use crate::disk::directory::data_file::{BUFFER_LEN, Buffer, DataFile, sync_directory};
 use crate::disk::format::entry::Entry;
 use crate::disk::format::layout::SECTOR_LEN;
@@ -363,12 +364,6 @@ fn create(shared: &Shared, segment: SegmentId, buffer: &mut Buffer) -> Result<Ac
         zeroed_until: BATCHES_AT,
         written: 0,
     })
-}
-
-fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
-    if reply.send(result).is_err() {
-        tracing::debug!("the caller stopped waiting for the reply");
-    }
 }
 
 /// The error for a write to a disk that is stopping.

@@ -403,7 +403,7 @@ fn remove(path: &Path) -> Result<()> {
 }
 
 /// Sends a reply. The operation stays in effect even if the caller has stopped waiting.
-fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
+pub(super) fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
     if reply.send(result).is_err() {
         tracing::debug!("the caller stopped waiting for the reply");
     }
