@@ -167,7 +167,7 @@ struct DiskInner {
     /// One permit for each queued byte of small chunks.
     small_room: Semaphore,
     /// One permit for each large chunk that a client writes.
-    large_room: Arc<Semaphore>,
+    large_writes: Arc<Semaphore>,
     segment_writer: Mutex<Option<JoinHandle<()>>>,
     /// The bytes of all reservations for background work.
     reserved: Arc<AtomicU64>,
@@ -187,8 +187,8 @@ impl Disk {
                 "invalid chunk capacity: {capacity} bytes"
             )));
         }
-        let room = Arc::clone(&self.0.large_room).try_acquire_owned();
-        let room = room.map_err(|_| {
+        let permit = Arc::clone(&self.0.large_writes).try_acquire_owned();
+        let permit = permit.map_err(|_| {
             let text = "too many large chunks are being written to this disk";
             Error::new(Code::Overloaded, text)
         })?;
@@ -197,7 +197,7 @@ impl Disk {
         let first_frame = u64::from(capacity).min(FRAME_LEN_MAX as u64);
         self.0.shared.check_space(first_frame)?;
         let shared = Arc::clone(&self.0.shared);
-        ChunkWriter::start(shared, claim, capacity, Purpose::New, Some(room))
+        ChunkWriter::start(shared, claim, capacity, Purpose::New, Some(permit))
     }
 
     /// Claims a chunk id for a writer, if the disk accepts writes and does not have the id.

@@ -122,7 +122,7 @@ impl Disk {
             unverified,
             small_writes: Mutex::new(Some(small_writes)),
             small_room: Semaphore::new(SMALL_ROOM_LEN),
-            large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
+            large_writes: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
             segment_writer: Mutex::new(Some(thread)),
             reserved: Arc::default(),
             stuck: Mutex::default(),

@@ -33,11 +33,11 @@ impl Tickets {
         if open.len() >= TICKETS_MAX {
             open.retain(|_, (_, until)| *until > now);
         }
-        let room = open.len() < TICKETS_MAX;
-        if room {
+        let fits = open.len() < TICKETS_MAX;
+        if fits {
             open.insert(secret, (granted, now + TICKET_LIFE));
         }
-        room
+        fits
     }
 
     /// Invalidates all tickets.

@@ -98,8 +98,8 @@ fn look(disk: &Disk, wanted: &ListChunks, pg_count: u32) -> Result<Page> {
             Some((first, chunk)) if *pg == first => Some(chunk),
             Some(_) | None => None,
         };
-        let room = PAGE_LEN - page.chunks.len();
-        let found = disk.group(pool, (*pg, pg_count), from, room)?;
+        let remaining = PAGE_LEN - page.chunks.len();
+        let found = disk.group(pool, (*pg, pg_count), from, remaining)?;
         page.chunks
             .extend(found.chunks.into_iter().map(|(chunk, info)| {
                 let info = replica_info(info);

@@ -157,7 +157,7 @@ fn is_empty(path: &Path) -> Result<bool> {
     let ours: Vec<_> = paths
         .names()
         .iter()
-        .filter_map(|room| room.file_name())
+        .filter_map(|own| own.file_name())
         .map(|name| name.to_os_string())
         .collect();
     for item in fs::read_dir(path).map_err(|error| io_error("list", path, error))? {

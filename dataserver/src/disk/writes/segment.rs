@@ -170,7 +170,7 @@ impl SegmentWriter {
     fn admit(&self, batch: Vec<SmallWrite>) -> Vec<SmallWrite> {
         let new = batch.iter().filter(|write| !write.replaces);
         let len: u64 = new.map(|write| write.data.len() as u64).sum();
-        let room = match len {
+        let space = match len {
             0 => Ok(()),
             len => self.shared.check_space(len).map(drop),
         };
@@ -179,7 +179,7 @@ impl SegmentWriter {
             let unused = || self.shared.check_unused(write.claim.name());
             let refused = match write.replaces {
                 true => None,
-                false => room.clone().and_then(|()| unused()).err(),
+                false => space.clone().and_then(|()| unused()).err(),
             };
             match refused {
                 None => {

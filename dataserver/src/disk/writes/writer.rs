@@ -52,13 +52,13 @@ pub struct ChunkWriter {
 
 impl ChunkWriter {
     /// Starts the writer of a claimed chunk, and returns immediately. If the file cannot be created, a later call
-    /// returns the error. The permit `room` is released when the writer ends.
+    /// returns the error. `permit` is released when the writer ends.
     pub(in crate::disk) fn start(
         shared: Arc<Shared>,
         claim: ChunkGuard,
         capacity: u32,
         purpose: Purpose,
-        room: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<ChunkWriter> {
         let (commands, queue) = mpsc::channel(QUEUE_LEN);
         let failure = Arc::new(OnceLock::new());
@@ -67,7 +67,7 @@ impl ChunkWriter {
             claim,
             capacity,
             purpose,
-            _room: room,
+            _permit: permit,
         };
         let outcome = Arc::clone(&failure);
         std::thread::Builder::new()
@@ -155,7 +155,7 @@ struct Task {
     claim: ChunkGuard,
     capacity: u32,
     purpose: Purpose,
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Task {
