@@ -15,39 +15,23 @@ use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{DentryRecord, ExtentRecord, ExtentSource, NumberRecord, Record};
 use quarry_common::ids::Version;
 use quarry_common::{Error, Result};
-use quarry_metaserver_store::{Family, KvRead, after_prefix};
+use quarry_metaserver_store::{Family, KvRead, after_prefix, first_key, read_all};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 /// Whether any deleted snapshot has yet to be released.
 pub fn waits(state: &dyn KvRead) -> Result<bool> {
-    Ok(!released(state, 1)?.is_empty())
-}
-
-fn released(state: &dyn KvRead, max: usize) -> Result<Vec<Version>> {
-    let prefix = keys::released();
-    let (mut found, mut failed) = (Vec::new(), None);
-    state.scan(
-        Family::System,
-        &prefix,
-        after_prefix(&prefix).as_deref(),
-        &mut |key, _| {
-            match keys::parse_released(key) {
-                Ok(at) => found.push(at),
-                Err(error) => failed = Some(error),
-            }
-            match found.len() < max && failed.is_none() {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            }
-        },
-    )?;
-    failed.map_or(Ok(found), Err)
+    let first = first_key(state, Family::System, &keys::released())?;
+    let first = first.map(|key| keys::parse_released(&key));
+    Ok(first.transpose()?.is_some())
 }
 
 /// Frees the records that only deleted snapshots needed, within a budget of `left` records.
 pub fn release(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
-    let deleted = released(txn.state(), usize::MAX).map_err(OpError::Broken)?;
+    let deleted = read_all(txn.state(), Family::System, &keys::released(), |key, _| {
+        keys::parse_released(key)
+    });
+    let deleted = deleted.map_err(OpError::Broken)?;
     // The cached cover may be deleted below.
     txn.cover = None;
     let mut waiting: BTreeSet<Version> = deleted.iter().copied().collect();
@@ -82,8 +66,9 @@ fn release_one(
         }
         *left = left.saturating_sub(1);
         txn.delete(Family::Covers, keys::cover(CoverKey::Newest(at, id)));
-        let rest = has_records(txn, id)?;
-        match next.filter(|_| rest) {
+        let rest = first_key(txn.state(), Family::Dead, &keys::dead_of(id));
+        let has_records = rest.map_err(OpError::Broken)?.is_some();
+        match next.filter(|_| has_records) {
             Some(next) => {
                 let key = keys::cover(CoverKey::Newest(next, id));
                 txn.put(Family::Covers, key, &Present);
@@ -188,34 +173,7 @@ fn free(txn: &mut Txn<'_>, history: &[u8]) -> OpResult<i64> {
 
 /// The first key of `covers` with this prefix.
 fn first_cover(txn: &Txn<'_>, prefix: &[u8]) -> OpResult<Option<CoverKey>> {
-    let mut found = None;
-    txn.state()
-        .scan(
-            Family::Covers,
-            prefix,
-            after_prefix(prefix).as_deref(),
-            &mut |key, _| {
-                found = Some(keys::parse_cover(key));
-                ControlFlow::Break(())
-            },
-        )
-        .map_err(OpError::Broken)?;
-    found.transpose().map_err(OpError::Broken)
-}
-
-/// Whether any record is indexed under a cover.
-fn has_records(txn: &Txn<'_>, id: CoverId) -> OpResult<bool> {
-    let (prefix, mut found) = (keys::dead_of(id), false);
-    txn.state()
-        .scan(
-            Family::Dead,
-            &prefix,
-            after_prefix(&prefix).as_deref(),
-            &mut |_, _| {
-                found = true;
-                ControlFlow::Break(())
-            },
-        )
-        .map_err(OpError::Broken)?;
-    Ok(found)
+    let first = first_key(txn.state(), Family::Covers, prefix).map_err(OpError::Broken)?;
+    let parsed = first.map(|key| keys::parse_cover(&key));
+    parsed.transpose().map_err(OpError::Broken)
 }

@@ -5,15 +5,14 @@
 
 use super::extents::Edit;
 use super::{receipts, rewrites};
-use crate::engine::txn::{Actor, Txn};
+use crate::engine::txn::Txn;
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::OpResult;
 use crate::format::records::{ExtentSource, Flags};
 use crate::format::reply::Reply;
 use crate::format::span::Span;
-use quarry_common::ids::{ChunkOffset, FileOffset, Gid, InodeId, SessionId, Uid, Version};
+use quarry_common::ids::{ChunkOffset, FileOffset, InodeId, SessionId, Version};
 use quarry_common::token::Receipt;
-use quarry_common::wire::meta::Caller;
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
@@ -31,18 +30,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         receipt,
     } = merged;
     let mut file = txn.inode(*inode)?;
-    let caller = Caller {
-        uid: Uid(0),
-        gids: vec![Gid(0)],
-        superuser: true,
-        opened: Vec::new(),
-    };
-    let actor = Actor {
-        caller: &caller,
-        session,
-        confirmed: &[],
-    };
-    receipts::accept(txn, &actor, receipt)?;
+    receipts::accept_own(txn, session, receipt)?;
     let (mut base, mut has_replaced) = (0u32, false);
     let mut edit = Edit::new(txn, *inode, &mut file);
     for (offset, len) in runs {

@@ -8,12 +8,13 @@ use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::refusal::Refusal;
 use crate::sessions::session;
-use quarry_common::ids::{ChunkId, DiskId, KeyNumber, PoolId, ServerId, SessionId};
+use quarry_common::ids::{ChunkId, DiskId, Gid, KeyNumber, PoolId, ServerId, SessionId, Uid};
 use quarry_common::map::rules::Rules;
 use quarry_common::map::{Topology, pg_of};
 use quarry_common::token::fragment::FragmentReceipt;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Key, Receipt};
+use quarry_common::wire::meta::Caller;
 use quarry_common::{Code, Error, Result};
 use quarry_metaserver_store::{Family, KvRead};
 use std::collections::BTreeSet;
@@ -91,6 +92,22 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
         "the current members have signed for the committed bytes",
     )?;
     chunks::commit(txn, pool, chunk, len, crc)
+}
+
+/// Like [`accept`], for a chunk that the leader has written in its own session.
+pub(super) fn accept_own(txn: &mut Txn<'_>, session: SessionId, receipt: &Receipt) -> OpResult<()> {
+    let caller = Caller {
+        uid: Uid(0),
+        gids: vec![Gid(0)],
+        superuser: true,
+        opened: Vec::new(),
+    };
+    let actor = Actor {
+        caller: &caller,
+        session,
+        confirmed: &[],
+    };
+    accept(txn, &actor, receipt)
 }
 
 /// Verifies that every member of a group has its fragment of a chunk with `len` original bytes.

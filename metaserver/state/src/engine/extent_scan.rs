@@ -71,10 +71,6 @@ impl ScanBudget {
         self.0 = left.unwrap_or(0);
         left.is_some()
     }
-
-    fn take_one(&mut self) -> bool {
-        self.take(1)
-    }
 }
 
 /// A scan exceeded its budget.
@@ -169,7 +165,7 @@ pub fn unchanged_since(
     let mut enough = true;
     if unchanged {
         stored(state, inode, span, |_, extent| {
-            enough = budget.take_one();
+            enough = budget.take(1);
             unchanged = extent.modified_at <= version;
             if enough && unchanged {
                 ControlFlow::Continue(())

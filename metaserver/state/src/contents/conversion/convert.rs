@@ -2,16 +2,15 @@
 
 use super::{Location, locate, release, totals};
 use crate::contents::{chunks, receipts, rewrites};
-use crate::engine::txn::{Actor, Txn};
+use crate::engine::txn::Txn;
 use crate::format::keys;
 use crate::format::op_error::{OpError, OpResult};
 use crate::format::records::{ChunkRecord, Storage};
 use crate::sessions::session::OpenRanges;
 use quarry_common::checksum::Crc;
-use quarry_common::ids::{ChunkId, Gid, PoolId, SessionId, Uid};
+use quarry_common::ids::{ChunkId, PoolId, SessionId};
 use quarry_common::token::Receipt;
 use quarry_common::token::fragment::FragmentReceipt;
-use quarry_common::wire::meta::Caller;
 use quarry_common::{Code, Error};
 use quarry_metaserver_store::Family;
 use serde::{Deserialize, Serialize};
@@ -130,18 +129,7 @@ fn check_target(
             if (receipt.len, receipt.crc) != (conversion.len, conversion.crc) {
                 return refuse("its length or CRC differs from the source's");
             }
-            let caller = Caller {
-                uid: Uid(0),
-                gids: vec![Gid(0)],
-                superuser: true,
-                opened: Vec::new(),
-            };
-            let actor = Actor {
-                caller: &caller,
-                session,
-                confirmed: &[],
-            };
-            receipts::accept(txn, &actor, receipt)?;
+            receipts::accept_own(txn, session, receipt)?;
             Ok(Storage::Restored)
         }
     }

@@ -161,7 +161,7 @@ pub fn plan(
     Ok(plan)
 }
 
-fn last_version(state: &dyn KvRead) -> Result<Version> {
+pub(crate) fn last_version(state: &dyn KvRead) -> Result<Version> {
     let last: Option<NumberRecord> =
         load(state, Family::System, &keys::system(SystemKey::LastVersion))?;
     Ok(Version(last.unwrap_or_default().0))

@@ -17,43 +17,22 @@ mod trim;
 
 pub use edit::{Edit, OVERWRITTEN_MAX};
 pub use fragments::QUIET;
-pub(crate) use fragments::needs_merging;
 pub use fragments::{Found, Job, LISTED_EVERY, find};
 #[doc(hidden)]
 pub use fragments::{Plan, Urgency, plan};
+pub(crate) use fragments::{last_version, needs_merging};
 #[doc(hidden)]
 pub use overwritten::Overwritten;
 pub use trim::{PURGED_AT_ONCE, TRIMS_MAX};
 
-use crate::format::records::{ExtentRecord, ExtentSource, InodeRecord};
+use crate::format::records::{ExtentRecord, InodeRecord};
 use crate::format::span::Span;
-use quarry_common::ids::ChunkOffset;
 
 /// The part of an extent at `offset` that covers `piece`, which lies within it.
 fn cut(offset: u64, extent: &ExtentRecord, piece: Span) -> ExtentRecord {
-    let skipped = piece.start - offset;
-    let source = match &extent.source {
-        ExtentSource::Chunk {
-            pool,
-            chunk,
-            offset,
-        } => {
-            // Fits: an extent ends within its chunk.
-            let offset = ChunkOffset(offset.0.saturating_add(skipped as u32));
-            ExtentSource::Chunk {
-                pool: *pool,
-                chunk: *chunk,
-                offset,
-            }
-        }
-        ExtentSource::Inline(bytes) => {
-            let end = (skipped + piece.len()).min(bytes.len() as u64) as usize;
-            ExtentSource::Inline(bytes[(skipped as usize).min(end)..end].to_vec())
-        }
-    };
     ExtentRecord {
         len: piece.len(),
-        source,
+        source: extent.source.slice(piece.start - offset, piece.len()),
         modified_at: extent.modified_at,
     }
 }

@@ -5,7 +5,7 @@ use crate::engine::extent_scan::{is_dead, span_of, stored};
 use crate::format::data_records::Present;
 use crate::format::keys::{self, SystemKey};
 use crate::format::op_error::{OpError, OpResult};
-use crate::format::records::Trim;
+use crate::format::records::{ExtentRecord, Trim};
 use crate::format::span::Span;
 use quarry_common::ids::{FileOffset, Version};
 use quarry_common::{Code, Error};
@@ -19,6 +19,9 @@ pub const PURGED_AT_ONCE: usize = if cfg!(test) { 2 } else { 1_000 };
 /// The limit on pending truncations of one file. A file has more than one only if it is truncated to a slightly larger
 /// size each time, cutting off thousands of extents each time.
 pub const TRIMS_MAX: usize = 16;
+
+/// Extents with their offsets, and the offset of the next one.
+type Batch = (Vec<(u64, ExtentRecord)>, Option<u64>);
 
 impl Edit<'_, '_> {
     /// Sets the length of the file, by dropping its tail or by extending it with zeros.
@@ -87,30 +90,31 @@ impl Edit<'_, '_> {
         Ok(())
     }
 
+    /// Reads up to `records` stored extents from `start` on.
+    fn scan(&self, start: u64, records: usize) -> OpResult<Batch> {
+        let (mut found, mut next) = (Vec::new(), None);
+        let rest = Span {
+            start,
+            end: u64::MAX,
+        };
+        stored(self.txn.state(), self.inode, rest, |offset, extent| {
+            if found.len() == records {
+                next = Some(offset);
+                return ControlFlow::Break(());
+            }
+            found.push((offset, extent));
+            ControlFlow::Continue(())
+        })
+        .map_err(OpError::Broken)?;
+        Ok((found, next))
+    }
+
     /// Scans up to `records` extents beyond truncations, and removes the truncated ones. Returns the number scanned.
     pub fn purge_trims(&mut self, records: usize) -> OpResult<usize> {
         let Some(first) = self.file.trims.first() else {
             return Ok(0);
         };
-        let mut seen = Vec::new();
-        let mut next = None;
-        stored(
-            self.txn.state(),
-            self.inode,
-            Span {
-                start: first.from.0,
-                end: u64::MAX,
-            },
-            |offset, extent| {
-                if seen.len() == records {
-                    next = Some(offset);
-                    return ControlFlow::Break(());
-                }
-                seen.push((offset, extent));
-                ControlFlow::Continue(())
-            },
-        )
-        .map_err(OpError::Broken)?;
+        let (seen, next) = self.scan(first.from.0, records)?;
         for (offset, extent) in &seen {
             if is_dead(&self.file.trims, *offset, extent.modified_at) {
                 self.delete_dead(*offset, extent)?;
@@ -142,23 +146,7 @@ impl Edit<'_, '_> {
 
     /// Removes up to `records` extents of an orphan, and returns their number.
     pub fn purge_all(&mut self, records: usize) -> OpResult<usize> {
-        let mut found = Vec::new();
-        stored(
-            self.txn.state(),
-            self.inode,
-            Span {
-                start: 0,
-                end: u64::MAX,
-            },
-            |offset, extent| {
-                if found.len() == records {
-                    return ControlFlow::Break(());
-                }
-                found.push((offset, extent));
-                ControlFlow::Continue(())
-            },
-        )
-        .map_err(OpError::Broken)?;
+        let (found, _) = self.scan(0, records)?;
         for (offset, extent) in &found {
             match is_dead(&self.file.trims, *offset, extent.modified_at) {
                 true => self.delete_dead(*offset, extent)?,

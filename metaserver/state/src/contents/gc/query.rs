@@ -25,19 +25,13 @@ pub struct ChunkPage {
 }
 
 /// Fills one page from several scans.
+#[derive(Default)]
 struct Pager {
     page: ChunkPage,
     scanned: usize,
 }
 
 impl Pager {
-    fn new() -> Pager {
-        Pager {
-            page: ChunkPage::default(),
-            scanned: 0,
-        }
-    }
-
     /// Whether the page is full, in which case `next` is set.
     fn is_full(&self) -> bool {
         self.page.next.is_some()
@@ -77,7 +71,7 @@ pub fn unreferenced(state: &dyn KvRead, from: Option<(PoolId, ChunkId)>) -> Resu
     let start =
         from.map(|(pool, chunk)| after(keys::system(keys::SystemKey::Unreferenced(pool, chunk))));
     let range = (start.as_deref().unwrap_or(&prefix), after_prefix(&prefix));
-    let mut pager = Pager::new();
+    let mut pager = Pager::default();
     pager.scan(
         state,
         Family::System,
@@ -128,7 +122,7 @@ fn scan_groups(
     selected: impl Fn(&Row) -> bool,
     wanted: impl Fn(&Row, &DoomedRecord) -> bool,
 ) -> Result<ChunkPage> {
-    let mut pager = Pager::new();
+    let mut pager = Pager::default();
     for (id, table) in &map.rows {
         let Some(pool) = map.topology.pools.get(id) else {
             continue;
@@ -167,7 +161,7 @@ pub fn forgettable(
     from: Option<(PoolId, ChunkId)>,
 ) -> Result<ChunkPage> {
     let start = from.map_or(Vec::new(), |(pool, chunk)| after(keys::doomed(pool, chunk)));
-    let mut pager = Pager::new();
+    let mut pager = Pager::default();
     pager.scan(state, Family::Doomed, (&start, None), |key, value| {
         let (chunk, record) = read(key, value)?;
         let row = map.locate(chunk.0, chunk.1);

@@ -7,12 +7,11 @@ use super::window::{self, Forms, Used, Verdict};
 use super::{PassRecord, PoliciesRecord, Rule, ancestors, find_inode};
 use crate::cluster::map_state;
 use crate::contents::conversion::Location;
-use crate::contents::extents::{Job, needs_merging};
+use crate::contents::extents::{Job, last_version, needs_merging};
 use crate::engine::extent_scan::{ScanBudget, visible};
 use crate::engine::history::Table;
-use crate::engine::txn::load;
-use crate::format::keys::{self, SystemKey};
-use crate::format::records::{ExtentRecord, Flags, InodeRecord, NumberRecord, Record};
+use crate::format::keys;
+use crate::format::records::{ExtentRecord, Flags, InodeRecord, Record};
 use crate::format::span::{Span, window_start};
 use crate::sessions::session::OpenRanges;
 use quarry_common::Result;
@@ -407,9 +406,7 @@ impl Scan<'_, '_> {
             return Ok(());
         }
         let state = self.open.state();
-        let last: Option<NumberRecord> =
-            load(state, Family::System, &keys::system(SystemKey::LastVersion))?;
-        let until = Version(last.unwrap_or_default().0);
+        let until = last_version(state)?;
         let snapshots = match self.snapshots.take() {
             Some(loaded) => loaded,
             None => Table::load(state, Version(0))?,

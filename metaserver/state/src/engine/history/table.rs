@@ -9,7 +9,7 @@ use crate::format::records::{Record, SnapshotRange};
 use crate::format::refusal::{Name, Refusal};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_store::{Family, KvRead, after_prefix};
+use quarry_metaserver_store::{Family, KvRead, after_prefix, try_scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -29,30 +29,18 @@ impl Table {
     pub fn load(state: &dyn KvRead, changed_at: Version) -> Result<Table> {
         let mut of: BTreeMap<InodeId, Vec<Version>> = BTreeMap::new();
         let mut all = BTreeMap::new();
-        let mut failed = None;
-        state.scan(
-            Family::Snapshots,
-            &[],
-            None,
-            &mut |key, _| match keys::parse_snapshot(key) {
-                Ok((dir, at)) => {
-                    of.entry(dir).or_default().push(at);
-                    all.insert(at, dir);
-                    ControlFlow::Continue(())
-                }
-                Err(error) => {
-                    failed = Some(error);
-                    ControlFlow::Break(())
-                }
-            },
-        )?;
+        try_scan(state, Family::Snapshots, &[], None, |key, _| {
+            let (dir, at) = keys::parse_snapshot(key)?;
+            of.entry(dir).or_default().push(at);
+            all.insert(at, dir);
+            Ok(ControlFlow::Continue(()))
+        })?;
         let of = of.into_iter().map(|(dir, all)| (dir, all.into())).collect();
-        let table = Table {
+        Ok(Table {
             changed_at,
             of,
             all,
-        };
-        failed.map_or(Ok(table), Err)
+        })
     }
 
     /// Records that a snapshot was created (`is_there`) or deleted at `version`. Idempotent.
@@ -155,25 +143,17 @@ pub fn list(
 ) -> Result<Vec<(Version, SnapshotRecord)>> {
     let from = keys::snapshot(dir, Version(after.0.saturating_add(1)));
     let to = after_prefix(&keys::inode(dir));
-    let (mut found, mut failed) = (Vec::new(), None);
-    state.scan(
-        Family::Snapshots,
-        &from,
-        to.as_deref(),
-        &mut |key, value| {
-            let read = keys::parse_snapshot(key)
-                .and_then(|(_, at)| Ok((at, SnapshotRecord::from_bytes(value)?)));
-            match read {
-                Ok(snapshot) => found.push(snapshot),
-                Err(error) => failed = Some(error),
-            }
-            match found.len() < max && failed.is_none() {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            }
-        },
-    )?;
-    failed.map_or(Ok(found), Err)
+    let (mut found, to) = (Vec::new(), to.as_deref());
+    try_scan(state, Family::Snapshots, &from, to, |key, value| {
+        let (_, at) = keys::parse_snapshot(key)?;
+        found.push((at, SnapshotRecord::from_bytes(value)?));
+        Ok(if found.len() < max {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        })
+    })?;
+    Ok(found)
 }
 
 /// Reads a snapshot. Fails with `Stale` if it was deleted.

@@ -8,7 +8,7 @@ use crate::format::records::Record;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{ReadReply, Touched};
 use quarry_common::{Code, Error, Result};
-use quarry_metaserver_store::{Family, KvRead};
+use quarry_metaserver_store::{Family, KvRead, try_scan};
 use std::ops::ControlFlow;
 
 /// The limit on the history records and covers scanned for one page, which takes a few milliseconds.
@@ -53,24 +53,15 @@ pub fn touched(
             None => keys::dead_of(id),
         };
         let to = keys::dead_since(id, Version(older.0.saturating_add(1)));
-        let mut failed = None;
-        state.scan(Family::Dead, &begin, Some(&to), &mut |key, _| {
+        try_scan(state, Family::Dead, &begin, Some(&to), |key, _| {
             scanned += 1;
-            match what(key, newer) {
-                Ok(what) => touched.extend(what),
-                Err(error) => failed = Some(error),
+            touched.extend(changed_item(key, newer)?);
+            if scanned < SCANNED_MAX {
+                return Ok(ControlFlow::Continue(()));
             }
-            if scanned >= SCANNED_MAX {
-                next = Some(key.to_vec());
-            }
-            match next.is_none() && failed.is_none() {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            }
+            next = Some(key.to_vec());
+            Ok(ControlFlow::Break(()))
         })?;
-        if let Some(error) = failed {
-            return Err(error);
-        }
         if next.is_some() {
             break;
         }
@@ -94,7 +85,7 @@ fn first(state: &dyn KvRead, from: &[u8], to: &[u8]) -> Result<Option<(CoverId, 
 
 /// The inode or name that a key of `dead` refers to, if it changed before `newer`. Extents and extended attributes are
 /// skipped, because their inode always changes with them.
-fn what(dead: &[u8], newer: Version) -> Result<Option<Touched>> {
+fn changed_item(dead: &[u8], newer: Version) -> Result<Option<Touched>> {
     let (_, _, what) = keys::parse_dead(dead)?;
     let (family, key, changed_at) = match keys::parse_new_name(what)? {
         Some((key, made_at)) => (Family::Dentries, key, made_at),

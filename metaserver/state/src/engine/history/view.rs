@@ -10,7 +10,7 @@ use crate::format::records::{
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
-use quarry_metaserver_store::{Family, KvRead, Visit, after_prefix};
+use quarry_metaserver_store::{Family, KvRead, Visit, after_prefix, try_scan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -124,43 +124,31 @@ impl<'a> AtSnapshot<'a> {
         let begin = keys::history_of(family, from).unwrap_or_default();
         let end = keys::history_of(family, &[]).and_then(|prefix| after_prefix(&prefix));
         read = 0;
-        self.state.scan(
-            Family::History,
-            &begin,
-            end.as_deref(),
-            &mut |key, value| {
-                let parsed = self
-                    .charge(1)
-                    .and_then(|()| keys::parse_history(key))
-                    .and_then(|key| Ok((key, HistoryRecord::from_bytes(value)?)));
-                let ((_, key, until), record) = match parsed {
-                    Ok(parsed) => parsed,
-                    Err(error) => {
-                        failed = Some(error);
-                        return ControlFlow::Break(());
-                    }
-                };
-                if key < from {
-                    return ControlFlow::Continue(());
+        let (state, end) = (self.state, end.as_deref());
+        try_scan(state, Family::History, &begin, end, |key, value| {
+            self.charge(1)?;
+            let (_, key, until) = keys::parse_history(key)?;
+            let record = HistoryRecord::from_bytes(value)?;
+            if key < from {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let end = next.as_deref().or(to);
+            if end.is_some_and(|end| key >= end) {
+                return Ok(ControlFlow::Break(()));
+            }
+            if record.modified_at <= self.at
+                && self.at < until
+                && let Some(value) = record.value
+            {
+                if read == READ_AT_ONCE {
+                    next = Some(key.to_vec());
+                    return Ok(ControlFlow::Break(()));
                 }
-                let end = next.as_deref().or(to);
-                if end.is_some_and(|end| key >= end) {
-                    return ControlFlow::Break(());
-                }
-                if record.modified_at <= self.at
-                    && self.at < until
-                    && let Some(value) = record.value
-                {
-                    if read == READ_AT_ONCE {
-                        next = Some(key.to_vec());
-                        return ControlFlow::Break(());
-                    }
-                    read += 1;
-                    found.insert(key.to_vec(), value);
-                }
-                ControlFlow::Continue(())
-            },
-        )?;
+                read += 1;
+                found.insert(key.to_vec(), value);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
         if let Some(error) = failed {
             return Err(error);
         }
@@ -321,15 +309,19 @@ fn names(
     before: Version,
     found: &mut Vec<InodeId>,
 ) -> Result<()> {
-    let (prefix, mut failed) = (keys::inode(inode), None);
+    let prefix = keys::inode(inode);
     let to = after_prefix(&prefix);
-    state.scan(Family::Names, &prefix, to.as_deref(), &mut |key, value| {
-        match keys::parse_name(key).and_then(|key| Ok((key.1, NameRecord::from_bytes(value)?))) {
-            Ok((parent, name)) if name.linked_at < before => found.push(parent),
-            Ok(_) => {}
-            Err(error) => failed = Some(error),
-        }
-        ControlFlow::Continue(())
-    })?;
-    failed.map_or(Ok(()), Err)
+    try_scan(
+        state,
+        Family::Names,
+        &prefix,
+        to.as_deref(),
+        |key, value| {
+            let parent = keys::parse_name(key)?.1;
+            if NameRecord::from_bytes(value)?.linked_at < before {
+                found.push(parent);
+            }
+            Ok(ControlFlow::Continue(()))
+        },
+    )
 }

@@ -413,6 +413,28 @@ pub enum ExtentSource {
     Inline(#[serde(with = "codec::byte_string")] Vec<u8>),
 }
 
+impl ExtentSource {
+    /// The source of the `len` bytes after the first `skipped`, which lie within the extent.
+    pub(crate) fn slice(&self, skipped: u64, len: u64) -> ExtentSource {
+        match self {
+            ExtentSource::Chunk {
+                pool,
+                chunk,
+                offset,
+            } => ExtentSource::Chunk {
+                pool: *pool,
+                chunk: *chunk,
+                // Fits: an extent ends within its chunk.
+                offset: ChunkOffset(offset.0.saturating_add(skipped as u32)),
+            },
+            ExtentSource::Inline(bytes) => {
+                let end = (skipped + len).min(bytes.len() as u64) as usize;
+                ExtentSource::Inline(bytes[(skipped as usize).min(end)..end].to_vec())
+            }
+        }
+    }
+}
+
 impl Record for ExtentRecord {
     const WHAT: &'static str = "an extent";
 }

@@ -3,14 +3,14 @@
 use super::contents::{self, Piece};
 use crate::contents::extents::Edit;
 use crate::engine::audit::{Target, Value};
-use crate::engine::extent_scan::sole;
+use crate::engine::extent_scan::{sole, span_of};
 use crate::engine::sharding::crossing;
 use crate::engine::txn::{Actor, Txn};
 use crate::format::op_error::{OpError, OpResult};
-use crate::format::records::{ExtentSource, InodeRecord};
+use crate::format::records::InodeRecord;
 use crate::format::refusal::Refusal;
 use crate::format::span::Span;
-use quarry_common::ids::{ChunkOffset, InodeId};
+use quarry_common::ids::InodeId;
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX};
 use quarry_common::wire::meta::files::SharedContents;
 use quarry_common::wire::meta::{CloneRange, OpReply, View};
@@ -96,30 +96,10 @@ fn pieces(
     let (found, more) = txn.visible(view, inode, file, from, EXTENTS_PER_COMMAND_MAX)?;
     let mut pieces = Vec::with_capacity(found.len());
     for (offset, extent) in found {
-        let whole = Span {
-            start: offset,
-            end: offset.saturating_add(extent.len),
-        };
-        let Some(common) = whole.common(from) else {
+        let Some(common) = span_of(offset, &extent).common(from) else {
             continue;
         };
-        let skipped = common.start - offset;
-        let source = match extent.source {
-            // Fits: an extent ends within its chunk.
-            ExtentSource::Chunk {
-                pool,
-                chunk,
-                offset,
-            } => ExtentSource::Chunk {
-                pool,
-                chunk,
-                offset: ChunkOffset(offset.0.saturating_add(skipped as u32)),
-            },
-            ExtentSource::Inline(bytes) => {
-                let end = (skipped + common.len()).min(bytes.len() as u64) as usize;
-                ExtentSource::Inline(bytes[(skipped as usize).min(end)..end].to_vec())
-            }
-        };
+        let source = extent.source.slice(common.start - offset, common.len());
         let start = to.start + (common.start - from.start);
         pieces.extend(contents::windows(
             Span {

@@ -285,32 +285,10 @@ pub fn windows(span: Span, source: Option<ExtentSource>) -> Vec<Piece> {
             extends: true,
         }];
     };
-    let part = |window: Span| {
-        let skipped = window.start - span.start;
-        let source = match &source {
-            // Fits: it ends within its chunk.
-            ExtentSource::Chunk {
-                pool,
-                chunk,
-                offset,
-            } => ExtentSource::Chunk {
-                pool: *pool,
-                chunk: *chunk,
-                offset: ChunkOffset(offset.0 + skipped as u32),
-            },
-            ExtentSource::Inline(bytes) => {
-                let bytes = bytes
-                    .iter()
-                    .skip(skipped as usize)
-                    .take(window.len() as usize);
-                ExtentSource::Inline(bytes.copied().collect())
-            }
-        };
-        Piece {
-            span: window,
-            source: Some(source),
-            extends: true,
-        }
+    let part = |window: Span| Piece {
+        span: window,
+        source: Some(source.slice(window.start - span.start, window.len())),
+        extends: true,
     };
     span.windows().map(part).collect()
 }
