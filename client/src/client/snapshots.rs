@@ -7,6 +7,7 @@ use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::context::SnapshotView;
 use crate::meta::{expect_reply, unexpected};
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::task::BoxFuture;
@@ -132,10 +133,8 @@ fn below<'a>(dir: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
 
 /// Returns the parent directory of a path, or `None` for `/`.
 fn above(path: &[u8]) -> Option<&[u8]> {
-    let end = path.iter().rposition(|byte| *byte != b'/')?;
-    let slash = path[..=end].iter().rposition(|byte| *byte == b'/')?;
-    let end = path[..slash].iter().rposition(|byte| *byte != b'/');
-    Some(end.map_or(&path[..1], |end| &path[..=end]))
+    let (dir, name) = byte_path::split(byte_path::trim_end(path))?;
+    (!name.is_empty()).then(|| byte_path::trim_end(dir))
 }
 
 /// Refuses `..` in the part of a path that is walked in a snapshot.

@@ -19,3 +19,11 @@ mod window;
 
 pub use link::MetaLink;
 pub(crate) use reply::{expect_reply, unexpected};
+
+use quarry_common::wire::meta::Op;
+
+/// Returns an atomic list of operations without expectations.
+pub(crate) fn list_op(ops: Vec<Op>) -> Op {
+    let expectations = Vec::new();
+    Op::List { expectations, ops }
+}

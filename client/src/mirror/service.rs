@@ -9,6 +9,7 @@ use super::refuse;
 use super::round::Runner;
 use super::snapshots::complete_snapshots;
 use crate::client::Client;
+use crate::client::namespace::if_found;
 use crate::tree::Transfer;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -62,10 +63,8 @@ fn runner_of(mirror: &Mirror) -> Option<u64> {
 
 impl Turn<'_> {
     async fn dir(&self) -> Result<Option<InodeId>> {
-        match self.client.directory(&self.path).await {
-            Err(error) if error.code == Code::NotFound => Ok(None),
-            dir => dir.map(Some).map_err(|error| error.context("the target")),
-        }
+        let dir = if_found(self.client.directory(&self.path).await);
+        dir.map_err(|error| error.context("the target"))
     }
 
     /// The record, unless the mirror is new or promoted.

@@ -3,14 +3,12 @@
 use super::overlap;
 use super::pairs::{Pair, Trees};
 use super::side::{Node, Place, Side};
-use crate::client::namespace::shown;
-use crate::tree::{local, local_error};
+use crate::client::namespace::{if_found, shown};
+use crate::tree::{local, local_error, path_of};
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;
-use std::ffi::OsStr;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::Path;
+use std::os::unix::ffi::OsStringExt;
 
 /// Resolves both paths. Symbolic links are followed only in the paths as they were given. The target may be missing.
 pub async fn resolve(trees: &Trees) -> Result<Pair> {
@@ -28,7 +26,7 @@ pub async fn resolve(trees: &Trees) -> Result<Pair> {
                     parent: directory.attr.inode,
                     name: name.clone(),
                 };
-                target = if_exists(trees.target.stat(&place).await)?;
+                target = if_found(trees.target.stat(&place).await)?;
             }
         }
     }
@@ -95,8 +93,8 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
     let parent = split(&top.place.path).0.to_vec();
     if top.target.is_none() && find_if_exists(&trees.target, &parent).await?.is_none() {
         match &trees.target {
-            Side::Local => std::fs::create_dir_all(as_path(&parent))
-                .map_err(|error| local_error(as_path(&parent), "create", error))?,
+            Side::Local => std::fs::create_dir_all(path_of(&parent))
+                .map_err(|error| local_error(path_of(&parent), "create", error))?,
             Side::Cluster(client) => _ = client.mkdir_all(&parent, 0o755).await?,
         }
         // A path with `..` may lead somewhere else now.
@@ -105,7 +103,7 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
     }
     if trees.target.is_local() && !top.source_is_directory() {
         // The directory is not listed by the walk, and need not be readable.
-        let _ = local::tidy(as_path(&parent));
+        let _ = local::tidy(path_of(&parent));
     }
     Ok(top)
 }
@@ -143,11 +141,11 @@ async fn find(side: &Side, typed: &[u8]) -> Result<Node> {
             .ok_or_else(|| crate::client::namespace::not_found(typed))?;
         return Ok(Node::in_cluster(place, attr));
     }
-    let failed = |error| local_error(as_path(typed), "stat", error);
-    let meta = as_path(typed).metadata().map_err(failed)?;
+    let failed = |error| local_error(path_of(typed), "stat", error);
+    let meta = path_of(typed).metadata().map_err(failed)?;
     let mut path = trimmed(typed).to_vec();
-    if as_path(&path).is_symlink() {
-        let real = as_path(&path).canonicalize().map_err(failed)?;
+    if path_of(&path).is_symlink() {
+        let real = path_of(&path).canonicalize().map_err(failed)?;
         path = real.into_os_string().into_vec();
     }
     let place = Place {
@@ -159,18 +157,7 @@ async fn find(side: &Side, typed: &[u8]) -> Result<Node> {
 }
 
 async fn find_if_exists(side: &Side, path: &[u8]) -> Result<Option<Node>> {
-    if_exists(find(side, path).await)
-}
-
-fn if_exists(found: Result<Node>) -> Result<Option<Node>> {
-    match found {
-        Err(error) if error.code == Code::NotFound => Ok(None),
-        found => found.map(Some),
-    }
-}
-
-fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
+    if_found(find(side, path).await)
 }
 
 /// Removes trailing slashes, and the trailing `/.` that people add to mean the contents. `/` stays.

@@ -5,6 +5,7 @@ use super::mismatch::Mismatch;
 use super::transfer::Transfer;
 use crate::client::Client;
 use crate::context::attr_of;
+use crate::meta::list_op;
 use quarry_common::error::{Code, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr, XattrMode};
@@ -26,10 +27,7 @@ impl Transfer {
                     parent,
                     name: name.to_vec(),
                 };
-                let both = Op::List {
-                    expectations: Vec::new(),
-                    ops: vec![unlink, op.clone()],
-                };
+                let both = list_op(vec![unlink, op.clone()]);
                 match client.mutate(both).await {
                     Ok(OpReply::List(mut replies)) if replies.len() == 2 => Ok(replies.remove(1)),
                     Err(gone) if gone.code == Code::NotFound => client.mutate(op).await,

@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::{child_path, not_found, shown};
+use crate::meta::list_op;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
@@ -52,6 +53,17 @@ struct PendingDir {
 }
 
 impl PendingDir {
+    fn new(inode: InodeId, path: Vec<u8>, parent: InodeId, name: Vec<u8>) -> PendingDir {
+        PendingDir {
+            inode,
+            path,
+            parent,
+            name,
+            emptied: false,
+            unlisted: None,
+        }
+    }
+
     fn remove_tree(&self, snapshots: bool) -> Op {
         Op::RemoveTree {
             parent: self.parent,
@@ -107,14 +119,7 @@ impl Client {
                 self.unlink(path).await?;
                 return Ok(1);
             }
-            let top = PendingDir {
-                inode: attr.inode,
-                path: path.to_vec(),
-                parent,
-                name,
-                emptied: false,
-                unlisted: None,
-            };
+            let top = PendingDir::new(attr.inode, path.to_vec(), parent, name);
             self.remove_directory(top, snapshots, failed).await
         })
     }
@@ -126,14 +131,7 @@ impl Client {
         name: &[u8],
         inode: InodeId,
     ) -> Result<()> {
-        let top = PendingDir {
-            inode,
-            path: name.to_vec(),
-            parent,
-            name: name.to_vec(),
-            emptied: false,
-            unlisted: None,
-        };
+        let top = PendingDir::new(inode, name.to_vec(), parent, name.to_vec());
         let mut first = None;
         self.remove_directory(top, false, &mut |error| {
             first = first.take().or(Some(error))
@@ -251,14 +249,10 @@ impl Client {
             };
             let is_last = entry.is_none();
             match entry {
-                Some(entry) if entry.kind == FileKind::Directory => below.push(PendingDir {
-                    inode: entry.inode,
-                    path: child_path(&dir.path, &entry.name),
-                    parent: dir.inode,
-                    name: entry.name,
-                    emptied: false,
-                    unlisted: None,
-                }),
+                Some(entry) if entry.kind == FileKind::Directory => {
+                    let path = child_path(&dir.path, &entry.name);
+                    below.push(PendingDir::new(entry.inode, path, dir.inode, entry.name));
+                }
                 Some(entry) => names.push(entry.name),
                 None => {}
             }
@@ -317,10 +311,7 @@ impl Client {
             parent,
             name: name.clone(),
         };
-        let list = Op::List {
-            expectations: Vec::new(),
-            ops: names.iter().map(unlink).collect(),
-        };
+        let list = list_op(names.iter().map(unlink).collect());
         match self.mutate(list).await {
             Ok(_) => return Ok((names.len() as u64, true)),
             // One unlink was refused, but the others may succeed.

@@ -1,7 +1,7 @@
 //! Sends a transaction whose files are already uploaded. [`Transaction`](crate::Transaction) builds on this.
 
 use crate::client::Client;
-use crate::meta::expect_reply;
+use crate::meta::{expect_reply, list_op};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::task::BoxFuture;
@@ -19,10 +19,7 @@ impl Client {
                 continue;
             };
             let ops = some.iter().map(|&inode| Op::ReleaseUnnamed { inode });
-            let list = Op::List {
-                expectations: Vec::new(),
-                ops: ops.collect(),
-            };
+            let list = list_op(ops.collect());
             let context = self.context.clone();
             runtime.spawn(async move {
                 if let Err(error) = context.mutate_in(Some(session), list).await {

@@ -48,6 +48,14 @@ pub(crate) fn not_found(path: &[u8]) -> Error {
     )
 }
 
+/// Maps `NotFound` to `None`.
+pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl Client {
     /// Resolves a path. If `follow` is set, a symbolic link in the last component is followed.
     ///

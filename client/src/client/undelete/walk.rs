@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
+use crate::meta::list_op;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LIST_OPS_MAX;
@@ -166,10 +167,7 @@ impl Client {
         while let Some(batch) = batches.pop() {
             let op = match batch {
                 [op] => op.clone(),
-                ops => Op::List {
-                    expectations: Vec::new(),
-                    ops: ops.to_vec(),
-                },
+                ops => list_op(ops.to_vec()),
             };
             match self.mutate(op).await {
                 Ok(_) => results.extend(batch.iter().map(|_| Ok(()))),

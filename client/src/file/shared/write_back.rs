@@ -9,7 +9,7 @@ use crate::data::assembler::{
     Assembler, Batch, COALESCED_WRITE_LEN_MAX, LARGE_COALESCED_LEN_MIN, Written,
 };
 use crate::data::incremental::IncrementalWriter;
-use crate::meta::unexpected;
+use crate::meta::{list_op, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{CHUNK_LEN_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::task::BoxFuture;
@@ -277,10 +277,7 @@ impl SharedFile {
                 inode: self.inode,
                 set: set.clone(),
             });
-            let all = Op::List {
-                expectations: Vec::new(),
-                ops: iter::once(bytes).chain(attrs).collect(),
-            };
+            let all = list_op(iter::once(bytes).chain(attrs).collect());
             let Ok((session, None)) = self.commit_session().await else {
                 return Ok(None);
             };

@@ -1,12 +1,13 @@
 //! Gives an inode of the target the owner, extended attributes, mode and time of its source.
 
 use super::Replay;
+use crate::meta::list_op;
 use crate::tree::preserve::{Metadata, Options, Refused, Stage, operations, plan};
 use crate::tree::xattrs::{is_acl, is_s3_setting};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::Attr;
 use quarry_common::wire::meta::object::{OBJECT_XATTR, stamp, stamped_digest};
-use quarry_common::wire::meta::{Attr, Op};
 
 /// The operations in one request. An extended attribute can have 64 KiB.
 const OPS_MAX: usize = 8;
@@ -55,10 +56,7 @@ impl Replay {
         for some in operations(inode, &steps).chunks(OPS_MAX) {
             let op = match some {
                 [one] => one.clone(),
-                _ => Op::List {
-                    expectations: Vec::new(),
-                    ops: some.to_vec(),
-                },
+                _ => list_op(some.to_vec()),
             };
             self.writer.client.mutate_grouped(op).await?;
         }

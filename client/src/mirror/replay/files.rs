@@ -1,9 +1,9 @@
 //! Gives the target a name for anything but a directory: by a rename, a hard link or a copy.
 
-use super::{Entry, Replay, if_found};
+use super::{Entry, Replay};
 use crate::client::fsck::Unreadable;
 use crate::client::namespace::dir::Content;
-use crate::client::namespace::shown;
+use crate::client::namespace::{if_found, shown};
 use crate::file::progress::Progress;
 use crate::tree::local::Mismatch;
 use crate::tree::{TransferEvent, Turn, path_of};

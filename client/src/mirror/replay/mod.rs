@@ -20,7 +20,7 @@ use super::record::Writer;
 use super::snapshots::{self, TEMPORARY};
 use crate::client::Client;
 use crate::client::namespace::dir::Content;
-use crate::client::namespace::shown;
+use crate::client::namespace::{if_found, shown};
 use crate::snapshots::side::{Side, each};
 use crate::sync::LongFiles;
 use crate::tree::{HardLinks, Transfer};
@@ -176,13 +176,6 @@ async fn unlink_shared(client: &Client, top: InodeId) -> Result<()> {
         level = below.await?.concat();
     }
     Ok(())
-}
-
-fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if error.code == Code::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 pub(super) fn side(client: &Client, snapshot: &Snapshot) -> Side {

@@ -1,8 +1,8 @@
 //! Preserves the target's own directories, because their snapshots, superusers and shards cannot be copied back.
 
-use super::{Replay, if_found, remove};
+use super::{Replay, remove};
 use crate::client::Client;
-use crate::client::namespace::shown;
+use crate::client::namespace::{if_found, shown};
 use crate::mirror::record::Writer;
 use crate::mirror::refuse;
 use crate::snapshots::side::each;

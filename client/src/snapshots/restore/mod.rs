@@ -6,7 +6,8 @@ mod reopened;
 mod staying;
 
 use crate::client::Client;
-use crate::client::namespace::{child_path, shown};
+use crate::client::namespace::{child_path, if_found, shown};
+use crate::meta::list_op;
 use crate::tree::preserve::Metadata;
 use crate::tree::{Transfer, restore_file, restore_tree};
 use quarry_common::error::{Code, Error, Result};
@@ -199,10 +200,7 @@ impl Client {
         Box::pin(async move {
             let attr = self.lstat(path).await?;
             let present = self.live();
-            let there = match present.lstat(to).await {
-                Err(error) if error.code == Code::NotFound => None,
-                there => Some(there?),
-            };
+            let there = if_found(present.lstat(to).await)?;
             if let Some(there) = &there {
                 Box::pin(self.check_no_loss(&attr, to, there)).await?;
             }
@@ -553,10 +551,7 @@ impl Client {
                 parent: *parent,
                 name: name.clone(),
             };
-            let list = Op::List {
-                expectations: Vec::new(),
-                ops: some.iter().map(unlink).collect(),
-            };
+            let list = list_op(some.iter().map(unlink).collect());
             self.mutate(list).await?;
         }
         Ok(())

@@ -2,8 +2,9 @@
 
 use super::steps::{STEP_LEN, Steps};
 use super::{Context, Entry, Keep};
-use crate::client::namespace::shown;
+use crate::client::namespace::{if_found, shown};
 use crate::context::{attr_of, shard_of};
+use crate::meta::list_op;
 use crate::tree::mismatch::Mismatch;
 use crate::tree::naming::set_xattrs;
 use crate::tree::path_of;
@@ -87,11 +88,8 @@ impl Context {
         if !entry.may_be_there {
             return Ok(None);
         }
-        match self.client.lookup(entry.parent, &entry.name).await {
-            Ok(there) => Ok(Some(there)),
-            Err(error) if error.code == Code::NotFound => Ok(None),
-            Err(error) => Err(error.context(shown(&entry.to))),
-        }
+        let there = if_found(self.client.lookup(entry.parent, &entry.name).await);
+        there.map_err(|error| error.context(shown(&entry.to)))
     }
 
     /// Applies independent operations in order, with one request for each run of them that goes to one shard. After a
@@ -116,10 +114,7 @@ impl Context {
     /// Applies operations in one request, or one by one if that is refused.
     async fn each_in_shard(&self, ops: &[Op]) -> Vec<Result<OpReply>> {
         if ops.len() > 1 {
-            let list = Op::List {
-                expectations: Vec::new(),
-                ops: ops.to_vec(),
-            };
+            let list = list_op(ops.to_vec());
             match self.client.mutate(list).await {
                 Ok(OpReply::List(replies)) if replies.len() == ops.len() => {
                     return replies.into_iter().map(Ok).collect();

@@ -139,14 +139,7 @@ fn copy_file_boxed<'a>(
                 may_be_there: true,
                 target: None,
             };
-            let context = Context {
-                client: present.clone(),
-                source: client.clone(),
-                transfer: transfer.clone(),
-                keep,
-                purpose,
-                keeps_shards: false,
-            };
+            let context = Context::new(client, transfer, keep, purpose);
             if !context.admit(&entry).await? {
                 return Ok(());
             }
@@ -180,11 +173,7 @@ pub(crate) async fn copy_entry(
 ) -> Result<()> {
     let context = Context {
         client: target.live(),
-        source: source.clone(),
-        transfer: transfer.clone(),
-        keep: Keep::All,
-        purpose: Purpose::Copy,
-        keeps_shards: false,
+        ..Context::new(source, transfer, Keep::All, Purpose::Copy)
     };
     let entry = Entry {
         from: from.to_vec(),
@@ -216,14 +205,7 @@ pub async fn copy_tree(
     keep: Keep,
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    let context = Context {
-        client: client.live(),
-        source: client.clone(),
-        transfer: transfer.clone(),
-        keep,
-        purpose: Purpose::Copy,
-        keeps_shards: false,
-    };
+    let context = Context::new(client, transfer, keep, Purpose::Copy);
     copy_directory(context, from, attr, to).await
 }
 
@@ -237,14 +219,8 @@ pub(crate) async fn restore_tree(
     purpose: Purpose,
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    let context = Context {
-        client: client.live(),
-        source: client.clone(),
-        transfer: transfer.clone(),
-        keep: Keep::All,
-        purpose,
-        keeps_shards: true,
-    };
+    let mut context = Context::new(client, transfer, Keep::All, purpose);
+    context.keeps_shards = true;
     copy_directory(context, from, attr, to).await
 }
 
@@ -570,4 +546,17 @@ struct Context {
     purpose: Purpose,
     /// Whether each new directory goes to the shard of its source.
     keeps_shards: bool,
+}
+
+impl Context {
+    fn new(source: &Client, transfer: &Arc<Transfer>, keep: Keep, purpose: Purpose) -> Context {
+        Context {
+            client: source.live(),
+            source: source.clone(),
+            transfer: transfer.clone(),
+            keep,
+            purpose,
+            keeps_shards: false,
+        }
+    }
 }

@@ -14,7 +14,7 @@ use super::throttle::Throttled;
 use super::{Copied, Transfer, TreeReport, into_itself, local_error, path_of};
 use crate::client::Client;
 use crate::client::files::publish::PublishOptions;
-use crate::client::namespace::shown;
+use crate::client::namespace::{if_found, shown};
 use crate::file::progress::Progress;
 use crate::file::source::Source;
 use attributes::directory_mode;
@@ -248,10 +248,7 @@ fn put_tree_boxed<'a>(
 /// Creates or finds the directory at `remote`, and returns whether it is new.
 async fn make_top(client: &Client, local: &Path, mode: u16, remote: &[u8]) -> Result<(Attr, bool)> {
     // Looked up first, because the root and a path that ends in '.' cannot be created.
-    let there = match client.stat(remote).await {
-        Err(error) if error.code == Code::NotFound => None,
-        found => Some(found?),
-    };
+    let there = if_found(client.stat(remote).await)?;
     if let Some(source) = client.local_inode(local) {
         let nearest = match &there {
             Some(there) => there.inode,
