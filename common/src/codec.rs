@@ -105,9 +105,8 @@ pub fn decode_record_with<T: DeserializeOwned>(
         }
         (None, _) => return Err(Error::malformed(format!("{what} is empty"))),
     }
-    let (value, len) = bincode::serde::decode_from_slice(&bytes[1..], configuration())
-        .map_err(|error| Error::malformed(format!("cannot decode {what}: {error}")))?;
-    Ok((value, 1 + len))
+    let (value, rest) = decode_prefix(what, &bytes[1..])?;
+    Ok((value, bytes.len() - rest.len()))
 }
 
 /// For `#[serde(with)]`: encodes and decodes a `Vec<u8>` with one copy instead of byte by byte. The encoding is the same.

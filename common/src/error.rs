@@ -310,11 +310,7 @@ impl Clone for Error {
             Some(cause) => format!("{}: {cause}", self.text),
             None => self.text.clone(),
         };
-        Error {
-            code: self.code,
-            text,
-            source: None,
-        }
+        Error::new(self.code, text)
     }
 }
 

@@ -252,34 +252,16 @@ impl Identity {
     pub(super) fn check_signature(&self) -> Result<()> {
         let until = self.expires_at()?;
         let until = until.duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.verify_at(UnixTime::since_unix_epoch(until))?
-            .map_err(|_| self.not_signed())
-    }
-
-    fn not_signed(&self) -> Error {
-        let text = format!(
-            "the certificate of {} was not signed by the CA certificate that accompanies it",
-            self.name()
-        );
-        Error::new(Code::Configuration, text)
-    }
-
-    fn verify_at(&self, time: UnixTime) -> Result<Result<(), webpki::Error>> {
-        let anchor = self.anchor()?;
-        let parsed = webpki::EndEntityCert::try_from(self.certificate()).map_err(|error| {
-            Error::bug(format!("cannot parse a verified certificate ({error})"))
+        let (cluster, usage) = (self.name().cluster, webpki::KeyUsage::client_auth());
+        let time = UnixTime::since_unix_epoch(until);
+        verify(&self.anchor()?, cluster, self.certificate(), usage, time).map_err(|_| {
+            let text = format!(
+                "the certificate of {} was not signed by the CA certificate that accompanies it",
+                self.name()
+            );
+            Error::new(Code::Configuration, text)
         })?;
-        Ok(parsed
-            .verify_for_usage(
-                &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
-                &[anchor],
-                &[],
-                time,
-                webpki::KeyUsage::client_auth(),
-                None,
-                None,
-            )
-            .map(|_| ()))
+        Ok(())
     }
 }
 

@@ -133,29 +133,24 @@ fn refusal_of(
     let between = |late: UnixTime, early: UnixTime| {
         Duration::from_secs(late.as_secs().saturating_sub(early.as_secs()))
     };
+    let foreign_or = |otherwise: Refusal| match name_in(certificate) {
+        Ok(name) if name.cluster != cluster => Refusal::ForeignCluster {
+            expected: cluster,
+            found: name.cluster,
+        },
+        _ => otherwise,
+    };
     match error {
         webpki::Error::CertExpired { time, not_after } => {
             // Report a foreign cluster rather than the expiry, because renewing would not help.
-            match name_in(certificate) {
-                Ok(name) if name.cluster != cluster => Refusal::ForeignCluster {
-                    expected: cluster,
-                    found: name.cluster,
-                },
-                _ => Refusal::Expired(between(time, not_after)),
-            }
+            foreign_or(Refusal::Expired(between(time, not_after)))
         }
         webpki::Error::CertNotValidYet { time, not_before } => {
             Refusal::NotYetValid(between(not_before, time))
         }
         webpki::Error::UnknownIssuer
         | webpki::Error::InvalidSignatureForPublicKey
-        | webpki::Error::CaUsedAsEndEntity => match name_in(certificate) {
-            Ok(name) if name.cluster != cluster => Refusal::ForeignCluster {
-                expected: cluster,
-                found: name.cluster,
-            },
-            _ => Refusal::NotSigned(cluster),
-        },
+        | webpki::Error::CaUsedAsEndEntity => foreign_or(Refusal::NotSigned(cluster)),
         _ => Refusal::Unusable,
     }
 }

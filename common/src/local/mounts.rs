@@ -56,7 +56,7 @@ pub fn parse_mountinfo(text: &[u8]) -> Vec<Mount> {
 }
 
 /// Decodes the octal escapes of mountinfo and fstab, such as `\040` for a space.
-fn unescape(mut field: &[u8]) -> OsString {
+pub fn unescape(mut field: &[u8]) -> OsString {
     let mut bytes = Vec::with_capacity(field.len());
     loop {
         field = match field {

@@ -90,7 +90,8 @@ pub async fn answers_new_port(address: SocketAddr, within: Duration) -> bool {
     matches!(timeout(within, asking).await, Ok(Ok(Listener::Quic)))
 }
 
-fn any_like(address: SocketAddr) -> IpAddr {
+/// The unspecified address of the same family.
+pub(in crate::net) fn any_like(address: SocketAddr) -> IpAddr {
     match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -13,6 +13,7 @@ pub(super) use accept::HANDSHAKES_TRUSTED;
 use self::accept::Acceptor;
 use self::settings::{Settings, SharedSettings};
 use super::admission::{Admission, Gate};
+use super::connect::probe::any_like;
 use super::connection::{Connection, EndCode};
 use super::socket::{self, Sockets};
 use crate::error::{Code, Error, Result};
@@ -22,7 +23,7 @@ use crate::sync::lock;
 use crate::wire::Revision;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -243,10 +244,7 @@ impl Endpoint {
 
     /// The listening socket if it can reach the address, and otherwise one to dial from.
     fn socket_for(&self, address: SocketAddr, port: u64) -> Result<quinn::Endpoint> {
-        let mut from: IpAddr = match address {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
+        let mut from = any_like(address);
         if let Some(Listening { sockets, .. }) = &self.inner.listening {
             let local = sockets.address();
             let anywhere = local.ip().is_unspecified();
