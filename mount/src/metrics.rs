@@ -6,7 +6,7 @@ use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A mount is not ready while a request has waited this long. It outlasts an election and the failover of a write.
@@ -45,7 +45,7 @@ impl Metrics {
 
     /// Notes that a request could not be answered at once.
     pub fn begin_wait(self: &Arc<Self>) -> Waiting {
-        let mut waiting = self.waiting();
+        let mut waiting = lock(&self.waiting);
         let number = waiting.next;
         waiting.next += 1;
         waiting.since.insert(number, Instant::now());
@@ -66,19 +66,15 @@ impl Metrics {
 
     /// The number of waiting requests, and the longest wait.
     fn waits(&self, now: Instant) -> (usize, Duration) {
-        let waiting = self.waiting();
+        let waiting = lock(&self.waiting);
         let oldest = waiting.since.values().next().copied().unwrap_or(now);
         (waiting.since.len(), now.saturating_duration_since(oldest))
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, WaitingRequests> {
-        lock(&self.waiting)
     }
 }
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.0.waiting().since.remove(&self.1);
+        lock(&self.0.waiting).since.remove(&self.1);
     }
 }
 

@@ -11,6 +11,7 @@ use quarry_client::Client;
 use quarry_common::acl;
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
+use quarry_common::permissions::CAPABILITIES;
 use quarry_common::wire::meta::object::OWNER_XATTRS;
 use quarry_common::wire::meta::{Op, XattrMode};
 use rustix::thread::CapabilitySet;
@@ -32,9 +33,6 @@ const SYSTEM: &[u8] = b"system.";
 /// The SELinux label. `ls -l` requests it for every name until it learns that labels are
 /// unsupported.
 const LABEL: &[u8] = b"security.selinux";
-
-/// File capabilities, requested each time a program is executed.
-const CAPABILITIES: &[u8] = b"security.capability";
 
 /// The namespace that only root can see.
 const TRUSTED: &[u8] = b"trusted.";
@@ -88,7 +86,7 @@ impl MountState {
     }
 
     /// The client and inode id to use for a kernel inode number, live or in a snapshot.
-    fn seen(&self, number: INodeNo) -> (Client, InodeId) {
+    pub fn seen(&self, number: INodeNo) -> (Client, InodeId) {
         match self.snapshots.inodes.get(number) {
             Some(snap) => snap.seen(),
             None => (self.client.clone(), self.inodes.inode(number)),

@@ -10,7 +10,7 @@ use quarry_common::sync::lock;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -51,14 +51,10 @@ pub struct PendingRequest {
 }
 
 impl Interrupts {
-    fn table(&self) -> MutexGuard<'_, Table> {
-        lock(&self.0)
-    }
-
     /// Registers a request of the thread `pid`. Call this before reading the next request.
     pub fn begin(self: &Arc<Self>, unique: RequestId, pid: u32) -> PendingRequest {
         let (send, signalled) = oneshot::channel();
-        let mut table = self.table();
+        let mut table = lock(&self.0);
         match table.early.iter().position(|early| *early == unique.0) {
             Some(at) => {
                 table.early.remove(at);
@@ -79,7 +75,7 @@ impl Interrupts {
 
     /// Records that the caller of a request received a signal.
     pub fn signal(&self, unique: RequestId) {
-        let mut table = self.table();
+        let mut table = lock(&self.0);
         match table.waiting.remove(&unique.0) {
             Some(waiting) => {
                 // The reply may already be in flight.
@@ -97,7 +93,7 @@ impl Interrupts {
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        self.interrupts.table().waiting.remove(&self.unique);
+        lock(&self.interrupts.0).waiting.remove(&self.unique);
     }
 }
 
@@ -217,6 +213,6 @@ mod tests {
         let waited = tokio::time::timeout(Duration::from_millis(20), other.is_given_up());
         assert!(waited.await.is_err(), "it was not signalled");
         drop((known, early, other));
-        assert!(interrupts.table().waiting.is_empty());
+        assert!(lock(&interrupts.0).waiting.is_empty());
     }
 }

@@ -2,8 +2,7 @@
 
 use crate::options::MountOptions;
 use quarry_common::error::{Code, Error, Result};
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
+use quarry_common::mounts::unescape;
 use std::path::{Path, PathBuf};
 
 /// The FUSE device.
@@ -61,36 +60,14 @@ fn parse_entry(line: &[u8]) -> Option<MountEntry> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = words.iter().position(|word| *word == b"-")?;
     let flags = [*words.get(5)?, *words.get(dash + 3)?].join(&b',');
+    let source = unescape(words.get(dash + 2)?);
     Some(MountEntry {
         device: String::from_utf8_lossy(words.get(2)?).into_owned(),
-        place: PathBuf::from(OsString::from_vec(unescaped(words.get(4)?))),
+        place: PathBuf::from(unescape(words.get(4)?)),
         flags: String::from_utf8_lossy(&flags).into_owned(),
         kind: String::from_utf8_lossy(words.get(dash + 1)?).into_owned(),
-        source: String::from_utf8_lossy(&unescaped(words.get(dash + 2)?)).into_owned(),
+        source: source.to_string_lossy().into_owned(),
     })
-}
-
-/// Decodes octal escapes, such as `\040` for a space.
-fn unescaped(word: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(word.len());
-    let mut rest = word;
-    while let [first, after @ ..] = rest {
-        let digits = after
-            .get(..3)
-            .and_then(|digits| std::str::from_utf8(digits).ok());
-        let code = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match (first, code) {
-            (b'\\', Some(code)) => {
-                plain.push(code);
-                rest = &after[3..];
-            }
-            _ => {
-                plain.push(*first);
-                rest = after;
-            }
-        }
-    }
-    plain
 }
 
 /// Resolves symbolic links without accessing a mount at the path, whose server may be dead.
@@ -202,7 +179,7 @@ mod tests {
         assert_eq!(parse_entry(line), Some(expected));
         assert_eq!(parse_entry(b""), None);
         assert_eq!(parse_entry(b"36 35 0:98 / /mnt rw"), None);
-        assert_eq!(unescaped(br"a\\b\1"), br"a\\b\1".to_vec());
+        assert_eq!(unescape(br"a\\b\1"), r"a\\b\1");
     }
 
     #[test]

@@ -19,10 +19,7 @@ impl MountState {
         if !self.permissions.squashes(requester) {
             return Ok(());
         }
-        let (viewer, mut inode) = match self.snapshots.inodes.get(number) {
-            Some(snap) => snap.seen(),
-            None => (self.client.clone(), self.inodes.inode(number)),
-        };
+        let (viewer, mut inode) = self.seen(number);
         if let Some(cache) = self.writeback.as_ref().filter(|it| it.contains(inode)) {
             // The cluster decides, so it must have the inode as it is now.
             cache.flush().await?;

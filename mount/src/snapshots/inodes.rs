@@ -6,7 +6,7 @@ use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::sync::lock;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 /// A snapshot's version and an inode in it. Version 0 stands for the directory's `.snapshot`.
 pub type SnapshotKey = (Version, InodeId);
@@ -41,10 +41,6 @@ pub fn usual(place: SnapshotKey) -> INodeNo {
 }
 
 impl<T: Clone> SnapshotInodeTable<T> {
-    fn known(&self) -> MutexGuard<'_, InodeCache<INodeNo, Entry<T>>> {
-        lock(&self.0)
-    }
-
     /// Increments an inode's lookup count, inserting `value` on the first lookup. Returns its
     /// number.
     pub fn add_lookup(
@@ -53,7 +49,7 @@ impl<T: Clone> SnapshotInodeTable<T> {
         value: T,
         record: impl FnOnce(INodeNo, &T) -> Record,
     ) -> INodeNo {
-        let mut known = self.known();
+        let mut known = lock(&self.0);
         let mut number = usual(place);
         while known.get(&number).is_some_and(|other| other.place != place) {
             number = INodeNo((number.0 + 1) | MARK);
@@ -74,13 +70,12 @@ impl<T: Clone> SnapshotInodeTable<T> {
         value: T,
         record: Record,
     ) {
-        self.known()
-            .add_lookups(number, lookups, || (Entry { place, value }, record));
+        lock(&self.0).add_lookups(number, lookups, || (Entry { place, value }, record));
     }
 
     /// Whether a number belongs to a snapshot inode.
     pub fn contains(&self, number: INodeNo) -> bool {
-        number.0 & MARK != 0 && self.known().get(&number).is_some()
+        number.0 & MARK != 0 && lock(&self.0).get(&number).is_some()
     }
 
     /// The value for a number, or `None` for a live inode.
@@ -88,20 +83,20 @@ impl<T: Clone> SnapshotInodeTable<T> {
         if number.0 & MARK == 0 {
             return None;
         }
-        let known = self.known();
+        let known = lock(&self.0);
         known.get(&number).map(|known| known.value.clone())
     }
 
     /// Decrements an inode's lookup count.
     pub fn forget(&self, number: INodeNo, lookups: u64) {
         if number.0 & MARK != 0 {
-            self.known().forget(&number, lookups);
+            lock(&self.0).forget(&number, lookups);
         }
     }
 
     /// See [`InodeCache::eviction_candidates`].
     pub fn eviction_candidates(&self, most: usize) -> Vec<INodeNo> {
-        self.known().eviction_candidates(most)
+        lock(&self.0).eviction_candidates(most)
     }
 }
 
