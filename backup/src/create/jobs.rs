@@ -17,7 +17,7 @@ use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 
 /// Longer files count against `LONG_FILES_MAX`, because each prefetches and buffers a partial blob.
@@ -112,13 +112,9 @@ impl Jobs {
         }
     }
 
-    fn unread_so_far(&self) -> MutexGuard<'_, Vec<Unread>> {
-        lock(&self.unread)
-    }
-
     /// Takes the unreadable entries, sorted by path.
     pub fn unread(&self) -> Vec<Unread> {
-        let mut unread = std::mem::take(&mut *self.unread_so_far());
+        let mut unread = std::mem::take(&mut *lock(&self.unread));
         unread.sort_by(|a, b| a.path.cmp(&b.path));
         unread
     }
@@ -136,7 +132,7 @@ impl Jobs {
         ) {
             return Err(error.context(escaped(path)));
         }
-        let mut unread = self.unread_so_far();
+        let mut unread = lock(&self.unread);
         if unread.len() >= UNREAD_MAX {
             let text = format!("giving up after more than {UNREAD_MAX} unreadable entries");
             return Err(error.context(text));

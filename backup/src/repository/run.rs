@@ -170,8 +170,8 @@ impl Run {
                 },
                 Err(error) => return Err(error),
             };
-            let silent = self.since.0.saturating_sub(object.modified.0);
-            if silent <= LEASE.as_nanos() as i64 && !process::is_gone(&announcement.process) {
+            let silent = self.since.since(object.modified);
+            if silent <= LEASE && !process::is_gone(&announcement.process) {
                 others.push(ActiveRun {
                     name: object.name,
                     since: announcement.since.unwrap_or(object.modified),
@@ -222,14 +222,8 @@ impl Run {
 
     /// Ends the run, whether it succeeded or failed.
     pub async fn end(self) {
-        let Run {
-            repository,
-            id,
-            _renewing: renewing,
-            ..
-        } = self;
-        drop(renewing);
-        withdraw(&repository, format!("{RUNNING}/{id}")).await;
+        drop(self._renewing);
+        withdraw(&self.repository, format!("{RUNNING}/{}", self.id)).await;
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quarry_common::error::{Error, Result};
 use quarry_common::sync::lock;
 use quarry_common::task;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
@@ -111,12 +111,8 @@ impl State {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-
     fn fail(&self, error: Error) -> Error {
-        self.state().failed.get_or_insert(error).clone()
+        lock(&self.state).failed.get_or_insert(error).clone()
     }
 
     fn needs_copy(&self, kind: Kind) -> bool {
@@ -127,17 +123,17 @@ impl Shared {
     fn put(&self, kind: Kind, bytes: Bytes) -> Result<(BlobId, Option<PackBuilder>)> {
         let keys = &self.repository.keys;
         let id = keys.name(&bytes);
-        self.state().check()?;
+        lock(&self.state).check()?;
         if self.known.is_reusable(&id, kind)? {
             return Ok((id, None));
         }
-        let is_new = self.state().claim(id, kind, self.needs_copy(kind));
+        let is_new = lock(&self.state).claim(id, kind, self.needs_copy(kind));
         if !is_new.map_err(|error| self.fail(error))? {
             return Ok((id, None));
         }
         // From here on, other streams deduplicate against it.
         let (slot, stored) = pack::store(keys, id, bytes).map_err(|error| self.fail(error))?;
-        Ok((id, self.state().push(kind, slot, stored)))
+        Ok((id, lock(&self.state).push(kind, slot, stored)))
     }
 
     async fn upload(self: Arc<Self>, kind: Kind, builder: PackBuilder) -> Result<()> {
@@ -153,7 +149,7 @@ impl Shared {
         }
         let name = format!("{PACKS}/{}", full.id);
         store.put(&name, full.pieces).await?;
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let slots = state.stored.log.append(&full.slots)?;
         state.stored.packs.push((full.id, full.len, slots));
         Ok(())
@@ -241,7 +237,7 @@ impl Writer {
         let turns = self.turns.acquire_many(self.turns_max).await;
         drop(turns.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?);
         let rest = {
-            let mut state = self.shared.state();
+            let mut state = lock(&self.shared.state);
             [
                 (Kind::Data, state.data.take()),
                 (Kind::Tree, state.tree.take()),
@@ -254,7 +250,7 @@ impl Writer {
         }
         let uploading = { std::mem::take(&mut *lock(&self.uploading)) };
         uploading.join_all().await;
-        let mut state = self.shared.state();
+        let mut state = lock(&self.shared.state);
         state.check()?;
         Ok(std::mem::take(&mut state.stored))
     }

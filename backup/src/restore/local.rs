@@ -20,7 +20,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 const OWNER_READS: u32 = 0o400;
 
@@ -106,14 +106,10 @@ impl Disk {
         Ok(())
     }
 
-    fn ambiguous(&self) -> MutexGuard<'_, HashMap<PathBuf, Arc<Names>>> {
-        lock(&self.ambiguous)
-    }
-
     /// Returns the file named like `entry`. Fails with `Exists` if that is another entry of the backup, whose name the
     /// file system treats as equal.
     fn existing(&self, parent: &Path, entry: &Entry) -> Result<Option<Metadata>> {
-        let names = self.ambiguous().get(parent).cloned();
+        let names = lock(&self.ambiguous).get(parent).cloned();
         if let Some(names) = names {
             return names.existing(local::local_name(&entry.name)?);
         }
@@ -303,7 +299,7 @@ impl Destination for Disk {
             for entry in entries {
                 names.claim(OsStr::from_bytes(&entry.name), true)?;
             }
-            self.ambiguous().insert(folder.clone(), Arc::new(names));
+            lock(&self.ambiguous).insert(folder.clone(), Arc::new(names));
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use quarry_client::preserve::Metadata;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::Mutex;
 
 /// The warning for an existing file whose other names may lie outside the destination.
 pub(super) const SHARED_INODE: &str =
@@ -28,10 +28,6 @@ struct Tally {
 pub struct Warnings(Mutex<Vec<Tally>>);
 
 impl Warnings {
-    fn tallies(&self) -> MutexGuard<'_, Vec<Tally>> {
-        lock(&self.0)
-    }
-
     /// Records a difference of the entry `name`.
     pub(super) fn add(&self, name: impl Display, aspect: Aspect, text: impl Display) {
         self.count(name, (aspect, None), text);
@@ -47,7 +43,7 @@ impl Warnings {
     /// Records that the directory `name` does not get its saved permissions.
     pub(super) fn note_private(&self, name: &str) {
         let Mismatch { aspect, text, .. } = Mismatch::stays_private();
-        let topic = if self.tallies().len() < NAMED_MAX {
+        let topic = if lock(&self.0).len() < NAMED_MAX {
             name
         } else {
             &text
@@ -56,7 +52,7 @@ impl Warnings {
     }
 
     fn count(&self, name: impl Display, topic: (Aspect, Option<String>), text: impl Display) {
-        let mut tallies = self.tallies();
+        let mut tallies = lock(&self.0);
         match tallies.iter_mut().find(|tally| tally.topic == topic) {
             Some(tally) => tally.more += 1,
             None => tallies.push(Tally {
@@ -88,7 +84,7 @@ impl Warnings {
 
     /// Whether any entry differs in `aspect`.
     pub fn has(&self, aspect: Aspect) -> bool {
-        self.tallies().iter().any(|tally| tally.topic.0 == aspect)
+        lock(&self.0).iter().any(|tally| tally.topic.0 == aspect)
     }
 
     /// One line for each aspect.
@@ -97,6 +93,6 @@ impl Warnings {
             0 => tally.first.clone(),
             more => format!("{} (and {more} more)", tally.first),
         };
-        self.tallies().iter().map(line).collect()
+        lock(&self.0).iter().map(line).collect()
     }
 }

@@ -36,7 +36,7 @@ use retry::{RETRY_FOR, Retry};
 use settings::{Settings, Workaround};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 use transport::Upload;
 
@@ -100,12 +100,8 @@ impl Cloud {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, (Settings, Arc<dyn ObjectStore>)> {
-        lock(&self.client)
-    }
-
     fn remote(&self) -> Arc<dyn ObjectStore> {
-        self.lock().1.clone()
+        lock(&self.client).1.clone()
     }
 
     fn path(&self, name: &str) -> Path {
@@ -195,7 +191,7 @@ impl Cloud {
 
     /// Applies a workaround to all later requests. Returns false if this store cannot use it.
     fn adapt(&self, workaround: Workaround) -> bool {
-        let mut client = self.lock();
+        let mut client = lock(&self.client);
         let Some(settings) = client.0.with(workaround) else {
             return false;
         };

@@ -261,19 +261,12 @@ fn select_by_quality(
 }
 
 /// The backups of releases before 0.5.0 that those would keep. They applied a rule to each inode, whatever its path, or
-/// only to the inode that was last backed up from the policy's path.
+/// only to the inode that was last backed up from the policy's path. `backups` is ordered oldest first.
 fn kept_by_earlier_releases(backups: &[Backup], keep: Option<&PrunePolicy>, now: Nanos) -> Reasons {
     let only = keep.and_then(|keep| keep.only.as_ref()).and_then(|dir| {
-        let of_path = backups
-            .iter()
-            .filter(|(_, one)| one.cluster == dir.cluster && one.path == dir.path);
-        Some(
-            of_path
-                .max_by(|one, other| by_age(one, other))?
-                .1
-                .root
-                .inode,
-        )
+        let has_path = |(_, one): &&Backup| one.cluster == dir.cluster && one.path == dir.path;
+        let (_, newest) = backups.iter().rfind(has_path)?;
+        Some(newest.root.inode)
     });
     let mut groups: HashMap<_, Vec<&Backup>> = HashMap::new();
     for backup in backups {
@@ -332,10 +325,7 @@ impl Decision {
 
 /// The times of backups that are ordered oldest first. Those whose time is unreliable are left out, so they are kept.
 fn times(group: &[&Backup], now: Nanos) -> HashMap<BackupId, Nanos> {
-    let is_ahead = |one: Nanos, other: Nanos| {
-        let ahead = one.0.saturating_sub(other.0);
-        ahead > AHEAD.as_nanos() as i64
-    };
+    let is_ahead = |one: Nanos, other: Nanos| one.since(other) > AHEAD;
     // Versions never go back, so after the cluster's clock was far ahead, they stall until the time has caught up.
     let stood_still = |((_, old), (_, new)): (&&Backup, &&Backup)| {
         let versions = new

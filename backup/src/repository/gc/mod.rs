@@ -248,8 +248,7 @@ async fn pass(run: &Run, now: bool, deleter: &mut Deleter) -> Result<PruneReport
     let since = since.fold(run.since, Nanos::min);
     let mut garbage = sweep.garbage(since);
     let is_due = |list: &&&GarbageList| {
-        let age = run.since.0.saturating_sub(list.written.0);
-        now || list.packs().is_empty() || age >= GRACE.as_nanos() as i64
+        now || list.packs().is_empty() || run.since.since(list.written) >= GRACE
     };
     let due: Vec<&GarbageList> = read.iter().filter(is_due).copied().collect();
     let mut going: HashSet<PackId> = due.iter().flat_map(|list| list.packs()).copied().collect();
