@@ -1,4 +1,4 @@
-//! Records that coordinate concurrent runs: announcements of active runs, and garbage lists. `repository/gc.rs`
+//! Records that coordinate concurrent runs: announcements of active runs, and garbage lists. `repository/gc/`
 //! describes the protocol.
 
 use super::ids::{BackupId, PackId};

@@ -1,7 +1,7 @@
 //! Storage backends for a repository: a local directory, an object store, or another cluster.
 //!
 //! A store must give three guarantees: an object appears atomically; a stored object is durable and visible to all
-//! clients; and of two concurrent creates of one name, one fails. It needs no locks: `repository/gc.rs` explains why.
+//! clients; and of two concurrent creates of one name, one fails. It needs no locks: `repository/gc/` explains why.
 
 #[cfg(feature = "cloud")]
 pub mod cloud;
