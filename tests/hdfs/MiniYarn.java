@@ -35,7 +35,7 @@ public final class MiniYarn {
     cluster.start();
     // This ends the containers too, and runs before Hadoop closes its file systems.
     ShutdownHookManager.get().addShutdownHook(cluster::stop, 100);
-    // Each of the two is read after a file of defaults, which overrides what was read before.
+    // Each of the two is read after a file of defaults, which overrides earlier settings.
     for (String name : new String[] {"mapred-site.xml", "yarn-site.xml"}) {
       try (OutputStream out = Files.newOutputStream(Path.of(args[0], name))) {
         cluster.getConfig().writeXml(out);

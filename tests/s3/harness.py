@@ -224,7 +224,7 @@ class Bucket:
         return [entry["Key"] for page in pages for entry in page.get("Contents", [])]
 
     def publish(self, *actions: str, keys: str = "*", **fields: Any) -> None:
-        """Sets a policy that allows the actions to everybody."""
+        """Sets a policy that allows the actions to all users."""
         resources = [f"arn:aws:s3:::{self.name}", f"arn:aws:s3:::{self.name}/{keys}"]
         statement = {"Effect": "Allow", "Principal": "*", "Action": actions, "Resource": resources, **fields}
         self.put_bucket_policy(Policy=json.dumps({"Version": "2012-10-17", "Statement": [statement]}))

@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 /// `IOCB_CMD_PWRITE` of linux/aio_abi.h.
 const WRITE: u16 = 1;
 
-/// `struct iocb` of linux/aio_abi.h, on machines whose lowest byte comes first.
+/// `struct iocb` of linux/aio_abi.h, on little-endian machines.
 #[repr(C)]
 #[derive(Default)]
 struct Request {
@@ -37,7 +37,7 @@ struct Event {
     more: i64,
 }
 
-/// Writes all of it and waits until the kernel says that it is done.
+/// Writes all of `bytes`, and waits for the completion event.
 pub fn write_at(file: &File, bytes: &[u8], offset: u64) -> Result<()> {
     let request = Request {
         operation: WRITE,
@@ -53,7 +53,7 @@ pub fn write_at(file: &File, bytes: &[u8], offset: u64) -> Result<()> {
         -1 => Err(Error::last_os_error()),
         done => Ok(done),
     };
-    // SAFETY: each call gets what its manual page says, and nothing of it goes before the context, which the last one ends.
+    // SAFETY: the arguments follow the manual pages, and all buffers outlive the context, which the last call destroys.
     unsafe {
         check(libc::syscall(libc::SYS_io_setup, 1, &raw mut context))?;
         let sent = check(libc::syscall(

@@ -14,7 +14,7 @@ use std::fmt::{Error, Write};
 /// The bytes of a message with the names of its fields and variants.
 ///
 /// # Panics
-/// If the names do not belong to the bytes that [`codec::encode`] makes.
+/// If the annotated bytes differ from those of [`codec::encode`].
 pub fn annotate<T: Serialize>(value: &T) -> String {
     let mut annotator = Annotator::default();
     value.serialize(&mut annotator).expect("it can be encoded");
@@ -39,7 +39,7 @@ impl Annotator {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Something without parts.
+    /// Annotates a primitive value.
     fn plain(&mut self, value: &impl Serialize) -> Result<(), Error> {
         self.raw(&codec::encode(value));
         Ok(())
@@ -80,7 +80,7 @@ impl Parts<'_> {
     fn close(self) -> Result<(), Error> {
         let text = &mut self.annotator.text;
         let parts = text.split_off(self.begun_at);
-        // A list of bytes is one piece.
+        // A list of bytes is printed without spaces.
         let bytes = parts.split(' ').all(|part| part.len() == 2);
         text.push_str(&if bytes { parts.replace(' ', "") } else { parts });
         text.push(self.close);

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// How long a cluster may take to say that it is ready.
+/// The startup timeout of a cluster or server.
 const READY_WITHIN: Duration = Duration::from_secs(150);
 
 /// A running `quarry dev`; killed when dropped.
@@ -63,7 +63,7 @@ impl Dev {
         self.start_again()
     }
 
-    /// Stops the cluster as a user does, and waits until it has ended.
+    /// Stops the cluster with `quarry dev stop`, and waits until it has exited.
     pub fn stop(&mut self) -> Result<()> {
         let mut process = self.process.take().context("the cluster is not running")?;
         let stopped = self.dev(&["stop"]);
@@ -79,7 +79,7 @@ impl Dev {
         Ok(())
     }
 
-    /// Kills every server at once, as nothing can prevent.
+    /// Kills the cluster with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
         let mut process = self.process.take().context("the cluster is not running")?;
         process.kill()?;
@@ -87,12 +87,12 @@ impl Dev {
         Ok(())
     }
 
-    /// The process of all servers.
+    /// The process id of `quarry dev`.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// The folder of its state.
+    /// The state directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -109,7 +109,7 @@ impl Dev {
         self.environment(command)
     }
 
-    /// Runs a `quarry dev` command for this cluster; returns what it wrote.
+    /// Runs a `quarry dev` command for this cluster, and returns its standard output.
     pub fn dev(&self, args: &[&str]) -> Result<String> {
         let mut command = self.quarry(["dev"]);
         command.args(args).arg("--dir").arg(&self.dir);
@@ -142,7 +142,7 @@ impl Dev {
         crate::run::json(&mut self.quarry(args))
     }
 
-    /// Runs a `quarry` command that must fail with exit code 1 or 2; returns what it said.
+    /// Runs a `quarry` command that must fail with exit code 1 or 2, and returns its standard error.
     pub fn refused<A: AsRef<std::ffi::OsStr>>(
         &self,
         args: impl IntoIterator<Item = A>,
@@ -163,7 +163,7 @@ impl Dev {
 impl Drop for Dev {
     fn drop(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It may have died by itself.
+            // It may have exited already.
             process.kill().ok();
             process.wait().ok();
         }
@@ -217,8 +217,8 @@ impl Sandbox {
     }
 }
 
-/// Starts a server and waits until it says on its standard output that it is ready. What it says
-/// afterwards goes nowhere; its log goes where `command` says.
+/// Starts a server and waits until it prints "ready" on its standard output. Later output is discarded. The log goes to
+/// the standard error of `command`.
 pub fn start_and_wait(command: &mut Command) -> Result<Child> {
     let mut child = command
         .stdout(Stdio::piped())
@@ -227,11 +227,11 @@ pub fn start_and_wait(command: &mut Command) -> Result<Child> {
     let output = child.stdout.take().context("a pipe was asked for")?;
     let (send, ready) = mpsc::channel();
     std::thread::spawn(move || {
-        let mut told = false;
+        let mut is_ready = false;
         for line in BufReader::new(output).lines().map_while(Result::ok) {
-            if !told && line.contains("ready") {
-                told = true;
-                // The starter may have given up.
+            if !is_ready && line.contains("ready") {
+                is_ready = true;
+                // The caller may have timed out.
                 send.send(()).ok();
             }
         }

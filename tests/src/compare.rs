@@ -9,7 +9,7 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// What differs, a line each; empty when the trees are the same.
+/// One line for each difference. Empty if the trees are the same.
 pub fn differences(left: &Path, right: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     let mut links = BTreeMap::new();
@@ -115,10 +115,10 @@ fn compare(
     Ok(())
 }
 
-/// The most that names, or a value, can have.
+/// The maximum length of a list of names, or of a value.
 const XATTR_LEN_MAX: usize = 64 << 10;
 
-/// The extended attributes of users, by name.
+/// The extended attributes in the user namespace, by name.
 fn xattrs(path: &Path) -> rustix::io::Result<BTreeMap<String, String>> {
     let mut buffer = vec![0; XATTR_LEN_MAX];
     let len = rustix::fs::listxattr(path, &mut buffer[..])?;
@@ -168,7 +168,7 @@ mod tests {
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
         make(&a, 1, Scale::Small)?;
         make(&b, 1, Scale::Small)?;
-        // The same seed makes the same tree, but links get the time of their making.
+        // The same seed generates the same tree, but symbolic links get their creation time.
         assert_eq!(differences(&a, &b)?, Vec::<String>::new());
 
         type Damage = (&'static str, fn(&Path) -> std::io::Result<()>);

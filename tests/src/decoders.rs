@@ -55,19 +55,18 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// Samples for one decoder: so many that every variant of every enum within enums has its turn.
+/// Samples for one decoder: enough to cover every variant of nested enums.
 const SAMPLES: usize = 2_000;
 
 /// One decoder.
 pub struct Decoder {
-    /// What it reads.
+    /// The name of the type or format.
     pub name: &'static str,
-    /// Bytes that it accepts.
+    /// Valid inputs.
     pub samples: Vec<Vec<u8>>,
-    /// Bytes that never change, with the names of what they are: every variant of every enum has a
-    /// line. Nothing for files that people write.
+    /// The annotated golden bytes, with a line for every variant of every enum. Empty for files that people write.
     pub pinned: Vec<String>,
-    /// The structs and enums that are in what it reads.
+    /// The structs and enums that the format contains.
     pub types: BTreeSet<&'static str>,
     decode: Decode,
 }
@@ -78,7 +77,7 @@ enum Decode {
 }
 
 impl Decoder {
-    /// Reads bytes; whether it accepts them. What is accepted can be written again.
+    /// Whether the bytes decode. An accepted value is also encoded again.
     pub fn accepts(&self, bytes: &[u8]) -> bool {
         match self.decode {
             Decode::Bytes(accepts) => accepts(bytes),
@@ -90,7 +89,7 @@ impl Decoder {
 /// The table.
 ///
 /// # Errors
-/// Certificates for the samples can not be made.
+/// The certificates for the samples cannot be created.
 pub fn all() -> Result<Vec<Decoder>> {
     let mut table = vec![
         // From the network.
@@ -201,7 +200,7 @@ pub fn all() -> Result<Vec<Decoder>> {
     Ok(table)
 }
 
-/// A message: it fills its bytes exactly.
+/// A message, which allows no trailing bytes.
 fn message<T: Serialize + DeserializeOwned>(name: &'static str) -> Decoder {
     let mut sampler = Sampler::new(1);
     let full = sampler.full_samples::<T>();
@@ -224,7 +223,7 @@ fn message<T: Serialize + DeserializeOwned>(name: &'static str) -> Decoder {
     }
 }
 
-/// A record: a version, then what is known of it, then what is not.
+/// A record: a version byte, the known fields, and any trailing fields of newer versions.
 fn record<R: Record>(name: &'static str) -> Decoder {
     let mut sampler = Sampler::new(2);
     let samples = (0..SAMPLES).map(|_| sampler.sample::<R>().to_bytes());
@@ -314,7 +313,7 @@ fn trailers() -> Result<Decoder> {
     })
 }
 
-/// Tickets for the files of chunks, with what a client checks before it uses one.
+/// Tickets for chunk files, including the client's validation.
 fn tickets() -> Decoder {
     let crc = quarry_common::checksum::Crc(7);
     let run = |file_at, len| FileRun { file_at, len };
@@ -337,7 +336,7 @@ fn tickets() -> Decoder {
             ticket(vec![run(65_536, 100_000)]),
             ticket(vec![run(65_536, 5_000_001), run(5_070_848, 3)]),
         ],
-        // Pinned beside it, and within the replies that carry it.
+        // Pinned beside its type, and within the replies that carry it.
         pinned: Vec::new(),
         types: BTreeSet::new(),
         decode: Decode::Bytes(|bytes| {

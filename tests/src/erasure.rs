@@ -73,13 +73,13 @@ pub fn content(seed: u64, len: usize) -> Vec<u8> {
 }
 
 /// Like [`wait_until`], for a condition that runs a command.
-pub fn poll_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn poll_until(what: &str, mut is_met: impl FnMut() -> Result<bool>) -> Result<()> {
     wait_until(what, || {
-        let is_so = is_so()?;
-        if !is_so {
+        let is_met = is_met()?;
+        if !is_met {
             std::thread::sleep(POLL_EVERY);
         }
-        Ok(is_so)
+        Ok(is_met)
     })
 }
 
@@ -99,7 +99,7 @@ pub fn wait_clean(cluster: &impl Admin) -> Result<()> {
     })
 }
 
-/// Has everything below `dir` converted at once, at full pace.
+/// Sets a policy that converts all files below `dir` without delay, at full pace.
 pub fn set_policy(cluster: &impl Admin, dir: &str, scheme: &str) -> Result<()> {
     cluster.quarry_output(&["convert", "pace", "100"])?;
     let redundancy = format!("redundancy={scheme}");

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// How much is made.
+/// The size of the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
     /// A few megabytes.
@@ -23,11 +23,11 @@ pub enum Scale {
     Large,
 }
 
-/// Lengths at which something changes: inline data, blocks, frames, chunks.
+/// Lengths at which the storage format changes: inline data, blocks, frames, chunks.
 const BOUNDARIES: [u64; 3] = [256, 64 << 10, 1 << 20];
 const CHUNK: u64 = 64 << 20;
 
-/// Makes the tree in the new directory `root`.
+/// Generates the tree in the new directory `root`.
 pub fn make(root: &Path, seed: u64, scale: Scale) -> Result<()> {
     let mut random = SmallRng::seed_from_u64(seed);
     fs::create_dir(root).with_context(|| format!("make {}", root.display()))?;

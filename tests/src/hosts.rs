@@ -9,20 +9,21 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// Who was just paused is avoided for a while, so that nobody says anything to it.
+/// The time for a rule to drop its first packet. A server that was just paused is avoided, and gets no traffic for a
+/// while.
 const EFFECT_WITHIN: Duration = Duration::from_secs(30);
 
-/// Namespaces of hosts by name, and the one of the switch; gone when dropped.
+/// The hosts' namespaces and that of the switch. They are removed when dropped.
 #[derive(Debug)]
 pub struct Hosts {
-    /// What the namespaces' names begin with; no other test's do.
+    /// The prefix of the namespaces' names, unique to this test.
     unique: String,
-    /// The hosts and their numbers, from 1: the last byte of an address, the name of a port of the switch.
+    /// Each host's number, from 1. It is the last byte of its address, and names its port on the switch.
     numbers: BTreeMap<String, usize>,
     next_drop: AtomicU32,
 }
 
-/// A rule of the switch; it holds until [`Hosts::heal`].
+/// A rule of the switch, which is active until [`Hosts::heal`].
 #[derive(Debug)]
 #[must_use = "it is to be healed, which shows that it took effect"]
 pub struct Dropping {
@@ -85,7 +86,8 @@ impl Hosts {
         self.numbers.keys().map(String::as_str).collect()
     }
 
-    /// A command that will run on a host. It sees the file systems of all others, so that one can be unmounted whoever runs.
+    /// A command that will run on a host. It shares the mount namespace, so that no process keeps an unmounted file
+    /// system alive.
     pub fn on(&self, host: &str, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         let mut net = OsString::from("--net=");
@@ -99,9 +101,9 @@ impl Hosts {
         Path::new("/run/netns").join(self.namespace(host))
     }
 
-    /// Drops so many of a hundred packets that go from some hosts to others, that way only. Both ways are two of it.
+    /// Drops `percent` of the packets from `from` to `to`. The opposite direction needs a second rule.
     ///
-    /// Neighbours go on to find each other: who is cut off hears nothing, also not that somebody is unreachable.
+    /// Neighbour discovery keeps working, so a sender sees silence rather than an "unreachable" error.
     pub fn lose(&self, percent: u32, from: &[&str], to: &[&str]) -> Result<Dropping> {
         let ports = |hosts: &[&str]| -> Result<String> {
             let ports = hosts
@@ -142,7 +144,7 @@ impl Hosts {
             .context("a counter")
     }
 
-    /// Ends a rule once it has dropped a packet; returns how many it dropped. None at all is an error: it was no fault.
+    /// Removes a rule once it has dropped a packet, and returns how many it dropped. Fails if it drops none.
     pub fn heal(&self, dropping: &Dropping) -> Result<u64> {
         let since = Instant::now();
         let dropped = loop {
@@ -163,7 +165,7 @@ impl Hosts {
         Ok(dropped)
     }
 
-    /// Bytes that have come to a host and gone from it, lost ones too.
+    /// Bytes that a host has received and sent, including lost ones.
     pub fn carried(&self, host: &str) -> Result<u64> {
         let counter = |name| format!("/sys/class/net/wire/statistics/{name}");
         let (host, came, went) = (
@@ -171,7 +173,7 @@ impl Hosts {
             counter("rx_bytes"),
             counter("tx_bytes"),
         );
-        // It mounts the /sys of the host.
+        // `ip netns exec` mounts the host's /sys.
         let counters = tool("ip", ["netns", "exec", &host, "cat", &came, &went])?;
         let bytes = counters
             .lines()
@@ -188,7 +190,7 @@ impl Hosts {
     }
 }
 
-/// Moves this thread to a host: sockets that it makes from now on are there.
+/// Moves this thread into a host's namespace, where it creates its sockets from now on.
 pub fn move_to(host: &Path) -> Result<()> {
     let file = std::fs::File::open(host).with_context(|| format!("open {}", host.display()))?;
     let kind = rustix::thread::LinkNameSpaceType::Network;
@@ -230,10 +232,10 @@ fn ip(namespace: &str, words: &str) -> Result<()> {
 impl Drop for Hosts {
     fn drop(&mut self) {
         let hosts = self.numbers.keys().map(|name| self.namespace(name));
-        // The kernel takes half a second for each, most of which it waits: all at once.
+        // The kernel takes half a second for each, mostly waiting, so remove them in parallel.
         let removals: Vec<_> = hosts
             .chain([self.switch()])
-            // After a failure in the making the last ones are not there.
+            // After a failed setup, the last ones do not exist.
             .filter(|namespace| Path::new("/run/netns").join(namespace).exists())
             .map(|namespace| std::thread::spawn(move || tool("ip", ["netns", "del", &namespace])))
             .collect();
@@ -270,7 +272,7 @@ mod tests {
 
     #[test]
     fn namespaces_of_a_test_that_was_killed_are_removed() -> Result<()> {
-        // No process has a number beyond 2^22.
+        // No process id exceeds 2^22.
         let abandoned = "quarry-4194305-0-a";
         tool("ip", ["netns", "add", abandoned])?;
         let hosts = Hosts::new(["a"])?;

@@ -9,7 +9,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-/// A mount, umounted when dropped.
+/// A mount, unmounted when dropped.
 #[derive(Debug)]
 pub struct Mount {
     place: PathBuf,
@@ -17,7 +17,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts at `place`, which is made if it is not there; `command` is `quarry mount` as far as the place.
+    /// Mounts at `place`, which is created if missing. `command` is `quarry mount` without the mount point.
     pub fn new(mut command: Command, place: &Path) -> Result<Mount> {
         if !place.exists() {
             std::fs::create_dir(place)?;
@@ -29,7 +29,7 @@ impl Mount {
         })
     }
 
-    /// Where it is.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.place
     }
@@ -51,7 +51,7 @@ impl Mount {
         Some(pids.find(is_child).unwrap_or(parent))
     }
 
-    /// Kills the process and takes away what it leaves.
+    /// Kills the process and detaches the dead mount.
     pub fn kill(mut self) -> Result<()> {
         let mut process = self.process.take().context("the mount was ended")?;
         process.kill()?;
@@ -60,7 +60,7 @@ impl Mount {
         tool("umount", [OsStr::new("-l"), self.place.as_os_str()]).map(drop)
     }
 
-    /// Umounts as `umount(8)` does and waits until the process has ended.
+    /// Unmounts with `umount(8)` and waits until the process has exited.
     pub fn end(mut self) -> Result<()> {
         let mut process = self.process.take().context("the mount was ended")?;
         tool("umount", [&self.place])?;
@@ -74,7 +74,8 @@ impl Drop for Mount {
     fn drop(&mut self) {
         let worker = self.pid();
         if let Some(mut process) = self.process.take() {
-            // A test has failed: whatever it left open may stay so. It may have stopped the process, which others wait for.
+            // The test has failed, and may have left files open or the process stopped, which would block other
+            // processes.
             if let Some(pid) = worker.and_then(|pid| Pid::from_raw(pid as i32)) {
                 kill_process(pid, Signal::CONT).ok();
             }
@@ -85,11 +86,11 @@ impl Drop for Mount {
     }
 }
 
-/// The beginning of a command for which mount(8) and umount(8) know our type, by links that are made in the directory `links`: in a
-/// namespace of its own, so that the machine's /sbin stays as it is.
+/// A command prefix under which mount(8) and umount(8) find Quarry's helpers, as links in the new directory `links`. It
+/// uses a private mount namespace, so the machine's /sbin is unchanged.
 ///
 /// # Errors
-/// The links can not be made.
+/// The links cannot be created.
 pub fn with_helpers(links: &Path) -> Result<Command> {
     std::fs::create_dir(links)?;
     for kind in ["quarry", "fuse.quarry"] {

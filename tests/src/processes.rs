@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The host of the clients of [`Net::Hosts`].
 pub const CLIENTS: &str = "clients";
 
-/// Lines of a server's log that are shown when something failed.
+/// The number of lines of a server's log that are shown after a failure.
 const LOG_SHOWN: usize = 40;
 
 /// The ports of servers. They are below the ephemeral range, so no client or probe takes one while its server is down.
@@ -56,7 +56,7 @@ impl Net<'_> {
     }
 }
 
-/// The servers that run; killed when dropped.
+/// The running servers. They are killed when it is dropped.
 #[derive(Debug)]
 pub struct Processes<'a> {
     dir: PathBuf,
@@ -73,8 +73,8 @@ pub struct Processes<'a> {
 }
 
 impl<'a> Processes<'a> {
-    /// Makes the certificates and configurations in the new folder `dir`: a metaserver at
-    /// `addresses[0]` and dataservers at the others. Nothing is started yet.
+    /// Creates the certificates and configurations in the new directory `dir`: a metaserver at `addresses[0]` and
+    /// dataservers at the others. No server is started.
     pub fn init(dir: &Path, addresses: &[String], cable: Option<&'a Cable>) -> Result<Self> {
         Processes::init_with(dir, addresses, cable, &[])
     }
@@ -143,7 +143,7 @@ impl<'a> Processes<'a> {
         &self.dataservers
     }
 
-    /// The cluster in `dir`, which exists already or is made by [`Processes::create`]. Nothing is started yet.
+    /// The cluster in `dir`, which exists already or is created by [`Processes::create`]. No server is started.
     pub fn open(dir: &Path, net: Net<'a>) -> Self {
         Processes {
             dir: dir.to_owned(),
@@ -204,7 +204,7 @@ impl<'a> Processes<'a> {
         self.settings.push((variable, value));
     }
 
-    /// From now on the test can read a server's log, as the file `log` in its folder.
+    /// Writes the log of each server that is started from now on to the file `log` in its directory.
     pub fn keep_logs(&mut self) {
         self.keeps_logs = true;
     }
@@ -219,7 +219,7 @@ impl<'a> Processes<'a> {
         self.dir.join(name).display().to_string()
     }
 
-    /// The folder of a server: `metaserver-1`, `dataserver-2`.
+    /// The directory of a server, such as `metaserver-1` or `dataserver-2`.
     pub fn folder(&self, server: &str) -> PathBuf {
         self.dir.join(server)
     }
@@ -239,9 +239,9 @@ impl<'a> Processes<'a> {
         command
     }
 
-    /// What a server said last, if its log is kept.
+    /// The last lines of a server's log, if it is kept.
     pub fn end_of_log(&self, server: &str) -> String {
-        // One that never started has none.
+        // A server that never started has no log.
         let log = fs::read_to_string(self.folder(server).join("log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let end = lines.len().saturating_sub(LOG_SHOWN);
@@ -287,7 +287,7 @@ impl<'a> Processes<'a> {
             let start = std::thread::spawn(move || start_and_wait(&mut command));
             starting.push((server, start));
         }
-        // All are known before an error ends this, so that none lives on.
+        // Register every started process before returning an error, so that none is leaked.
         let mut failed = Ok(());
         for (server, start) in starting {
             match start.join().expect("it returns errors") {
@@ -315,7 +315,7 @@ impl<'a> Processes<'a> {
         self.start_several(&names)
     }
 
-    /// Starts the metaserver and then so many dataservers.
+    /// Starts the metaserver and then this many dataservers.
     pub fn start_all(&mut self, dataservers: u32) -> Result<()> {
         self.start("metaserver-1")?;
         (1..=dataservers).try_for_each(|number| self.start(&format!("dataserver-{number}")))
@@ -337,7 +337,7 @@ impl<'a> Processes<'a> {
         self.kill_all(&[server])
     }
 
-    /// Kills several at once: none sees that another one is gone before it is gone itself.
+    /// Kills several servers at once, so that none observes the failure of another.
     pub fn kill_all<S: AsRef<str>>(&mut self, servers: &[S]) -> Result<()> {
         for server in servers {
             self.signal(server.as_ref(), Signal::KILL)?;
@@ -349,7 +349,7 @@ impl<'a> Processes<'a> {
         Ok(())
     }
 
-    /// Stops a server as an operator does, and waits until it has ended.
+    /// Stops a server with SIGTERM, and waits until it has exited.
     pub fn stop(&mut self, server: &str) -> Result<()> {
         let mut process = self.running.remove(server).context("it does not run")?;
         rustix::process::kill_process(Pid::from_child(&process), Signal::TERM)?;
@@ -373,7 +373,7 @@ impl<'a> Processes<'a> {
         Ok(process.id())
     }
 
-    /// The servers that run.
+    /// The names of the running servers.
     pub fn running(&self) -> Vec<String> {
         self.running.keys().cloned().collect()
     }
@@ -437,7 +437,7 @@ impl Drop for Processes<'_> {
             }
         }
         for process in self.running.values_mut() {
-            // It may have died by itself.
+            // It may have exited already.
             process.kill().ok();
             process.wait().ok();
         }

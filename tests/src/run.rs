@@ -25,13 +25,13 @@ pub fn quarry() -> PathBuf {
     binary
 }
 
-/// For what takes as long as a busy machine needs.
+/// A timeout that allows for a busy machine.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Waits until something is so.
-pub fn wait_until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+/// Polls until the condition holds, for at most a minute.
+pub fn wait_until(what: &str, mut is_met: impl FnMut() -> Result<bool>) -> Result<()> {
     let begun = Instant::now();
-    while !is_so()? {
+    while !is_met()? {
         ensure!(begun.elapsed() < LONG, "not so after {LONG:?}: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }

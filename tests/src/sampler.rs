@@ -10,19 +10,19 @@ use serde::de::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Below this many levels lists and options are empty, so that types which contain themselves end.
+/// Deeper lists and options are empty, so that recursive types terminate.
 const DEPTH_MAX: u32 = 10;
 
-/// How often a sample is made up until the type takes it.
+/// The number of attempts to generate a sample that the type accepts.
 const TRIES: usize = 100;
 
-/// Makes up what a deserializer would have read.
+/// A deserializer that generates its input.
 pub struct Sampler {
     source: Source,
     depth: u32,
-    /// Names of the structs and enums that were met.
+    /// The names of the visited structs and enums.
     pub types: BTreeSet<&'static str>,
-    /// By enum, which variant comes next: in turn, so that none is left out.
+    /// The next variant of each enum. Variants take turns, so that all are covered.
     next: BTreeMap<&'static str, usize>,
 }
 
@@ -32,14 +32,13 @@ enum Source {
     Counted(Counted),
 }
 
-/// Every number is one more than the one before it, and as wide as its type allows; options are
-/// there, lists have one element.
+/// Consecutive numbers, each as wide as its type allows. Options are present, and lists have one element.
 #[derive(Default)]
 struct Counted {
     last: u64,
-    /// Variants that are taken once; of all other enums the first.
+    /// The variants to choose once. All other enums use their first.
     chosen: Vec<(Enum, usize)>,
-    /// Enums that were met.
+    /// The visited enums.
     met: Vec<Enum>,
 }
 
@@ -47,7 +46,7 @@ struct Counted {
 type Enum = (&'static str, &'static [&'static str]);
 
 impl Sampler {
-    /// The same seed makes the same samples.
+    /// The same seed generates the same samples.
     pub fn new(seed: u64) -> Sampler {
         Sampler::of(Source::Random(SmallRng::seed_from_u64(seed)))
     }
@@ -61,9 +60,8 @@ impl Sampler {
         }
     }
 
-    /// One sample for each variant of each enum in the type, all options and lists with something in
-    /// them, and no two numbers of a sample the same. Always the same ones: a variant that is added
-    /// to the type adds samples and changes none.
+    /// One sample for each variant of each enum in the type, with no empty option or list, and no repeated number. They
+    /// are stable: a new variant adds samples and changes none.
     ///
     /// # Panics
     /// As [`Sampler::sample`].
@@ -111,10 +109,10 @@ impl Sampler {
         }
     }
 
-    /// One sample. Some types refuse what they could be by their fields (a list in a list): then the next one.
+    /// One sample. It retries if the type's validation rejects it, as for a list in a list.
     ///
     /// # Panics
-    /// If the type asks what is there before it reads: such a type has no place in a binary format.
+    /// If the type needs a self-describing format, which the binary formats are not.
     pub fn sample<T: DeserializeOwned>(&mut self) -> T {
         let mut made = (0..TRIES).map(|_| {
             self.depth = 0;
@@ -124,7 +122,7 @@ impl Sampler {
         sample.expect("a type of a binary format")
     }
 
-    /// Small and large ones, for a type of so many bytes.
+    /// A small or large number for a type of `len` bytes.
     fn number(&mut self, len: usize) -> u64 {
         match &mut self.source {
             Source::Random(random) => {
@@ -278,7 +276,9 @@ impl<'de> Deserializer<'de> for &mut Sampler {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value, Error> {
-        Err(serde::de::Error::custom("the type asks what is there"))
+        Err(serde::de::Error::custom(
+            "the type needs a self-describing format",
+        ))
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

@@ -17,18 +17,18 @@ pub enum Fault {
     Paused(Vec<String>),
     /// Packets between hosts are dropped.
     Dropped {
-        /// So many of a hundred.
+        /// The share of packets that is dropped.
         percent: u32,
-        /// From these hosts,
+        /// The sending hosts.
         from: Vec<String>,
-        /// to these,
+        /// The receiving hosts.
         to: Vec<String>,
-        /// and back.
+        /// Whether the opposite direction is affected too.
         both_ways: bool,
     },
 }
 
-/// A fault that took effect and lasts.
+/// An active fault.
 #[derive(Debug)]
 #[must_use = "it is to be healed"]
 pub enum Injected {
@@ -46,12 +46,12 @@ impl Fault {
         Fault::lossy(100, from, to, true)
     }
 
-    /// No packet passes from some hosts to others; those the other way do.
+    /// No packet passes from `from` to `to`. The opposite direction works.
     pub fn cut_one_way<S: AsRef<str>>(from: &[S], to: &[S]) -> Fault {
         Fault::lossy(100, from, to, false)
     }
 
-    /// So many of a hundred packets are lost.
+    /// Drops `percent` of the packets.
     pub fn lossy<S: AsRef<str>>(percent: u32, from: &[S], to: &[S], both_ways: bool) -> Fault {
         let owned = |hosts: &[S]| hosts.iter().map(|host| host.as_ref().to_owned()).collect();
         Fault::Dropped {
@@ -62,7 +62,7 @@ impl Fault {
         }
     }
 
-    /// Does it; fails if it took no effect where that shows at once.
+    /// Injects the fault. Fails if an effect that should be immediate is missing.
     pub fn inject(&self, cluster: &mut Processes, hosts: &Hosts) -> Result<Injected> {
         match self {
             Fault::Killed(servers) => {
@@ -102,7 +102,7 @@ impl Fault {
 }
 
 impl Injected {
-    /// Ends it; fails if it took no effect. Returns what shows that it did.
+    /// Heals the fault, and returns evidence of its effect. Fails if it had none.
     pub fn heal(self, cluster: &mut Processes, hosts: &Hosts) -> Result<String> {
         match self {
             Injected::Killed(servers) => {
@@ -150,10 +150,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The state of a process as the kernel calls it; `None` if there is no such process.
+/// The state letter of a process in /proc, or `None` if there is no such process.
 pub(super) fn state(pid: u32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name of the program may hold anything.
+    // The program name may contain any character.
     let (_, rest) = stat.rsplit_once(") ")?;
     rest.chars().next()
 }

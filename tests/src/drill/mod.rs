@@ -30,31 +30,30 @@ use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Nothing may stand still for longer than this while the cluster is to serve, nor after it can again. A failover takes
-/// less than 3 s and a lost write finds other members in seconds; the rest is for a machine that
-/// does other things as well.
+/// The longest stall allowed while the cluster should be available, or after it has become so. A failover takes less
+/// than 3 s, and a failed write finds other members within seconds. The rest allows for a busy machine.
 pub const GAP_MAX: Duration = Duration::from_secs(30);
 
-/// An operation that takes longer is named.
+/// A slower operation is printed.
 const SLOW: Duration = Duration::from_secs(5);
 
 /// The length of the system disk; the image is sparse.
 const DISK_LEN: u64 = 24 << 30;
 
-/// What a load of hours replaces would fill the disk if it waited for the usual time.
+/// With the default grace period, the garbage from hours of load would fill the disk.
 const DOOM_GRACE_SECONDS: &str = "20";
 
 /// The hosts for dataservers that a drill adds.
 const SPARE_HOSTS: usize = 3;
 
-/// What a drill begins with.
+/// The initial cluster and load of a drill.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     /// Its name, for the summary.
     pub name: &'static str,
-    /// How many metaservers.
+    /// The number of metaservers.
     pub metaservers: usize,
-    /// How many dataservers.
+    /// The number of dataservers.
     pub dataservers: usize,
     /// The load.
     pub plan: Plan,
@@ -62,7 +61,7 @@ pub struct Setup {
     pub settings: &'static [(&'static str, &'static str)],
 }
 
-/// A drill that runs.
+/// A running drill.
 pub struct Drill {
     /// The servers.
     pub cluster: Processes<'static>,
@@ -74,7 +73,7 @@ pub struct Drill {
     disk: LoopDisk,
     drives: Drives,
     disks: Disks,
-    /// What the drill chooses follows from the seed.
+    /// The seeded source of the drill's choices.
     pub random: SmallRng,
     /// See [`is_long`].
     pub is_long: bool,
@@ -82,14 +81,14 @@ pub struct Drill {
     seed: u64,
     begun: Instant,
     longest: BTreeMap<Kind, Duration>,
-    /// Below it lies the disk: dropped after it.
+    /// It holds the disk's image, so it is dropped last.
     _scratch: tempfile::TempDir,
 }
 
-/// Runs a drill: starts everything, does `body`, ends the load and compares.
+/// Runs a drill: starts the cluster and the load, calls `body`, stops the load and verifies the data.
 ///
 /// # Errors
-/// Whatever failed, after the ends of the servers' logs were printed.
+/// The first failure, after the ends of the servers' logs were printed.
 pub fn run(setup: Setup, body: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> {
     run_with(quarry(), Disks::default(), setup, body)
 }
@@ -104,11 +103,11 @@ pub fn run_with(
     setup: Setup,
     body: impl FnOnce(&mut Drill) -> Result<()>,
 ) -> Result<()> {
-    // They measure time, and each takes the whole machine.
+    // Drills measure time, and each needs the whole machine.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _one = ONE_AT_A_TIME.lock();
     let seed = seed()?;
-    // What the clients of the load say, if anybody wants to know.
+    // The logs of the load's clients are optional.
     if std::env::var_os(telemetry::LOG_VARIABLE).is_some() {
         telemetry::init(false);
     }
@@ -198,7 +197,7 @@ impl Drill {
         Ok(drill)
     }
 
-    /// Prints a line with the time since the beginning.
+    /// Prints a line with the time since the start.
     pub fn say(&self, line: &str) {
         println!("  {:6.1} s  {line}", self.begun.elapsed().as_secs_f64());
     }
@@ -246,25 +245,25 @@ impl Drill {
         self.drives.install(disk)
     }
 
-    /// A folder on the host of the clients, for whatever the drill needs.
+    /// A local directory for the drill's own files.
     pub fn local(&self) -> PathBuf {
         self._scratch.path().join("local")
     }
 
-    /// Injects a fault and says so.
+    /// Injects a fault and logs it.
     pub fn inject(&mut self, fault: &Fault) -> Result<Injected> {
         self.say(&fault.to_string());
         fault.inject(&mut self.cluster, &self.hosts)
     }
 
-    /// Heals a fault and says what shows that it was one.
+    /// Heals a fault and logs the evidence of its effect.
     pub fn heal(&mut self, fault: &Fault, injected: Injected) -> Result<()> {
         let proof = injected.heal(&mut self.cluster, &self.hosts)?;
         self.say(&format!("healed: {fault}: {proof}"));
         Ok(())
     }
 
-    /// Stops a client for a while that is in the middle of something; fails if it was over before.
+    /// Pauses a client in the middle of its work. Fails if it had already finished.
     pub fn pause_client(&self, client: &mut Child, lasting: Duration) -> Result<()> {
         let pid = Pid::from_child(client);
         kill_process(pid, Signal::STOP)?;
@@ -283,7 +282,7 @@ impl Drill {
         Ok(())
     }
 
-    /// A fault that lasts for a while during which the cluster is to serve, and after which everything goes on.
+    /// Injects a fault for `lasting`. The cluster must serve during it and afterwards.
     pub fn strike(&mut self, fault: &Fault, lasting: Duration) -> Result<()> {
         self.strike_and(fault, |_| {
             std::thread::sleep(lasting);
@@ -291,7 +290,7 @@ impl Drill {
         })
     }
 
-    /// A fault during which something is done; that returns for how long anything may stand still.
+    /// Injects a fault while `during` runs, which returns the longest stall allowed.
     pub fn strike_and(
         &mut self,
         fault: &Fault,
@@ -305,13 +304,13 @@ impl Drill {
         self.end_period(gap_max)
     }
 
-    /// All servers die and what was not synced is gone; then all start again. Those that do not run now start as well.
+    /// Kills all servers and drops unsynced writes. Then starts all servers, including those that were down.
     pub fn cut_power(&mut self) -> Result<()> {
         let begun = Instant::now();
         self.load.begin_period();
         let running = self.cluster.running();
         self.cluster.kill_all(&running)?;
-        // It fails unless something that was not synced is gone.
+        // This fails unless an unsynced write was lost.
         self.drives.cut_power(&self.disk)?;
         self.say("power cut of everything: a file that was not synced is gone");
         self.cluster.start_several(&self.metaservers())?;
@@ -322,7 +321,7 @@ impl Drill {
         self.end_period(off + GAP_MAX)
     }
 
-    /// Says how long anything stood still, and fails if that was too long.
+    /// Prints the longest stalls, and fails if one exceeds `gap_max`.
     pub fn end_period(&mut self, gap_max: Duration) -> Result<()> {
         let figures = self.load.figures();
         let gap = |(kind, figures): (&Kind, &Figures)| {
@@ -381,7 +380,7 @@ impl Drill {
         let gaps: Vec<String> = gaps
             .map(|(kind, gap)| format!("{kind:?} {:.1}", gap.as_secs_f64()))
             .collect();
-        // scripts/drills.sh makes its table of these.
+        // scripts/drills.sh builds its table from these lines.
         println!(
             "drill | {} | {} | {:.0} s | {done} operations | {} faults | {}",
             self.setup.name,
@@ -400,7 +399,7 @@ impl Drill {
     }
 }
 
-/// Where a drill's scratch files are is nobody's business but its own.
+/// Omits the scratch directory.
 impl std::fmt::Debug for Drill {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Drill")
@@ -416,12 +415,12 @@ pub fn seed() -> Result<u64> {
     })
 }
 
-/// Whether all durations and shapes are wanted, not those that fit into a few minutes.
+/// Whether to run all durations and fault shapes, rather than those that fit into a few minutes.
 pub fn is_long() -> bool {
     std::env::var("QUARRY_DRILLS").is_ok_and(|which| which == "long")
 }
 
-/// How long somebody is paused: short and longer than it takes to be missed; in a long drill also longer than every
+/// The durations of pauses: one below and one above the time to detect a failure. A long drill adds one above every
 /// timeout.
 pub fn pauses() -> Vec<Duration> {
     let seconds: &[u64] = if is_long() { &[1, 10, 75] } else { &[1, 8] };

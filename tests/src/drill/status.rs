@@ -6,7 +6,7 @@ use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::meta::{DiskStatus, Liveness, MetaserverStatus, Status};
 use std::time::{Duration, Instant};
 
-/// Everything is repaired by then: a disk that went down several times waits for minutes before it takes part again.
+/// The timeout for repairs. A disk that failed several times waits for minutes before it rejoins.
 const CLEAN_WITHIN: Duration = Duration::from_secs(240);
 
 impl Drill {
@@ -19,7 +19,7 @@ impl Drill {
         Ok(status)
     }
 
-    /// The metaserver that leads, and its term.
+    /// The leader's name and term.
     pub fn leader(&self) -> Result<(String, u64)> {
         let until = Instant::now() + GAP_MAX;
         loop {
@@ -33,7 +33,7 @@ impl Drill {
         }
     }
 
-    /// Waits until another metaserver leads than this one.
+    /// Waits until a metaserver other than `old` is the leader.
     pub fn wait_for_another_leader(&self, old: &str) -> Result<()> {
         let until = Instant::now() + GAP_MAX;
         loop {
@@ -74,10 +74,10 @@ impl Drill {
         }
     }
 
-    /// Waits until all metaservers follow, all dataservers are up and all placement groups clean.
+    /// Waits until all metaservers follow, all dataservers are up and all placement groups are clean.
     ///
     /// # Errors
-    /// They are not; or bytes are lost.
+    /// The wait times out, or data is lost.
     pub fn wait_until_clean(&self) -> Result<()> {
         let begun = Instant::now();
         loop {
@@ -100,7 +100,7 @@ impl Drill {
     /// Waits until all placement groups are clean without one dataserver, which is out.
     ///
     /// # Errors
-    /// They are not; or bytes are lost.
+    /// The wait times out, or data is lost.
     pub fn wait_until_clean_without(&self, gone: &str) -> Result<()> {
         let mut rest = self.dataservers();
         rest.retain(|server| server != gone);
@@ -139,7 +139,7 @@ impl Drill {
         let status = self.status()?;
         let mut servers = status.servers.iter();
         let server = servers.find(|one| format!("dataserver-{}", one.server) == server);
-        // The newest: those before it are gone for good.
+        // The newest disk has replaced the earlier ones.
         Ok(server.and_then(|server| {
             server
                 .disks

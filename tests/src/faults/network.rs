@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Two namespaces and the cable between them; gone when dropped.
+/// Two namespaces and the link between them. They are removed when dropped.
 #[derive(Debug)]
 pub struct Cable {
     servers: String,
@@ -73,11 +73,11 @@ impl Cable {
         inside(&self.clients, program)
     }
 
-    /// Drops so many of a hundred packets, each way, from now on. 100 cuts the cable.
+    /// Drops `percent` of the packets in each direction from now on. 100 cuts the link.
     pub fn lose(&self, percent: u32) -> Result<()> {
         for host in [&self.servers, &self.clients] {
-            // In one transaction: a moment without rules is enough for megabytes to pass.
-            // And nft refuses a comparison that is always true.
+            // Replace the rules in one transaction, because megabytes pass in a moment without rules. nft refuses a
+            // comparison that is always true.
             let which = match percent {
                 100.. => String::new(),
                 some => format!("numgen random mod 100 < {some}"),
@@ -131,7 +131,7 @@ impl Cable {
             .collect()
     }
 
-    /// Loses nothing from now on.
+    /// Stops dropping packets.
     pub fn heal(&self) -> Result<()> {
         for host in [&self.servers, &self.clients] {
             tool("ip", ["netns", "exec", host, "nft", "flush", "ruleset"])?;

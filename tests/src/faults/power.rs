@@ -9,8 +9,8 @@ use rustix::ioctl::{Opcode, Setter, ioctl, opcode};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// `EXT4_IOC_SHUTDOWN`, and that not even the journal is written. (xfs_io does the same, after a look at each mount of the machine: one of
-/// a cluster that is down answers never.)
+/// `EXT4_IOC_SHUTDOWN`, and its flag that skips the journal flush. xfs_io does the same, but first queries every mount
+/// of the machine, and hangs on one whose cluster is down.
 const SHUTDOWN: Opcode = opcode::read::<u32>(b'X', 125);
 const WITHOUT_LOG: u32 = 2;
 
@@ -22,7 +22,7 @@ pub struct LoopDisk {
 }
 
 impl LoopDisk {
-    /// Makes one of `len` bytes below the folder `at`; the image is sparse.
+    /// Creates and mounts a file system of `len` bytes below `at`. The image is sparse.
     pub fn new(at: &Path, name: &str, len: u64) -> Result<LoopDisk> {
         let disk = LoopDisk {
             image: at.join(format!("{name}.img")),
@@ -44,7 +44,7 @@ impl LoopDisk {
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
@@ -59,16 +59,16 @@ impl LoopDisk {
         tool("mount", args).map(drop)
     }
 
-    /// Nothing more is written to it.
+    /// Stops all further writes to the device.
     fn shut_down(&self) -> Result<()> {
         let dir = fs::File::open(&self.mount)?;
-        // SAFETY: this call takes such a number.
+        // SAFETY: this ioctl takes a `u32`.
         let shutdown = unsafe { Setter::<SHUTDOWN, u32>::new(WITHOUT_LOG) };
-        // SAFETY: it reads the number and nothing else.
+        // SAFETY: the ioctl only reads its argument.
         unsafe { ioctl(&dir, shutdown) }.context("shut a file system down")
     }
 
-    /// Ends it for good. Nobody reads it any more: so it need not be written either.
+    /// Unmounts the file system and discards its contents, which saves writing them back.
     fn end(&self) -> Result<()> {
         self.shut_down()?;
         fs::File::create(&self.image)?;

@@ -9,11 +9,11 @@ use rand::Rng;
 use rand::seq::IteratorRandom;
 use std::sync::{Arc, Mutex};
 
-/// Inline, packed into segments, and chunks of their own.
+/// Inline data, records of segments, and chunk files.
 const LENGTHS: [std::ops::Range<usize>; 3] = [24..257, 257..20_000, 66_000..200_000];
 
 impl Worker {
-    /// Appends records until it is stopped, or so many.
+    /// Appends `count` records, or fewer if it is stopped.
     pub async fn append_records(mut self, writer: u32, count: u64, records: Arc<Mutex<Records>>) {
         for number in 0..count {
             if !self.goes_on().await {
@@ -35,7 +35,7 @@ impl Worker {
             };
             let what = format!("appending record {name:?}");
             let outcome = self.meter.measure(Kind::Append, &what, append).await;
-            let mut records = records.lock().expect("nobody panics with this lock");
+            let mut records = records.lock().expect("no holder of the lock panics");
             match outcome {
                 Outcome::Done(offset) => records.handle_done(name, offset, len),
                 Outcome::Unknown | Outcome::Failed => records.handle_unknown(name, len),

@@ -4,7 +4,7 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// What a file consists of: bytes of a seed, and what was written over them later.
+/// The contents of a file: a base from one seed, and later overwrites.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
     len: usize,
@@ -19,21 +19,21 @@ struct Patch {
     seed: u64,
 }
 
-/// The bytes of a seed.
+/// Pseudo-random bytes.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes
 }
 
-/// A number that is another one for other bytes, but for one case in 2^64.
+/// A 64-bit hash.
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);
     hasher.finish()
 }
 
-/// How bytes differ from those that should be there; `None` if they do not.
+/// Describes how `found` differs from `expected`, if it does.
 pub fn difference(expected: &[u8], found: &[u8]) -> Option<String> {
     let place = expected
         .iter()
@@ -62,7 +62,7 @@ pub fn difference(expected: &[u8], found: &[u8]) -> Option<String> {
 }
 
 impl Content {
-    /// So many bytes of a seed.
+    /// `len` bytes from `seed`.
     pub fn new(seed: u64, len: usize) -> Content {
         Content {
             len,
@@ -71,14 +71,14 @@ impl Content {
         }
     }
 
-    /// The same with bytes of another seed over a part.
+    /// A copy with a range overwritten by the bytes of another seed.
     pub fn patched(&self, offset: usize, len: usize, seed: u64) -> Content {
         let mut patched = self.clone();
         patched.patches.push(Patch { offset, len, seed });
         patched
     }
 
-    /// How many bytes it has.
+    /// The length in bytes.
     pub fn len(&self) -> usize {
         let ends = self.patches.iter().map(|patch| patch.offset + patch.len);
         ends.fold(self.len, usize::max)
@@ -86,7 +86,7 @@ impl Content {
 
     /// The bytes.
     pub fn render(&self) -> Vec<u8> {
-        // More bytes of a seed do not begin with the same ones.
+        // A longer sequence from the same seed does not have the shorter one as its prefix.
         let mut all = bytes(self.seed, self.len);
         all.resize(self.len(), 0);
         for patch in &self.patches {
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_over_a_file_leaves_the_rest_as_it_was() {
+    fn an_overwrite_leaves_the_rest_unchanged() {
         for len in 0..40 {
             let content = Content::new(7, len);
             for offset in 0..=len {

@@ -10,10 +10,10 @@ use quarry_common::wire::meta::RenameMode;
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
-/// Files that a worker has at most.
+/// The maximum number of files of a worker.
 const FILES_MAX: usize = 60;
 
-/// Inline, packed into segments, and chunks of their own.
+/// Inline data, records of segments, and chunk files.
 const LENGTHS: [std::ops::Range<usize>; 4] =
     [1..257, 257..20_000, 20_000..400_000, 400_000..5_000_000];
 

@@ -3,10 +3,10 @@
 use super::content::Content;
 use std::collections::BTreeMap;
 
-/// What an operation makes of the paths that it touches; `None` is no file.
+/// The contents of each affected path after an operation. `None` means no file.
 pub type Change = BTreeMap<String, Option<Content>>;
 
-/// The files of one writer, who does one thing after the other. Pure.
+/// The expected files of one sequential writer. It does no IO.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     files: BTreeMap<String, Content>,
@@ -14,7 +14,7 @@ pub struct Ledger {
     snapshots: BTreeMap<String, Ledger>,
 }
 
-/// An operation whose outcome is unknown: all of it was done, or nothing.
+/// An atomic operation whose outcome is unknown.
 #[derive(Clone, Debug)]
 struct Doubt {
     before: Change,
@@ -22,7 +22,7 @@ struct Doubt {
 }
 
 impl Doubt {
-    /// Whether the files are as before or as after. A digest for each file that was found.
+    /// Whether the files match the state before or after the operation. `found` has the digest of each file.
     fn is_explained(&self, found: &BTreeMap<String, u64>) -> bool {
         let is = |change: &Change| {
             change.iter().all(|(path, content)| {
@@ -34,7 +34,7 @@ impl Doubt {
 }
 
 impl Ledger {
-    /// The files that are certainly there.
+    /// The files that must exist.
     pub fn files(&self) -> &BTreeMap<String, Content> {
         &self.files
     }
@@ -44,18 +44,18 @@ impl Ledger {
         self.doubts.len()
     }
 
-    /// Whether it is unknown what became of an operation on this path.
+    /// Whether an operation with an unknown outcome affects this path.
     pub fn is_doubtful(&self, path: &str) -> bool {
         let mut doubts = self.doubts.iter();
         doubts.any(|doubt| doubt.after.contains_key(path))
     }
 
-    /// What every snapshot that is there must show, by its name.
+    /// The expected contents of each snapshot, by name.
     pub fn snapshots(&self) -> &BTreeMap<String, Ledger> {
         &self.snapshots
     }
 
-    /// A snapshot was taken of everything as it is.
+    /// Records a snapshot of the current state.
     pub fn handle_snapshot(&mut self, name: String) {
         let then = Ledger {
             snapshots: BTreeMap::new(),
@@ -64,12 +64,12 @@ impl Ledger {
         self.snapshots.insert(name, then);
     }
 
-    /// The snapshot that comes first by its name is deleted, or may be.
+    /// Stops tracking the snapshot whose name sorts first, because it is about to be deleted.
     pub fn forget_snapshot(&mut self) -> Option<String> {
         self.snapshots.pop_first().map(|(name, _)| name)
     }
 
-    /// An operation was acknowledged.
+    /// Records an acknowledged operation.
     pub fn handle_done(&mut self, change: Change) {
         for (path, content) in change {
             match content {
@@ -79,7 +79,7 @@ impl Ledger {
         }
     }
 
-    /// An operation may have been done. Its paths are to be left alone from now on.
+    /// Records an operation with an unknown outcome. The worker must not touch its paths again.
     pub fn handle_unknown(&mut self, after: Change) {
         let before = after
             .keys()
@@ -88,7 +88,7 @@ impl Ledger {
         self.doubts.push(Doubt { before, after });
     }
 
-    /// What is wrong with the files that were found, a digest each; a line for each fault.
+    /// Compares the ledger with the digests of the files found, and returns one line for each fault.
     pub fn faults(&self, found: &BTreeMap<String, u64>) -> Vec<String> {
         let mut faults = Vec::new();
         for (path, content) in &self.files {

@@ -8,13 +8,13 @@ use quarry_client::{Client, OpenOptions, PublishOptions};
 use rand::Rng;
 use std::sync::Arc;
 
-/// Where they are.
+/// The directory of the files.
 pub const LIBRARY: &str = "/library";
 
-/// Their lengths: inline, small chunks, chunks of their own, one of several frames each.
+/// The files' lengths: inline data, small chunks, chunk files, and several frames.
 const LENGTHS: [usize; 6] = [200, 3_000, 40_000, 70_000, 300_000, 3_000_000];
 
-/// Makes so many; their contents follow from the seed.
+/// Creates `count` files with contents derived from the seed.
 pub async fn fill(client: &Client, seed: u64, count: usize) -> Result<Vec<Content>> {
     client.mkdir(LIBRARY.as_bytes(), 0o755).await?;
     let mut contents = Vec::new();
@@ -38,7 +38,7 @@ fn path(number: usize) -> String {
 }
 
 impl Worker {
-    /// Reads parts of files, now here, now there, until it is stopped.
+    /// Reads random ranges of the files until it is stopped.
     pub async fn read_library(mut self, library: Arc<Vec<Content>>) {
         while self.goes_on().await {
             let number = self.random.random_range(0..library.len());
@@ -67,7 +67,7 @@ impl Worker {
     }
 }
 
-/// What is wrong with the files now.
+/// Verifies all files, and returns one line for each fault.
 pub async fn faults(client: &Client, library: &[Content]) -> Result<Vec<String>> {
     let mut faults = Vec::new();
     for (number, content) in library.iter().enumerate() {

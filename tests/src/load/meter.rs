@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Kinds of operations, each with clients of its own that do nothing else.
+/// The kinds of operations. Each has dedicated clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Reading what was there before.
+    /// Reading files that were stored before the faults.
     Read,
-    /// Publishing, replacing, writing over, moving, removing files.
+    /// Publishing, replacing, overwriting, renaming and removing files.
     Write,
     /// Appending records.
     Append,
     /// Changing and listing names.
     Metadata,
-    /// Trees up and down.
+    /// Uploading and downloading trees.
     Tree,
 }
 
@@ -31,35 +31,35 @@ impl Kind {
     ];
 }
 
-/// What was done of one kind.
+/// The statistics of one kind of operation.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     /// Operations that were acknowledged.
     pub done: u64,
-    /// Operations that were begun again with the same bytes, as the library asks for.
+    /// Operations that were retried with the same bytes, as the library requested.
     pub again: u64,
-    /// Operations whose outcome the library called unknown.
+    /// Operations whose outcome the library reported as unknown.
     pub unknown: u64,
     /// The longest time without an acknowledged operation.
     pub gap: Duration,
     /// The longest time that an operation took.
     pub slowest: Duration,
-    /// Which one it was.
+    /// A description of the slowest operation.
     pub slowest_what: String,
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Debug)]
 pub enum Outcome<T> {
     /// It was acknowledged.
     Done(T),
-    /// It may have been done.
+    /// It may have been applied.
     Unknown,
-    /// It was not done: a defect, and noted as such.
+    /// It failed, which is recorded as a defect.
     Failed,
 }
 
-/// Counts for all clients.
+/// The counters that all clients share.
 #[derive(Debug)]
 pub struct Meter {
     tallies: Mutex<Tallies>,
@@ -79,7 +79,7 @@ struct Tally {
 }
 
 impl Meter {
-    /// For these kinds.
+    /// Creates counters for these kinds.
     pub fn new(kinds: impl IntoIterator<Item = Kind>) -> Meter {
         let kinds = kinds.into_iter().map(|kind| (kind, Tally::default()));
         Meter {
@@ -92,11 +92,11 @@ impl Meter {
     }
 
     fn tallies(&self) -> MutexGuard<'_, Tallies> {
-        self.tallies.lock().expect("nobody panics with this lock")
+        self.tallies.lock().expect("no holder of the lock panics")
     }
 
-    /// Waits for an operation. One that the library asks to do again, since members of its chunks came or went or its
-    /// session was lost, is done again up to three times.
+    /// Runs and times an operation. Retries it up to three times if the library requests that, because the members of
+    /// its chunks changed or its session was lost.
     pub async fn measure<T, F: Future<Output = Result<T>>>(
         &self,
         kind: Kind,
@@ -135,7 +135,7 @@ impl Meter {
         Outcome::Failed
     }
 
-    /// Something that an operation found to be wrong.
+    /// Records a wrong result that an operation has found.
     pub fn handle_fault(&self, fault: String) {
         self.tallies().failures.push(fault);
     }
@@ -148,12 +148,12 @@ impl Meter {
             .map_or(0, |tally| tally.figures.done)
     }
 
-    /// What failed so far.
+    /// The failures so far.
     pub fn failures(&self) -> Vec<String> {
         self.tallies().failures.clone()
     }
 
-    /// Gaps and slowest operations are those from now on; what is counted is counted on.
+    /// Resets the gaps and the slowest operations. The counts continue.
     pub fn begin_period(&self) {
         let mut tallies = self.tallies();
         tallies.since = Instant::now();
@@ -164,7 +164,7 @@ impl Meter {
         }
     }
 
-    /// The figures; gaps are those of the period, one that is not over yet included.
+    /// The statistics. Gaps are those of the current period, including one in progress.
     pub fn figures(&self) -> BTreeMap<Kind, Figures> {
         let tallies = self.tallies();
         let now = Instant::now();

@@ -37,36 +37,36 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// What the workers of appends append to.
+/// The file that the appending workers share.
 const LOG: &str = "/log";
 
-/// Operations under way get so long to end after the last one was begun.
+/// The timeout for operations that are in progress when the load stops.
 const END_WITHIN: Duration = Duration::from_secs(150);
 
-/// How long what was removed can be had back, in seconds: a load of hours would fill the disk with a day's.
+/// The undelete period in seconds. With the default of a day, hours of load would fill the disk.
 const UNDELETE_SECONDS: u32 = 600;
 
-/// How many workers of each kind there are; each is a client with a session of its own.
+/// The number of workers of each kind. Each is a client with its own session.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Readers of files that are there from the beginning.
+    /// Readers of files that are stored at the start.
     pub readers: usize,
     /// Workers on files.
     pub files: usize,
     /// Workers that append to one file.
     pub writers: usize,
-    /// Records that each of them appends at most.
+    /// The maximum number of records that each of them appends.
     pub records: u64,
     /// Workers on names.
     pub names: usize,
     /// Workers on trees.
     pub trees: usize,
-    /// A worker rests up to twice so long between two operations.
+    /// The mean pause between a worker's operations.
     pub pace: Duration,
 }
 
 impl Plan {
-    /// Something of everything, bounded so that a machine with two cores has time left.
+    /// All kinds of workers, paced so that two cores are not saturated.
     pub const MIXED: Plan = Plan {
         readers: 3,
         files: 4,
@@ -77,7 +77,7 @@ impl Plan {
         pace: Duration::from_millis(40),
     };
 
-    /// How many clients that are.
+    /// The total number of clients.
     pub fn clients(&self) -> usize {
         self.workers().iter().sum()
     }
@@ -99,10 +99,10 @@ impl Plan {
     }
 }
 
-/// A load that runs.
+/// A running load.
 pub struct Load {
     runtime: Runtime,
-    /// For questions about the cluster.
+    /// For queries about the cluster.
     client: Client,
     file: ClientFile,
     scratch: PathBuf,
@@ -113,19 +113,19 @@ pub struct Load {
     workers: Workers,
 }
 
-/// What came of a load.
+/// The result of a load.
 #[derive(Debug)]
 pub struct Report {
     /// Operations by kind.
     pub figures: BTreeMap<Kind, Figures>,
     /// Files, records and trees that were compared.
     pub compared: String,
-    /// Operations that failed, answers that were wrong, and differences to what was acknowledged: none, or a defect.
+    /// Failed operations, wrong replies, and differences from the acknowledged state. Each is a defect.
     pub faults: Vec<String>,
 }
 
-/// Makes workers alike.
-struct Staff {
+/// Creates workers with shared settings.
+struct WorkerFactory {
     file: ClientFile,
     seed: u64,
     meter: Arc<Meter>,
@@ -133,7 +133,7 @@ struct Staff {
     pace: Duration,
 }
 
-impl Staff {
+impl WorkerFactory {
     async fn worker(&mut self, path: &str) -> Result<Worker> {
         self.seed += 1;
         Ok(Worker {
@@ -148,7 +148,8 @@ impl Staff {
 }
 
 impl Load {
-    /// Starts one from the host that `host` names ([`crate::hosts::Hosts::file`]); `scratch` is an empty folder of its own.
+    /// Starts a load on the host with the namespace file `host` ([`crate::hosts::Hosts::file`]). `scratch` is an empty
+    /// directory for its use.
     pub fn start(
         host: PathBuf,
         file: ClientFile,
@@ -164,14 +165,14 @@ impl Load {
             .build()?;
         let meter = Arc::new(Meter::new(plan.kinds()));
         let stop = Arc::new(AtomicBool::new(false));
-        let staff = Staff {
+        let factory = WorkerFactory {
             file: file.clone(),
             seed: seed << 16,
             meter: meter.clone(),
             stop: stop.clone(),
             pace: plan.pace,
         };
-        let begun = begin(staff, plan, scratch.to_owned());
+        let begun = begin(factory, plan, scratch.to_owned());
         let begun = runtime.block_on(runtime.spawn(begun))??;
         meter.begin_period();
         Ok(Load {
@@ -187,7 +188,7 @@ impl Load {
         })
     }
 
-    /// Waits for something that is done on the clients' host.
+    /// Runs a future on the clients' host, and waits for it.
     pub fn on_host<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -195,7 +196,7 @@ impl Load {
         Ok(self.runtime.block_on(self.runtime.spawn(task))?)
     }
 
-    /// A client for questions about the cluster.
+    /// A client for queries about the cluster.
     pub fn client(&self) -> Client {
         self.client.clone()
     }
@@ -205,18 +206,18 @@ impl Load {
         self.meter.begin_period();
     }
 
-    /// The figures; gaps are those since the last [`Load::begin_period`].
+    /// The statistics. Gaps are those since the last [`Load::begin_period`].
     pub fn figures(&self) -> BTreeMap<Kind, Figures> {
         self.meter.figures()
     }
 
-    /// What failed so far.
+    /// The failures so far.
     pub fn failures(&self) -> Vec<String> {
         self.meter.failures()
     }
 
-    /// Waits until so many operations of every kind, begun or not, are acknowledged from now on. Appends that are
-    /// all done are not waited for.
+    /// Waits until `count` more operations of every kind are acknowledged, including those in progress. Skips appends
+    /// once all records are written.
     pub fn wait_for_progress(&self, count: u64, within: Duration) -> Result<()> {
         let before = self.figures();
         let until = Instant::now() + within;
@@ -244,7 +245,7 @@ impl Load {
         self.workers.writers.iter().all(JoinHandle::is_finished)
     }
 
-    /// Ends all workers and compares everything that was acknowledged with what is there. Once.
+    /// Stops all workers, and verifies every acknowledged operation. Call it only once.
     pub fn finish(&mut self) -> Result<Report> {
         self.stop.store(true, Ordering::Release);
         let workers = std::mem::take(&mut self.workers);
@@ -257,7 +258,7 @@ impl Load {
             let (ledgers, trees) = ended??;
             let figures = meter.figures();
 
-            // One that knows nothing.
+            // A new client, with empty caches.
             let client = Client::connect(file).await?;
             let mut faults = meter.failures();
             faults.extend(library::faults(&client, &library).await?);
@@ -272,7 +273,7 @@ impl Load {
             faults.extend(trees::faults(&client, &trees, &scratch).await?);
             let log = worker::read_whole(&client, LOG).await?;
             client.close().await?;
-            let records = records.lock().expect("nobody panics with this lock");
+            let records = records.lock().expect("no holder of the lock panics");
             faults.extend(records.faults(&log));
             let compared = format!(
                 "{files} files, {snapshot_count} snapshots, {} records in {:.1} MB, {} trees; {doubts} outcomes unknown",
@@ -289,7 +290,7 @@ impl Load {
     }
 }
 
-/// The tasks, by what they know in the end.
+/// The workers' tasks, grouped by their results.
 #[derive(Default)]
 struct Workers {
     readers: Vec<JoinHandle<()>>,
@@ -316,7 +317,7 @@ impl Workers {
     }
 }
 
-/// What [`begin`] made.
+/// The result of [`begin`].
 struct Begun {
     client: Client,
     library: Arc<Vec<Content>>,
@@ -324,9 +325,9 @@ struct Begun {
     workers: Workers,
 }
 
-async fn begin(mut staff: Staff, plan: Plan, scratch: PathBuf) -> Result<Begun> {
-    let client = Client::connect(staff.file.clone()).await?;
-    let library = Arc::new(library::fill(&client, staff.seed, 24).await?);
+async fn begin(mut factory: WorkerFactory, plan: Plan, scratch: PathBuf) -> Result<Begun> {
+    let client = Client::connect(factory.file.clone()).await?;
+    let library = Arc::new(library::fill(&client, factory.seed, 24).await?);
     client.set_undelete(b"/", Some(UNDELETE_SECONDS)).await?;
     client.create(LOG.as_bytes(), 0o644, true).await?;
     let mut begun = Begun {
@@ -336,21 +337,21 @@ async fn begin(mut staff: Staff, plan: Plan, scratch: PathBuf) -> Result<Begun> 
         workers: Workers::default(),
     };
     for _ in 0..plan.readers {
-        let worker = staff.worker("").await?;
+        let worker = factory.worker("").await?;
         begun
             .workers
             .readers
             .push(tokio::spawn(worker.read_library(library.clone())));
     }
     for writer in 0..plan.writers {
-        let (worker, records) = (staff.worker(LOG).await?, begun.records.clone());
+        let (worker, records) = (factory.worker(LOG).await?, begun.records.clone());
         let task = worker.append_records(writer as u32, plan.records, records);
         begun.workers.writers.push(tokio::spawn(task));
     }
     for number in 0..plan.files + plan.names {
         let path = format!("/folder-{number}");
         client.mkdir(path.as_bytes(), 0o755).await?;
-        let worker = staff.worker(&path).await?;
+        let worker = factory.worker(&path).await?;
         let task = match number < plan.files {
             true => tokio::spawn(worker.change_files()),
             false => tokio::spawn(worker.change_names()),
@@ -362,7 +363,7 @@ async fn begin(mut staff: Staff, plan: Plan, scratch: PathBuf) -> Result<Begun> 
         client.mkdir(path.as_bytes(), 0o755).await?;
         let scratch = scratch.join(format!("trees-{number}"));
         fs::create_dir(&scratch)?;
-        let worker = staff.worker(&path).await?;
+        let worker = factory.worker(&path).await?;
         begun
             .workers
             .trees

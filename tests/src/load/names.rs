@@ -8,7 +8,7 @@ use quarry_common::wire::meta::RenameMode;
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
-/// Names that a worker has at most.
+/// The maximum number of names of a worker.
 const NAMES_MAX: usize = 100;
 
 impl Worker {
@@ -25,7 +25,7 @@ impl Worker {
             match (some, self.random.random_range(0..100)) {
                 (Some(path), 0..20) if !full => {
                     let change = Change::from([(path.clone(), None), (new.clone(), empty())]);
-                    // Done twice it would fail.
+                    // It would fail if it were applied twice.
                     let rename = || async {
                         let (from, to) = (path.as_bytes(), new.as_bytes());
                         self.client.rename(from, to, RenameMode::NoReplace).await

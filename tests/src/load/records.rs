@@ -3,28 +3,28 @@
 use super::content::bytes;
 use std::collections::BTreeMap;
 
-/// A record begins with its writer, its number, the length of what follows, and a mark that random bytes hardly have.
+/// A record's header has its writer, its number, the payload length and a magic number.
 const HEAD_LEN: usize = 24;
 const MARK: u64 = 0x5143_4543_4f52_4453;
 
-/// Which record: its writer and its number.
+/// Identifies a record by its writer and its number.
 pub type Name = (u32, u64);
 
-/// What became of the records of one file. Pure.
+/// The outcomes of the appends to one file. It does no IO.
 #[derive(Debug, Default)]
 pub struct Records {
     acknowledged: BTreeMap<Name, At>,
     unknown: BTreeMap<Name, usize>,
 }
 
-/// Where an acknowledged record is.
+/// The position of an acknowledged record.
 #[derive(Debug)]
 struct At {
     offset: u64,
     len: usize,
 }
 
-/// A record of so many bytes, its head included.
+/// Builds a record of `len` bytes, including the header.
 pub fn record(name: Name, len: usize) -> Vec<u8> {
     let body_len = len.max(HEAD_LEN) - HEAD_LEN;
     let mut record = Vec::with_capacity(HEAD_LEN + body_len);
@@ -36,7 +36,7 @@ pub fn record(name: Name, len: usize) -> Vec<u8> {
     record
 }
 
-/// The record at the beginning of these bytes, if a whole one is there: its name and its length.
+/// The name and length of the record at the start of `bytes`, if it is complete.
 fn parse(bytes: &[u8]) -> Option<(Name, usize)> {
     let number = |from: usize, to: usize| {
         let bytes = bytes.get(from..to)?;
@@ -52,12 +52,12 @@ fn parse(bytes: &[u8]) -> Option<(Name, usize)> {
 }
 
 impl Records {
-    /// A record was acknowledged to be at this offset.
+    /// Notes that a record was acknowledged at this offset.
     pub fn handle_done(&mut self, name: Name, offset: u64, len: usize) {
         self.acknowledged.insert(name, At { offset, len });
     }
 
-    /// A record may be there.
+    /// Notes an append with an unknown outcome.
     pub fn handle_unknown(&mut self, name: Name, len: usize) {
         self.unknown.insert(name, len);
     }
@@ -67,7 +67,7 @@ impl Records {
         self.acknowledged.len()
     }
 
-    /// What is wrong with the file; a line for each fault.
+    /// Verifies the file, and returns one line for each fault.
     pub fn faults(&self, file: &[u8]) -> Vec<String> {
         let mut faults = Vec::new();
         let mut found: BTreeMap<Name, u64> = BTreeMap::new();

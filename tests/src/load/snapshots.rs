@@ -8,13 +8,13 @@ use anyhow::Result;
 use quarry_client::{Client, SnapshotSelector};
 use quarry_common::wire::meta::SnapshotChange;
 
-/// Snapshots that a worker keeps of its folder.
+/// The number of snapshots that a worker keeps.
 const SNAPSHOTS_MAX: usize = 2;
 
 impl Worker {
-    /// Takes a snapshot of the worker's folder, and deletes the oldest if there are too many.
+    /// Takes a snapshot of the worker's directory, and deletes the oldest if there are too many.
     pub async fn take_snapshot(&self, ledger: &mut Ledger, number: u64) {
-        // Their names have the order of time.
+        // The names sort chronologically.
         let name = format!("{number:08}");
         let take = || async {
             let path = self.path.as_bytes();
@@ -40,7 +40,7 @@ impl Worker {
         self.meter.measure(Kind::Metadata, &what, delete).await;
     }
 
-    /// Has a file back that was just removed, unless that is in doubt.
+    /// Undeletes a file that was just removed, unless the removal is in doubt.
     pub async fn undelete(&self, ledger: &mut Ledger, path: String, content: Content) {
         if ledger.is_doubtful(&path) {
             return;
@@ -54,7 +54,7 @@ impl Worker {
     }
 }
 
-/// What is wrong with what the snapshots of a folder show.
+/// Verifies the snapshots of a directory, and returns one line for each fault.
 pub async fn faults(client: &Client, path: &str, ledger: &Ledger) -> Result<Vec<String>> {
     let mut faults = Vec::new();
     for (name, then) in ledger.snapshots() {

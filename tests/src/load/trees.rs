@@ -18,10 +18,10 @@ use std::sync::Arc;
 /// Trees that a worker keeps.
 const TREES_MAX: usize = 4;
 
-/// The trees that are in the cluster, by their path, each with its original on this machine.
+/// The local original of each uploaded tree, by its path in the cluster.
 pub type Trees = BTreeMap<String, PathBuf>;
 
-/// A tree of three folders with some files each, and one file of several frames.
+/// Generates three directories with a few files each, and one file of several frames.
 fn make(root: &Path, random: &mut SmallRng) -> std::io::Result<()> {
     for folder in 0..3 {
         let folder = root.join(format!("folder {folder}"));
@@ -47,7 +47,7 @@ fn transfer() -> Arc<Transfer> {
     Arc::new(Transfer::new(options, Arc::new(Progress::default())))
 }
 
-/// Everything was copied, or what was not is the error.
+/// Turns the failures of a tree transfer into an error.
 fn whole(report: TreeReport) -> QuarryResult<()> {
     match report.failed.into_iter().next() {
         Some((path, error)) => Err(error.context(path.display())),
@@ -59,7 +59,7 @@ async fn put(client: &Client, local: &Path, remote: &str) -> QuarryResult<()> {
     whole(put_tree(client, local, remote.as_bytes(), &transfer()).await?)
 }
 
-/// Gets a tree and compares it with its original.
+/// Downloads a tree and compares it with its original.
 async fn compare(client: &Client, remote: &str, local: &Path, back: &Path) -> QuarryResult<()> {
     if back.exists() {
         let removed = fs::remove_dir_all(back);
@@ -78,7 +78,7 @@ async fn compare(client: &Client, remote: &str, local: &Path, back: &Path) -> Qu
 }
 
 impl Worker {
-    /// Works on trees until it is stopped; `scratch` is a folder of its own on this machine.
+    /// Works on trees until it is stopped. `scratch` is a local directory for its use.
     pub async fn move_trees(mut self, scratch: PathBuf) -> Result<Trees> {
         let mut trees = Trees::new();
         let mut number = 0u64;
@@ -88,7 +88,7 @@ impl Worker {
             make(&local, &mut self.random)?;
             let first = format!("{}/up-{number}", self.path);
             let up = || async { put(&self.client, &local, &first).await };
-            // What is in doubt is not compared any more: a tree is not put in one step.
+            // A tree in doubt is no longer compared, because an upload is not atomic.
             let Outcome::Done(()) = self
                 .meter
                 .measure(Kind::Tree, &format!("putting {first}"), up)
@@ -127,7 +127,7 @@ impl Worker {
     }
 }
 
-/// What is wrong with the trees now.
+/// Verifies all trees, and returns one line for each fault.
 pub async fn faults(client: &Client, trees: &Trees, scratch: &Path) -> Result<Vec<String>> {
     let mut faults = Vec::new();
     for (remote, local) in trees {

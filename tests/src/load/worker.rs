@@ -16,24 +16,24 @@ use std::time::Duration;
 /// The longest range that is read at once.
 const READ_LEN: usize = 4 << 20;
 
-/// A client that does one thing after the other.
+/// A client that runs one operation at a time.
 pub struct Worker {
     /// Its client.
     pub client: Client,
-    /// What it does follows from this.
+    /// The seeded source of its choices.
     pub random: SmallRng,
-    /// Counts what is done.
+    /// Counts its operations.
     pub meter: Arc<Meter>,
-    /// Set when it is to end.
+    /// Set when it must stop.
     pub stop: Arc<AtomicBool>,
-    /// It rests up to twice so long between two operations.
+    /// The mean pause between two operations.
     pub pace: Duration,
-    /// The folder that is its own, or the file that it shares with its like.
+    /// Its own directory, or the file that it shares with other appenders.
     pub path: String,
 }
 
 impl Worker {
-    /// Rests; false when it is to end.
+    /// Pauses, and returns false if the worker must stop.
     pub async fn goes_on(&mut self) -> bool {
         if !self.pace.is_zero() {
             let rest = self.random.random_range(0.0..2.0);
@@ -42,7 +42,7 @@ impl Worker {
         !self.stop.load(Ordering::Acquire)
     }
 
-    /// Does something and writes down what became of it.
+    /// Runs a mutation, and records its outcome in the ledger.
     pub async fn change<T, F: Future<Output = QuarryResult<T>>>(
         &self,
         kind: Kind,
@@ -53,7 +53,7 @@ impl Worker {
         let what = format!("{kind:?} of {:?}", change.keys().collect::<Vec<_>>());
         match self.meter.measure(kind, &what, op).await {
             Outcome::Done(_) => ledger.handle_done(change),
-            // What the library says was not done may yet be found to be done.
+            // An operation that the library reports as failed may still have been applied.
             Outcome::Unknown | Outcome::Failed => ledger.handle_unknown(change),
         }
     }
@@ -72,7 +72,7 @@ pub async fn read_whole(client: &Client, path: &str) -> QuarryResult<Vec<u8>> {
     }
 }
 
-/// The names in a folder.
+/// The names in a directory.
 pub async fn names(client: &Client, path: &str) -> QuarryResult<Vec<String>> {
     let mut dir = client.open_dir(path.as_bytes(), false).await?;
     let mut names = Vec::new();
@@ -82,7 +82,7 @@ pub async fn names(client: &Client, path: &str) -> QuarryResult<Vec<String>> {
     Ok(names)
 }
 
-/// What is wrong with the files of a folder, compared with its ledger.
+/// Compares a directory with its ledger, and returns one line for each fault.
 pub async fn folder_faults(client: &Client, path: &str, ledger: &Ledger) -> Result<Vec<String>> {
     let (mut found, mut details) = (BTreeMap::new(), Vec::new());
     for name in names(client, path).await? {

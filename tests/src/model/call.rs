@@ -6,36 +6,36 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, OFlags, RenameFlags, XattrFlags};
 
-/// The names that calls use, some more often: some are below others, one has a slash behind.
+/// The names that calls use, repeated for weight. Some are nested, and one has a trailing slash.
 pub const NAMES: [&str; 13] = [
     "a", "b", "c", "c", "d", "d", "a/a", "a/a", "a/b", "b/a", "a/b/a", "c/a", "c/",
 ];
 
-/// Those that directories are made and looked for at.
+/// The names that directory calls use.
 const DIRS: [&str; 5] = ["a", "b", "a/b", "c/", "d"];
 
 /// Targets of symbolic links: none leads out of the directory.
 pub const TARGETS: [&str; 5] = ["a", "a/b", "b/a", "nowhere", "."];
 
-/// As many handles are open at a time at most.
+/// The maximum number of open handles.
 pub const SLOTS: usize = 4;
 
 /// Names of extended attributes.
 pub const KEYS: [&str; 3] = ["user.one", "user.two", "trusted.three"];
 
-/// Who calls: root most of the time, and two users with one common group.
+/// The calling users: mostly root, and two users with a common group.
 pub const CALLERS: [u32; 6] = [0, 0, 0, 0, 4321, 4322];
 
-/// The users' common group, and files' that are no user's own.
+/// The users' common group, which is neither's primary group.
 pub const GROUP: u32 = 77;
 
-/// Where something changes: inline bytes, pages, blocks of checksums, frames; the middle of nothing.
+/// Offsets at the boundaries of inline data, pages, checksum blocks and frames, and some in between.
 const PLACES: [u64; 9] = [0, 1, 256, 4_096, 10_000, 65_536, 100_000, 131_072, 200_000];
 
 /// No extent crosses a multiple of this. Few files reach so far.
 pub const FAR: u64 = 64 << 20;
 
-/// Nothing is further from 0, or from [`FAR`], than this.
+/// All offsets are within this distance of 0 or [`FAR`].
 pub const NEAR: u64 = 512 << 10;
 
 /// One of [`SLOTS`].
@@ -44,7 +44,7 @@ pub type Slot = usize;
 /// One of [`NAMES`].
 pub type Name = &'static str;
 
-/// A place in a file that is open.
+/// An offset in an open file.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
     /// The handle.
@@ -89,22 +89,22 @@ pub enum Call {
     SetMode(Name, u16),
     SetModeOpen(Slot, u16),
     SetOwner(Name, Option<u32>, Option<u32>),
-    /// Access and modification, in seconds after 1970.
+    /// The access and modification times, in seconds since 1970.
     SetTimes(Name, Option<i64>, Option<i64>),
     SetXattr(Name, &'static str, usize, XattrFlags),
     GetXattr(Name, &'static str),
     RemoveXattr(Name, &'static str),
     ListXattrs(Name),
-    /// Compares everything that there is.
+    /// Compares the whole state.
     Look,
-    /// Ends the process of the mount, as nothing can prevent, and mounts again.
+    /// Kills the mount with SIGKILL, and mounts again.
     Kill,
 }
 
-/// A call, by whom, and through which mount.
+/// A call, with its user and its mount.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// Its bytes are made of this.
+    /// The seed of the bytes that it writes.
     pub number: u32,
     /// The mount, where there are two.
     pub via: usize,
@@ -114,7 +114,7 @@ pub struct Step {
     pub call: Call,
 }
 
-/// What sequences are made of.
+/// The kinds of sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Calls on one mount.
@@ -142,7 +142,7 @@ pub fn sequences(kind: Kind, len: usize) -> impl Strategy<Value = Vec<Step>> {
     (far.no_shrink(), seeds).prop_map(move |(far, seeds)| sequence(kind, far, seeds))
 }
 
-/// A call of each seed, after those that all begin with; `far`: some are far out in their files.
+/// The common prefix, followed by one call for each seed. With `far`, some offsets are near [`FAR`].
 fn sequence(kind: Kind, far: bool, seeds: Vec<u32>) -> Vec<Step> {
     let mut via = 0;
     let step = |number: u32| {
@@ -172,7 +172,7 @@ fn sequence(kind: Kind, far: bool, seeds: Vec<u32>) -> Vec<Step> {
     begin.chain(seeds.into_iter().map(step)).collect()
 }
 
-/// Some directories and files, so that most calls find something.
+/// Creates some directories and files, so that most calls find their target.
 fn beginning() -> Vec<Call> {
     let new = OFlags::CREATE | OFlags::RDWR;
     vec![
@@ -191,7 +191,7 @@ fn offset(random: &mut SmallRng, far: bool) -> u64 {
     let at = match random.random_range(0..4) {
         0 => base + place,
         1 => (base + place).saturating_sub(1),
-        // Direct IO wants whole sectors.
+        // Direct IO needs whole sectors.
         2 => base + place / 4_096 * 4_096,
         _ => base + random.random_range(0..250_000),
     };
@@ -239,13 +239,13 @@ fn open_flags(random: &mut SmallRng) -> OFlags {
         flags.set(flag, is_one_in(random, one_in));
     }
     flags.set(OFlags::CREATE, !is_one_in(random, 3));
-    // Where appended bytes begin is seldom a whole sector.
+    // The end of a file is rarely sector-aligned.
     let direct = is_one_in(random, 12) && !flags.contains(OFlags::APPEND);
     flags.set(OFlags::DIRECT, direct);
     flags
 }
 
-/// Not made: FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not have (docs/reference/posix.md).
+/// Omits FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not support (docs/reference/posix.md).
 fn allocate_flags(random: &mut SmallRng) -> FallocateFlags {
     let (keep, punch) = (FallocateFlags::KEEP_SIZE, FallocateFlags::PUNCH_HOLE);
     let zero = FallocateFlags::ZERO_RANGE;
@@ -314,7 +314,7 @@ fn call(random: &mut SmallRng, far: bool) -> Call {
         86..88 => Call::SetMode(name, mode(random)),
         88 => Call::SetModeOpen(slot, mode(random)),
         89..91 => {
-            // Not neither: POSIX leaves open whether that changes a time.
+            // At least one id is set, because POSIX leaves open whether a call without any changes a time.
             let ids = [None, Some(0), Some(4321), Some(4322)];
             let groups = [None, Some(0), Some(4321), Some(GROUP)];
             match (one_of(random, &ids), one_of(random, &groups)) {

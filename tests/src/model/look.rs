@@ -8,17 +8,17 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Who sets a time sets one before this; what the clock said is later.
+/// Calls set only times before this. A later time comes from the clock.
 const NOW_BEGINS: i64 = 1_500_000_000;
 
-/// Each thing that there is, by what it is called.
+/// Every observed item, with its label.
 pub type Look = Vec<(String, Seen)>;
 
 type Time = (i64, i64);
 
-/// The times of inodes when they were looked at last: of those that clocks tell it is compared whether they have changed since.
+/// The times of inodes at the previous capture. For times from the clock, only whether they changed is compared.
 ///
-/// Left out are access times: when reading changes them a mount decides otherwise than a local disk (docs/reference/posix.md).
+/// Access times are omitted, because a mount updates them by other rules than a local disk (docs/reference/posix.md).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Times {
     before: HashMap<u64, (Time, Time)>,
@@ -48,7 +48,7 @@ impl Times {
     }
 }
 
-/// The bytes of a file, where calls may have written some.
+/// The bytes of a file in the ranges that calls can write.
 pub fn contents(file: &File) -> io::Result<Vec<u8>> {
     let len = file.metadata()?.len();
     let mut bytes = Vec::new();
@@ -69,7 +69,7 @@ pub fn contents(file: &File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// All names below a directory, those of a directory before those in it.
+/// All paths below a directory, parents first.
 pub fn walk(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for (name, kind) in names(dir)? {
@@ -92,8 +92,8 @@ fn xattrs(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
     xattr_names(path)?.into_iter().map(value).collect()
 }
 
-/// Looks at everything, through a mount. What is open is synced first: the time of what was written through a mapping is told
-/// by then at the latest. Contents are left out of files that `skips`.
+/// Captures the whole state through one mount. Open files are synced first, which updates the times after writes
+/// through a mapping. Omits the contents of files for which `skips` is true.
 pub fn look(
     side: &Side,
     via: usize,
@@ -110,7 +110,7 @@ pub fn look(
         }
     }
     for (slot, open) in side.handles.iter().enumerate() {
-        // The other mount sees it as it was when it was opened, or within a second.
+        // The other mount's handles may lag by up to a second.
         let Some(open) = open.as_ref().filter(|open| open.via == via) else {
             continue;
         };
@@ -120,7 +120,7 @@ pub fn look(
         if open.is_direct || !meta.is_file() {
             continue;
         }
-        // It may be open for writing alone.
+        // It may be write-only.
         if let Ok(bytes) = contents(&open.file) {
             found.push((
                 format!("contents of handle {slot}"),
@@ -163,7 +163,7 @@ pub fn look(
     Ok(found)
 }
 
-/// What differs first, in words.
+/// Describes the first difference.
 pub fn difference(local: &Look, mount: &Look) -> Option<String> {
     let mut pairs = local.iter().zip(mount);
     let found = pairs.find_map(|((what, local), (other, mount))| {
@@ -181,7 +181,7 @@ pub fn difference(local: &Look, mount: &Look) -> Option<String> {
     })
 }
 
-/// How what was seen on both sides differs, in words.
+/// Describes how the results of the two sides differ.
 pub fn differs(local: &Seen, mount: &Seen) -> Option<String> {
     if local == mount {
         return None;

@@ -7,22 +7,22 @@ use std::os::fd::AsRawFd;
 /// The kernel maps whole pages.
 const PAGE: u64 = 4_096;
 
-/// A mapped range of a file. Nobody may cut the file as long as it lives.
+/// A mapped range of a file. The file must not be truncated while it exists.
 pub struct Mapping {
     start: *mut libc::c_void,
     whole: usize,
-    /// The range that was asked for begins so far in the first page.
+    /// The offset of the requested range in the first page.
     skip: usize,
-    /// As much of it is in the file.
+    /// The length of the part that lies within the file.
     len: usize,
 }
 
 impl Mapping {
-    /// Maps a range, as far as it is in the file, to read and write.
+    /// Maps the part of a range that lies within the file, for reading and writing.
     ///
     /// # Errors
-    /// That of mmap(2); `ENXIO` if none of it is in the file, which would be a SIGBUS. So it is of a directory, whose length is a
-    /// file system's own.
+    /// Those of mmap(2). `ENXIO` if the range is past the end, where an access would raise SIGBUS, and for a directory,
+    /// whose length depends on the file system.
     pub fn new(file: &File, at: u64, len: u64, shared: bool) -> io::Result<Mapping> {
         let meta = file.metadata()?;
         let in_file = meta.len().saturating_sub(at).min(len) as usize;
@@ -37,7 +37,7 @@ impl Mapping {
             libc::MAP_PRIVATE
         };
         let access = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: the kernel chooses a place that nobody uses.
+        // SAFETY: the kernel chooses an unused address range.
         let start = unsafe {
             let none = std::ptr::null_mut();
             libc::mmap(none, whole, access, flags, file.as_raw_fd(), from as i64)
@@ -55,7 +55,7 @@ impl Mapping {
 
     /// Writes to the whole range.
     pub fn write(&mut self, bytes: &[u8]) {
-        // SAFETY: the mapping is as long, writable, and within the file, which nobody cuts meanwhile.
+        // SAFETY: the mapping is long enough, writable and within the file, which is not truncated meanwhile.
         unsafe {
             let to = self.start.cast::<u8>().add(self.skip);
             std::ptr::copy_nonoverlapping(bytes[..self.len].as_ptr(), to, self.len);
@@ -76,7 +76,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: it was mapped so, and nobody has a reference into it.
+        // SAFETY: this is the range that was mapped, and no reference into it exists.
         unsafe { libc::munmap(self.start, self.whole) };
     }
 }

@@ -29,14 +29,14 @@ use unsynced::{Unsynced, inode};
 /// The length of a sequence, on average.
 const LEN: usize = 250;
 
-/// A sequence that fails is made shorter for so long.
+/// The time limit for shrinking a failing sequence.
 const SHRINKING_MS: u32 = 240_000;
 
 /// Where sequences run: a local directory, and mounts of one cluster.
 pub struct Arena<'a> {
     local: PathBuf,
     mounts: Vec<Mount>,
-    /// Mounts again what was killed, at the same place.
+    /// Creates a mount at a path, also after a kill.
     mount: &'a dyn Fn(&Path) -> Result<Mount>,
     cases: u32,
     /// Whether the directories of a sequence are spread over the cluster's shards.
@@ -54,10 +54,10 @@ struct Case {
 }
 
 impl<'a> Arena<'a> {
-    /// Takes an empty local directory, and places to mount at.
+    /// Takes an empty local directory, and the mount points.
     ///
     /// # Errors
-    /// It can not be mounted.
+    /// Mounting fails.
     pub fn new(
         local: &Path,
         places: &[PathBuf],
@@ -81,10 +81,10 @@ impl<'a> Arena<'a> {
         self
     }
 
-    /// Runs sequences of these seeds.
+    /// Runs the sequences of these seeds.
     ///
     /// # Errors
-    /// What differs, the calls that it takes, and how to see it again.
+    /// The difference, the calls that cause it, and how to reproduce it.
     pub fn check(&mut self, kind: Kind, seeds: impl IntoIterator<Item = u64>) -> Result<()> {
         let arena = RefCell::new(self);
         for seed in seeds {
@@ -92,7 +92,7 @@ impl<'a> Arena<'a> {
                 cases: 1,
                 rng_seed: RngSeed::Fixed(seed),
                 max_shrink_time: SHRINKING_MS,
-                // A race seldom goes the same way twice.
+                // A race is rarely reproducible.
                 max_shrink_iters: if kind == Kind::Racing {
                     0
                 } else {
@@ -124,8 +124,8 @@ impl<'a> Arena<'a> {
         Ok(())
     }
 
-    /// Makes calls on both sides, in new directories; returns the first that made a difference, and which. In the end everything
-    /// is compared.
+    /// Makes the calls on both sides in new directories, and compares the whole state at the end. Returns the first
+    /// difference and its call.
     fn run(&mut self, kind: Kind, steps: &[Step]) -> Result<Option<String>> {
         self.cases += 1;
         let name = format!("case {}", self.cases);
@@ -168,7 +168,7 @@ impl<'a> Arena<'a> {
 
     fn step(&mut self, case: &mut Case, via: &mut usize, step: &Step) -> Result<Option<String>> {
         if step.via != *via {
-            // What is synced the other mount sees.
+            // The other mount sees only synced writes.
             let (local, mount) = (case.local.sync_all(*via), case.mount.sync_all(*via));
             ensure!(local == mount, "sync: local {local:?}; mount {mount:?}");
             *via = step.via;
@@ -196,7 +196,7 @@ fn first_of(mounts: &[Mount]) -> Result<&Mount> {
 
 impl Case {
     fn call(&mut self, step: &Step) -> Result<Option<String>> {
-        // What had the place of a handle is closed, which syncs it.
+        // Reusing a slot closes its handle, which syncs the file.
         let closed = match step.call {
             Call::Open(slot, ..)
             | Call::OpenUnnamed(slot, _)
@@ -260,13 +260,14 @@ impl Case {
         let all = |_: &Path| false;
         let local = look(&self.local, via, &mut self.times.0, &all).context("the local disk")?;
         let mount = look(&self.mount, via, &mut self.times.1, &all).context("the mount")?;
-        // All was synced.
+        // All files were synced.
         self.unsynced = Unsynced::default();
         self.unsynced.note(&self.local)?;
         Ok(difference(&local, &mount))
     }
 
-    /// After the mount was killed: what was open may have lost what was not synced, and is then on the local disk as it was found.
+    /// Compares both sides after a kill. Open files may have lost unsynced writes, so their contents are checked
+    /// separately and copied to the local disk.
     fn recover(&mut self) -> Result<Option<String>> {
         self.times = Default::default();
         let (here, there) = (self.local.root(0).to_owned(), self.mount.root(0).to_owned());
@@ -323,10 +324,10 @@ fn take_over(path: &Path, len: u64, bytes: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// The seeds that somebody asked for, or so many.
+/// The seeds in `QUARRY_MODEL_SEEDS`, or else `few` seeds.
 ///
 /// # Errors
-/// `QUARRY_MODEL_SEEDS` is no list of numbers and ranges as `7 10-20`.
+/// The variable is not a list of numbers and ranges such as `7 10-20`.
 pub fn seeds(few: u64) -> Result<Vec<u64>> {
     let Ok(text) = std::env::var("QUARRY_MODEL_SEEDS") else {
         return Ok((1..=few).collect());

@@ -12,10 +12,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-/// What no race on a local disk ends in.
+/// Errors that no race on a local disk causes.
 const UNKNOWN_TO_DISKS: [i32; 3] = [libc::EIO, libc::ESTALE, libc::ENOTCONN];
 
-/// Makes calls through the first two of these paths of one directory; the third is the witness. Returns what was wrong.
+/// Makes calls through the first two of these paths of one directory. The third is the witness. Returns the fault, if
+/// any.
 pub fn race(roots: Vec<PathBuf>, steps: &[Step]) -> Result<Option<String>> {
     let witness = roots.get(2).context("there are three mounts")?;
     let mut sides = [0, 1].map(|_| Side::new(roots.clone()));
@@ -44,9 +45,9 @@ pub fn race(roots: Vec<PathBuf>, steps: &[Step]) -> Result<Option<String>> {
     Ok(None)
 }
 
-/// Makes the calls of one mount and syncs; returns the first that failed as it must not.
+/// Makes the calls of one mount and syncs. Returns the first call that failed with a forbidden error.
 fn run(side: &mut Side, via: usize, heat: &[Step]) -> Option<String> {
-    // Who cuts a file ends a process that has it mapped.
+    // A truncation would raise SIGBUS in a process that has the file mapped.
     let is_made = |step: &&Step| step.via == via && !matches!(step.call, Call::Map(..));
     for step in heat.iter().filter(is_made) {
         let seen = side.call(step);
@@ -63,7 +64,7 @@ fn is_unknown_to_disks(seen: &Seen) -> bool {
     UNKNOWN_TO_DISKS.map(failure).contains(seen)
 }
 
-/// All that has a name, and its times to the nanosecond.
+/// Captures all named files, with their exact times.
 fn look_at(root: &Path) -> io::Result<(Look, Times)> {
     let (side, mut times) = (Side::new(vec![root.to_owned()]), Times::default());
     Ok((look(&side, 0, &mut times, &|_| false)?, times))

@@ -11,10 +11,10 @@ use std::os::fd::IntoRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Direct IO goes to and from memory, and to and from places, that are multiples of this.
+/// The alignment of buffers and offsets for direct IO.
 const SECTOR: u64 = 4_096;
 
-/// What a call said: the same on both sides, or it is a difference.
+/// The result of a call, which must be the same on both sides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Seen {
     /// A value or an errno.
@@ -46,28 +46,28 @@ pub struct Handle {
     pub file: File,
     /// The mount that it was opened through.
     pub via: usize,
-    /// It takes whole sectors alone.
+    /// Whether it was opened for direct IO, which needs whole sectors.
     pub is_direct: bool,
 }
 
-/// A directory that calls are made in, by one path for each mount of it.
+/// A directory in which calls are made, with one path for each mount of it.
 pub struct Side {
     roots: Vec<PathBuf>,
-    /// What is open.
+    /// The open files.
     pub handles: [Option<Handle>; SLOTS],
 }
 
-/// Does something as a user, in this thread alone.
+/// Runs `act` as a user, in this thread only.
 fn acting<T>(who: u32, act: impl FnOnce() -> T) -> T {
     if who == 0 {
         return act();
     }
     let uid = |id| set_thread_res_uid(None::<Uid>, Uid::from_raw(id), None::<Uid>);
     let gid = |id| set_thread_res_gid(None::<Gid>, Gid::from_raw(id), None::<Gid>);
-    // Root last and first, which may do the other.
+    // Only root may change the group, so the user is set last and restored first.
     gid(who)
         .and_then(|()| uid(who))
-        .expect("root may act as anybody");
+        .expect("root may act as any user");
     let done = act();
     uid(0)
         .and_then(|()| gid(0))
@@ -75,18 +75,18 @@ fn acting<T>(who: u32, act: impl FnOnce() -> T) -> T {
     done
 }
 
-/// The users' group becomes one of this thread's: what other threads have stays.
+/// Adds the users' group to this thread. Other threads are unaffected.
 pub fn join_group() -> io::Result<()> {
     Ok(rustix::thread::set_thread_groups(&[Gid::from_raw(GROUP)])?)
 }
 
-/// Bytes that tell which call wrote them, and are never those of a hole.
+/// Non-zero bytes that identify the call which wrote them.
 pub fn pattern(number: u32, len: u64) -> Vec<u8> {
     let byte = |at: u64| 1 + ((u64::from(number) * 41 + at) % 251) as u8;
     (0..len).map(byte).collect()
 }
 
-/// A copy that begins at a multiple of [`SECTOR`] in memory, and the range it has there.
+/// A copy that is aligned to [`SECTOR`] in memory, and its range in the buffer.
 fn aligned(bytes: &[u8]) -> (Vec<u8>, std::ops::Range<usize>) {
     let mut memory = vec![0; bytes.len() + SECTOR as usize];
     let from = memory.as_ptr().align_offset(SECTOR as usize);
@@ -96,7 +96,7 @@ fn aligned(bytes: &[u8]) -> (Vec<u8>, std::ops::Range<usize>) {
 }
 
 impl Handle {
-    /// What direct IO can be asked for.
+    /// Aligns the range if the handle uses direct IO.
     fn placed(&self, at: u64, len: u64) -> (u64, u64) {
         match self.is_direct {
             true => (at / SECTOR * SECTOR, len.next_multiple_of(SECTOR)),
@@ -117,8 +117,8 @@ impl Handle {
         self.file.write_at(&memory[range], at)
     }
 
-    /// Whether there is a hole, or data, where it is said to be. How finely they are told apart is a file system's own choice:
-    /// wrong is only what hides data.
+    /// Checks the result of SEEK_DATA or SEEK_HOLE. The granularity of holes depends on the file system, so only a
+    /// result that hides data is wrong.
     fn find(&self, at: u64, data: bool) -> io::Result<String> {
         let meta = self.file.metadata()?;
         if !meta.is_file() {
@@ -138,7 +138,7 @@ impl Handle {
             while at < to {
                 let len = (to - at).min(bytes.len() as u64) as usize;
                 let read = match self.file.read_at(&mut bytes[..len], at) {
-                    // It is open for writing alone, or for whole sectors.
+                    // The handle is write-only, or needs whole sectors.
                     Err(error)
                         if matches!(error.raw_os_error(), Some(libc::EBADF | libc::EINVAL)) =>
                     {
@@ -167,7 +167,7 @@ impl Handle {
     }
 }
 
-/// Copies until all is copied, or no more can be: how much goes at a time is a file system's own choice.
+/// Copies until the range or the source ends, because the length of a single copy depends on the file system.
 fn copy(from: &File, mut from_at: u64, to: &File, mut to_at: u64, len: u64) -> io::Result<u64> {
     let mut copied = 0;
     while copied < len {
@@ -181,7 +181,7 @@ fn copy(from: &File, mut from_at: u64, to: &File, mut to_at: u64, len: u64) -> i
 }
 
 impl Side {
-    /// Nothing is open in it.
+    /// Creates a side without open files.
     pub fn new(roots: Vec<PathBuf>) -> Side {
         Side {
             roots,
@@ -189,12 +189,12 @@ impl Side {
         }
     }
 
-    /// The directory through a mount; a local one has one path.
+    /// The directory's path through a mount. A local side has only one.
     pub fn root(&self, via: usize) -> &Path {
         &self.roots[via.min(self.roots.len() - 1)]
     }
 
-    /// Syncs what is open through a mount, so that others see it.
+    /// Syncs the files that are open through a mount, so that the other mount sees their writes.
     pub fn sync_all(&self, via: usize) -> Vec<Seen> {
         let open = self.handles.iter().flatten();
         let of_it = open.filter(|handle| handle.via == via);
@@ -206,7 +206,7 @@ impl Side {
     /// Makes a call.
     pub fn call(&mut self, step: &Step) -> Seen {
         let at = |name: &str| self.root(step.via).join(name);
-        // The handle of a call is one that its mount has opened.
+        // A call may use only handles that its own mount has opened.
         let get = |slot: Slot| {
             let open = self.handles[slot].as_ref();
             open.filter(|open| open.via == step.via)
@@ -235,7 +235,7 @@ impl Side {
             Call::Close(slot) => {
                 open!(*slot);
                 let open = self.handles[*slot].take().expect("it is open");
-                // SAFETY: the descriptor is its file's own, which gave it up.
+                // SAFETY: the file has given up its ownership of the descriptor.
                 let closed = unsafe { libc::close(open.file.into_raw_fd()) };
                 Seen::of(match closed {
                     0 => Ok(()),
@@ -245,7 +245,7 @@ impl Side {
             Call::Read(slot, len) => {
                 let open = open!(*slot);
                 let position = rustix::fs::tell(&open.file).unwrap_or(0);
-                // What `read` does, but where memory and place are aligned.
+                // Like `read`, with an aligned buffer and offset.
                 let bytes = open.read_at(position, *len);
                 if let Ok(bytes) = &bytes {
                     let next = rustix::fs::SeekFrom::Start(position + bytes.len() as u64);
@@ -271,7 +271,7 @@ impl Side {
             }
             Call::Position(Place { slot, at }) => {
                 let file = &open!(*slot).file;
-                // What a position in a directory is, is a file system's own.
+                // Directory offsets depend on the file system.
                 if file.metadata().is_ok_and(|meta| meta.is_dir()) {
                     return Seen::Text("a directory".to_owned());
                 }
@@ -286,7 +286,7 @@ impl Side {
                 let path = std::ffi::CString::new(at(name).into_os_string().into_encoded_bytes());
                 let path = path.expect("no name has a NUL");
                 let done = acting(who, || {
-                    // SAFETY: the path is a string that ends with a NUL.
+                    // SAFETY: the path is NUL-terminated.
                     let done = unsafe { libc::truncate(path.as_ptr(), *len as i64) };
                     match done {
                         0 => Ok(()),
@@ -410,7 +410,7 @@ impl Side {
         }
     }
 
-    /// Keeps what was opened; what had its place is closed.
+    /// Stores a new handle in its slot, and closes the previous one.
     fn keep(
         &mut self,
         via: usize,
@@ -459,8 +459,8 @@ pub fn xattr_names(path: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// The attributes that are the same everywhere. Left out are the numbers of inode and device, how much room there is on a disk,
-/// the length of a directory (its entries here), and times, which are compared as [`super::look()`] does.
+/// The attributes that must match. Omits the inode and device numbers, the disk usage, the size of a directory (its
+/// entry count on a mount), and the times, which [`super::look()`] compares.
 pub fn shown(meta: &fs::Metadata) -> String {
     let len = if meta.is_dir() { 0 } else { meta.len() };
     format!(

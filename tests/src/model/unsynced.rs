@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
-/// The contents that open files had since they were synced last, the oldest first, by the local side's inodes.
+/// All versions of each open file since its last sync, oldest first, by local inode.
 #[derive(Debug, Default)]
 pub struct Unsynced(HashMap<u64, Vec<Vec<u8>>>);
 
@@ -20,12 +20,12 @@ pub fn inode(side: &Side, slot: usize) -> Option<u64> {
 }
 
 impl Unsynced {
-    /// A file was synced: all that was written before is to be there.
+    /// Notes that a file was synced, so its earlier writes must survive.
     pub fn handle_sync(&mut self, inode: u64) {
         self.0.remove(&inode);
     }
 
-    /// A call was made: notes what is in each open file.
+    /// Records the contents of each open file after a call.
     pub fn note(&mut self, side: &Side) -> io::Result<()> {
         let mut open = HashMap::new();
         for handle in side.handles.iter().flatten() {
@@ -33,7 +33,7 @@ impl Unsynced {
             if !meta.is_file() || open.contains_key(&meta.ino()) {
                 continue;
             }
-            // It may be open for writing alone.
+            // The handle may be write-only.
             let file = File::open(format!("/proc/self/fd/{}", handle.file.as_raw_fd()))?;
             let bytes = contents(&file)?;
             let mut history = self.0.remove(&meta.ino()).unwrap_or_default();
@@ -42,17 +42,17 @@ impl Unsynced {
             }
             open.insert(meta.ino(), history);
         }
-        // What nobody has open was closed, which syncs it.
+        // The other files were closed, which syncs them.
         self.0 = open;
         Ok(())
     }
 
-    /// Whether a file need not be what it was.
+    /// Whether a file has unsynced changes.
     pub fn is_open(&self, inode: u64) -> bool {
         self.0.get(&inode).is_some_and(|history| history.len() > 1)
     }
 
-    /// What is wrong with what was found of a file, if anything.
+    /// Describes how a file's contents violate the rule, if they do.
     pub fn fault(&self, inode: u64, found: &[u8]) -> Option<String> {
         fault(self.0.get(&inode)?, found)
     }

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The time for anything that the cluster does by itself, on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(240);
+pub const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A `quarry` command of `user`. Local paths are relative to the clients' directory.
 pub fn command(drill: &Drill, user: &str, words: &str) -> Command {
@@ -41,9 +41,9 @@ pub fn log(drill: &Drill, name: &str) -> Result<File> {
     Ok(File::options().create(true).append(true).open(path)?)
 }
 
-/// Repeats a check until it passes. After [`PATIENCE`], returns its error.
+/// Repeats a check until it passes. After [`TIMEOUT`], returns its error.
 pub fn eventually(mut check: impl FnMut() -> Result<()>) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match check() {
             Err(_) if Instant::now() < deadline => std::thread::sleep(Duration::from_secs(1)),

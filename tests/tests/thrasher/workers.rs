@@ -1,6 +1,6 @@
 //! The Python processes that use the cluster. `tests/thrasher/worker.py` lists the requests that they answer.
 
-use crate::admin::{self, PATIENCE};
+use crate::admin::{self, TIMEOUT};
 use crate::frontends::{DAY_SECONDS, MOUNTS};
 use crate::shape::{Shape, USERS};
 use anyhow::{Context, Result};
@@ -92,7 +92,7 @@ impl Workers {
         }
         let mut replies = Vec::new();
         for worker in &self.all {
-            let reply = worker.replies.recv_timeout(PATIENCE);
+            let reply = worker.replies.recv_timeout(TIMEOUT);
             let reply = reply.with_context(|| worker.failure(request))?;
             if !reply.is_empty() {
                 replies.push(format!("{}: {reply}", worker.name));

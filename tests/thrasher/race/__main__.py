@@ -62,7 +62,7 @@ class Race:
         self.calls = collections.Counter()
         self.errors = 0
         self.defects = 0
-        # What each racer must do before its next step.
+        # The tasks that each racer must run before its next step.
         self.tasks = {}
         self.racers = []
         self.start = time.monotonic()

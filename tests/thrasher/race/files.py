@@ -210,14 +210,14 @@ class Log(File):
         while (at := len(self.known) - offset) + HEAD <= len(data):
             head = data[at : at + HEAD]
             assert head not in self.ends, f"the record {head} is repeated at offset {offset + at}"
-            assert head in self.unread, f"nobody appended what is at offset {offset + at}: {show(data[at:])}"
+            assert head in self.unread, f"no racer appended the record at offset {offset + at}: {show(data[at:])}"
             record, began = self.unread.pop(head)
             self.check_size(began, len(self.known))
             self.known += record
             self.ends[head] = len(self.known)
         check_bytes(offset, data[:at], [self.known])
         rest = data[at:]
-        assert not rest or any(head.startswith(rest) for head in self.unread), f"nobody appended the end: {show(rest)}"
+        assert not rest or any(head.startswith(rest) for head in self.unread), f"unknown final record: {show(rest)}"
         sizes, self.early_sizes = self.early_sizes, []
         for early in sizes:
             self.check_size(*early)
@@ -320,7 +320,7 @@ class Zeros(File):
         assert size in (0, 65, 500, 5000) or at_most and size < 5000, f"wrong size {size}"
 
     def check_data(self, mark, offset, data, padded):
-        assert not any(data), f"nobody wrote {show(data)}"
+        assert not any(data), f"no racer wrote {show(data)}"
 
     def step(self, racer):
         self.changes_left -= 1

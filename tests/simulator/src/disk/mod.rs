@@ -74,7 +74,7 @@ impl Entry {
     }
 }
 
-/// A sync in progress. It covers only what was written before it began.
+/// A sync in progress. It covers only the writes that preceded it.
 pub struct Sync {
     sequence: u64,
     inodes: Vec<(Node, Contents, u64)>,

@@ -1,4 +1,4 @@
-//! Bad input gets an error that names the thing and the remedy, and loses nothing.
+//! Bad input gets an error that names the object and the remedy, and loses no data.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
@@ -17,7 +17,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Runs a command that must fail, and say all of `parts`.
+/// Runs a command that must fail with all of `parts` in its error.
 fn fails(mut command: Command, parts: &[&str]) -> Result<()> {
     let output = command.stdin(Stdio::null()).output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -37,7 +37,7 @@ fn fails(mut command: Command, parts: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// So many random bytes in a file.
+/// Writes `len` random bytes to a file.
 fn random_file(path: &Path, seed: u64, len: usize) -> Result<Vec<u8>> {
     let mut bytes = vec![0; len];
     SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -150,7 +150,7 @@ fn invalid_names_and_paths_are_refused() -> Result<()> {
         &["/loop/x", "symbolic links"],
     )?;
 
-    // No argument of a process has a NUL in it, and no path a name with '/': programs can try.
+    // A command line cannot carry a NUL, nor a name that contains '/', but a program can send them.
     tokio::runtime::Runtime::new()?.block_on(hostile_names(&dev))?;
 
     ensure!(
@@ -166,7 +166,7 @@ fn invalid_names_and_paths_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Names that only a program of its own can send.
+/// Names that only a library client can send.
 async fn hostile_names(dev: &Dev) -> Result<()> {
     let client = Client::connect(ClientFile::load(&dev.client_file())?).await?;
     let names: [&[u8]; 7] = [b"", b".", b"..", b"a/b", b"/", b"a\0b", &[b'n'; 256]];
@@ -216,12 +216,12 @@ fn a_full_cluster_says_so_and_keeps_what_it_has() -> Result<()> {
         }
     }
     ensure!(stored.len() > 2, "the disk was full from the beginning");
-    // Small ones find room for a while yet; nobody finds it for a large one.
+    // Small files still fit for a while, but a large one does not.
     fails(
         dev.quarry(["put", old, "/large"]),
         &["/large", "full disk (disk 1)", "add disks, or remove files"],
     )?;
-    // The metaserver hears of it with the next heartbeat.
+    // The next heartbeat reports it to the metaserver.
     let until = Instant::now() + Duration::from_secs(15);
     loop {
         let status = String::from_utf8(dev.ok(["status"])?.stdout)?;
@@ -231,7 +231,7 @@ fn a_full_cluster_says_so_and_keeps_what_it_has() -> Result<()> {
         ensure!(Instant::now() < until, "the status never says so: {status}");
         std::thread::sleep(Duration::from_millis(100));
     }
-    // A replacement that does not fit leaves what was there.
+    // A replacement that does not fit leaves the old file intact.
     let other = scratch.path().join("other");
     random_file(&other, 4, 90 << 20)?;
     let other = other.to_str().context("utf-8")?;
@@ -252,7 +252,7 @@ fn a_full_cluster_says_so_and_keeps_what_it_has() -> Result<()> {
         !listed.contains("large"),
         "half a file is visible: {listed}"
     );
-    // Metadata go on: removing files must be possible.
+    // Metadata operations continue, because removing files must be possible.
     dev.ok(["rm", &stored[0]])?;
     dev.ok(["mkdir", "/still works"])?;
     Ok(())
@@ -288,7 +288,7 @@ fn a_full_cluster_takes_files_again_soon_after_some_were_removed() -> Result<()>
         ensure!(stored.len() < 40, "the disk is never full");
     }
     ensure!(stored.len() > 10, "the disk was full from the beginning");
-    // They could be had back for a day. A lease passes before anything of them goes.
+    // The files would be restorable for a day. No chunk is deleted before a lease has passed.
     cluster.ok(&stored)?;
     let removed = Instant::now();
     while !put("/again")? {
@@ -316,7 +316,7 @@ fn a_full_disk_among_others_is_passed_over() -> Result<()> {
         text.replace("disk-1", path.to_str().context("utf-8")?),
     )?;
     cluster.start_all(2)?;
-    // Somebody else fills the file system.
+    // Another program fills the file system.
     let found = rustix::fs::statvfs(disk.path())?;
     let free = (found.f_bavail * found.f_frsize).saturating_sub(2 << 20);
     quarry_tests::run::tool(
@@ -360,14 +360,14 @@ fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
     cluster.ok(["mkdir", "/d"])?;
     let status = String::from_utf8(cluster.ok(["status"])?.stdout)?;
     ensure!(status.contains("nearly full"), "{status}");
-    // About every second one closes its connection before the metaserver has read the end of its stream.
+    // About half of the clients close their connection before the metaserver has read the end of their stream.
     (0..6).try_for_each(|_| cluster.ok(["ls", "/"]).map(drop))?;
     let log = fs::read_to_string(cluster.folder("metaserver-1").join("log"))?;
     ensure!(log.contains("WARN") && log.contains("nearly full"), "{log}");
     ensure!(!log.contains("a stream"), "a client that leaves: {log}");
     cluster.stop("metaserver-1")?;
 
-    // Before a start, which would set room aside for the log; what is left then goes after it.
+    // Fill before the start, which would reserve space for the log, and take the remainder afterwards.
     let fill = |left: u64| -> Result<()> {
         let found = rustix::fs::statvfs(own.path())?;
         let free = (found.f_bavail * found.f_frsize).saturating_sub(left);
@@ -433,7 +433,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     let bytes = random_file(&local, 6, 2 << 20)?;
     cluster.ok(["put", local.to_str().context("utf-8")?, "/file"])?;
 
-    // The certificates of another cluster, in time and out of it.
+    // The certificates of another cluster, and expired ones.
     let mut other = Processes::init(&at("other"), &Processes::free_addresses(3)?, None)?;
     other.start_all(2)?;
     let foreign = {
@@ -463,7 +463,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
         client(&at("none.toml")),
         &["none.toml", "quarry dev", "quarry user add"],
     )?;
-    // Others at the address of the metaserver.
+    // Other servers at the metaserver's address.
     let right = ClientFile::load(&cluster.client_file())?;
     for (id, folder, said) in [
         (
@@ -509,7 +509,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
         .arg(other.folder("dataserver-2").join("identity.pem"));
     fails(run, &["cluster"])?;
 
-    // An identity that another process has, which runs.
+    // An identity that a running process already uses.
     let mut run = cluster.command("dataserver-2");
     run.arg("--identity")
         .arg(cluster.folder("dataserver-1").join("identity.pem"));
@@ -525,7 +525,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
         "{status}"
     );
 
-    // A state that is away: another one is not begun in its place.
+    // A missing state is not replaced by a new one.
     let state = cluster.folder("metaserver-1").join("state");
     let away = cluster.folder("metaserver-1").join("away");
     cluster.kill("metaserver-1")?;
@@ -609,11 +609,11 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     fs::remove_dir_all(&disk)?;
     fs::rename(at("away"), &disk)?;
 
-    // After all of that both clusters are as they were.
+    // Both clusters are unharmed.
     cluster.start("dataserver-2")?;
     other.start("dataserver-2")?;
     for server in ["dataserver-1", "dataserver-2"] {
-        // Each has a copy that is enough.
+        // Either replica is enough.
         cluster.kill(server)?;
         ensure!(
             cluster.ok(["cat", "/file"])?.stdout == bytes,

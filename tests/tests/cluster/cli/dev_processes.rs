@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 const PROCESSES: &[&str] = &["--metaservers", "3", "--processes"];
 
-/// What must not wait for a deadline: less than the 30 s after which servers that do not stop are killed.
+/// The limit for a prompt stop. It is below the 30 s after which servers are killed.
 const PROMPT: Duration = Duration::from_secs(15);
 
 fn status(dev: &Dev) -> Result<Value> {
@@ -34,13 +34,13 @@ fn pid(dev: &Dev, name: &str) -> Result<u64> {
     server(dev, name)?["pid"].as_u64().context("no process")
 }
 
-/// The state of a process as the kernel has it, if there is such a process.
+/// The state letter of a process in /proc, if the process exists.
 fn kernel_state(pid: u64) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
-/// The command lines of all processes that have something to do with a directory.
+/// The command lines of all processes that mention a directory.
 fn processes_of(dir: &Path) -> Result<Vec<String>> {
     let dir = dir.to_str().context("utf-8")?;
     let mut found = Vec::new();
@@ -54,13 +54,13 @@ fn processes_of(dir: &Path) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Runs a `quarry dev` command that must fail; returns what it said.
+/// Runs a `quarry dev` command that must fail, and returns its standard error.
 fn refused(dev: &Dev, args: &[&str]) -> Result<String> {
     let dir = dev.dir().to_str().context("utf-8")?;
     dev.refused(["dev"].iter().chain(args).chain(&["--dir", dir]))
 }
 
-/// Whether the tree that was put is there, whole.
+/// Whether the uploaded tree is intact.
 fn is_whole(dev: &Dev, tree: &Path, scratch: &Path) -> Result<()> {
     let back = scratch.join("back");
     let (from, to) = ("/tree", back.to_str().context("utf-8")?);
@@ -90,7 +90,7 @@ fn files_stay_usable_while_servers_are_killed_paused_and_started() -> Result<()>
     pids.sort_unstable();
     pids.dedup();
     ensure!(pids.len() == 7, "not each in a process: {pids:?}");
-    // Clusters of one process are started with the same.
+    // Single-process clusters use the same configuration files.
     for file in ["meta-1/metaserver.toml", "dataserver-1/dataserver.toml"] {
         let file = dir.join(file);
         dev.ok(["config", "check", file.to_str().context("utf-8")?])?;
@@ -118,7 +118,7 @@ fn files_stay_usable_while_servers_are_killed_paused_and_started() -> Result<()>
 
     dev.stop()?;
     ensure!(processes_of(&dir)?.is_empty(), "{:?}", processes_of(&dir)?);
-    // On the same state in one process, which has no servers that could be killed one by one.
+    // The same state in one process, whose servers cannot be killed individually.
     dev.start_again_with(&[])?;
     is_whole(&dev, &tree, scratch.path())?;
     let said = refused(&dev, &["kill", "data-1"])?;
@@ -127,7 +127,7 @@ fn files_stay_usable_while_servers_are_killed_paused_and_started() -> Result<()>
     let said = refused(&dev, &["kill", "data-1"])?;
     ensure!(said.contains("no cluster is running"), "{said}");
 
-    // And in processes again; they end with the one that started them, and are in nobody's way.
+    // Back to separate processes. They exit with their parent, and do not block the next start.
     dev.start_again_with(PROCESSES)?;
     dev.kill()?;
     dev.start_again()?;
@@ -173,7 +173,7 @@ fn a_new_metaserver_gets_the_leaders_settings(dev: &Dev, scratch: &Path) -> Resu
         ensure!(text.contains(part), "{text}");
     }
     dev.ok(["metaserver", "remove", "4"])?;
-    // Not where a dataserver is.
+    // A dataserver's address is refused.
     let taken = server(dev, "data-1")?["address"].clone();
     let (taken, out) = (taken.as_str().context("an address")?, format!("{out}-2"));
     let said = dev.refused(["metaserver", "add", taken, "--out", &out])?;
@@ -237,7 +237,7 @@ fn a_server_that_ends_by_itself_is_reported_and_not_started_again() -> Result<()
     ensure!(server["state"] == "dead" && server["pid"].is_null());
     ensure!(server["ended"] == "signal: 9 (SIGKILL)", "{server}");
 
-    // One that can not start says why.
+    // A server that cannot start reports the cause.
     let address = server["address"].as_str().context("an address")?;
     let in_its_place = UdpSocket::bind(address)?;
     let output = dev.command(&["start", "data-1"]).output()?;
@@ -246,7 +246,7 @@ fn a_server_that_ends_by_itself_is_reported_and_not_started_again() -> Result<()
     for part in ["data-1 failed to start", "data-1.log", address] {
         ensure!(said.contains(part), "'{part}' is missing: {said}");
     }
-    // And so does the whole cluster, which leaves nothing behind.
+    // So does the whole cluster, which leaves no process behind.
     dev.run(&["stop"])?;
     let output = dev.command(&["--processes", "--detach"]).output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -276,7 +276,7 @@ fn paused_servers_and_those_that_wait_stop_at_once() -> Result<()> {
     ] {
         dev.run(&args)?;
     }
-    // It waits for metaservers, of which too few are there.
+    // The dataserver waits, because the metaservers have no quorum.
     let mut command = dev.command(&["start", "data-1"]);
     let mut starting = command
         .stderr(Stdio::null())
@@ -317,7 +317,7 @@ fn ctrl_c_stops_a_cluster_as_stop_does() -> Result<()> {
             .arg("--dir")
             .arg(&dir)
             .env("XDG_CONFIG_HOME", scratch.path());
-        // A terminal sends it to all processes of its foreground.
+        // A terminal signals its whole foreground process group.
         command.process_group(0).stderr(Stdio::piped());
         let process = quarry_tests::cluster::start_and_wait(&mut command)?;
         let group = Pid::from_raw(i32::try_from(process.id())?).context("a group")?;
@@ -360,7 +360,7 @@ impl Detached<'_> {
         let mut command = std::process::Command::new(quarry_tests::run::quarry());
         command.arg("dev").args(args).arg("--dir").arg(self.dir);
         command.env("XDG_CONFIG_HOME", self.dir.with_extension("xdg"));
-        // Of servers that are started by hand: these have their own.
+        // These variables are for manually started servers, and must be ignored here.
         command.envs([("QUARRY_LISTEN", "127.0.0.1:1"), ("QUARRY_DIR", "/none")]);
         command
     }
@@ -370,7 +370,7 @@ impl Detached<'_> {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// What is shown, and whether somebody leads.
+    /// The status, and whether there is a leader.
     fn status(&self) -> Result<(Value, bool)> {
         let output = self.command(&["status", "--json"]).output()?;
         Ok((

@@ -73,8 +73,7 @@ fn trees_come_back_identical_also_after_everything_was_killed() -> Result<()> {
     make(&at("odd"), 20_261_124, Scale::Large)?;
     real_files(&at("real"), 5_000)?;
 
-    // On a file system of its own, sparse: the test needs little room on a machine's large disk,
-    // of which the servers would keep 5 % free.
+    // A separate sparse file system, because the servers would reserve 5 % of the machine's large disk.
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
     let mut dev = Dev::start(&disk.path().join("cluster"), 3)?;
     for name in ["odd", "real"] {
@@ -90,7 +89,7 @@ fn trees_come_back_identical_also_after_everything_was_killed() -> Result<()> {
         fs::remove_dir_all(at("back"))?;
     }
 
-    // Everything dies in the middle of a further upload, once something of it can be seen.
+    // Kill all servers in the middle of another upload, once part of it is visible.
     make(&at("further"), 7, Scale::Medium)?;
     let mut upload = dev.quarry(["put", "-r", at("further").to_str().context("utf-8")?, "/"]);
     let mut upload = upload.stderr(Stdio::null()).spawn()?;
@@ -125,7 +124,7 @@ fn trees_come_back_identical_also_after_everything_was_killed() -> Result<()> {
         assert_same(&at(name), &at("back").join(name))?;
         fs::remove_dir_all(at("back"))?;
     }
-    // Of the further tree, what is there is whole.
+    // Every file of the interrupted upload that exists is complete.
     dev.ok([
         "get",
         "-r",
@@ -134,7 +133,7 @@ fn trees_come_back_identical_also_after_everything_was_killed() -> Result<()> {
     ])?;
     let checked = whole_files(&at("further"), &at("part"))?;
     println!("{checked} files of the interrupted upload were there, all whole");
-    // And it can simply be run again.
+    // The upload can be repeated.
     dev.ok(["put", "-r", at("further").to_str().context("utf-8")?, "/"])?;
     fs::create_dir(at("back"))?;
     dev.ok([

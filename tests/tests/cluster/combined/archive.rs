@@ -102,7 +102,7 @@ impl Site {
     }
 }
 
-/// Where a file is after so many renames.
+/// The path of a file after `step` renames.
 fn place(name: &str, step: usize) -> String {
     format!("/{}/{name}-{step}", step % 3)
 }
@@ -302,7 +302,7 @@ mod long {
                 site.checkpoints
             ))?;
 
-            // Opening a pipe that nobody reads never returns.
+            // Opening a pipe without a reader blocks forever.
             for entry in Vec::from_iter(fs::read_dir(small.join("archive"))?) {
                 let pipe = disk.path().join("pipe");
                 tool("mkfifo", [&pipe])?;

@@ -1,4 +1,4 @@
-//! Runs the shell scripts in this folder, each against a cluster with a mount.
+//! Runs the shell scripts in this directory, each against a cluster with a mount.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Sandbox;

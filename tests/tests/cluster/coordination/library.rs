@@ -1,4 +1,4 @@
-//! In a long-lived client, locks and staged files must end before their session does.
+//! In a long-lived client, locks and pending files must end before their session does.
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile, LockOptions, Upload};
@@ -75,11 +75,11 @@ async fn a_precondition_holds_until_the_commit(one: &Client, other: &Client) -> 
     );
     ensure!(one.stat(b"/upload").await.is_err());
 
-    // The staged file was the next inode.
-    let staged = one.stat_inode(InodeId(before.0 + 1)).await?;
-    ensure!(staged.size == 3 << 20 && staged.links == 0, "{staged:?}");
+    // The pending file was the next inode.
+    let pending = one.stat_inode(InodeId(before.0 + 1)).await?;
+    ensure!(pending.size == 3 << 20 && pending.links == 0, "{pending:?}");
     let released = async {
-        while !is_released(one, staged.inode).await? {
+        while !is_released(one, pending.inode).await? {
             sleep(Duration::from_millis(20)).await;
         }
         anyhow::Ok(())
@@ -106,7 +106,7 @@ async fn is_released(client: &Client, inode: InodeId) -> Result<bool> {
 }
 
 #[test]
-fn locks_and_staged_files_end_before_their_session() -> Result<()> {
+fn locks_and_pending_files_end_before_their_session() -> Result<()> {
     let sandbox = Sandbox::start(3)?;
     let file = ClientFile::load(&sandbox.dev.client_file())?;
     tokio::runtime::Runtime::new()?.block_on(async {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn many_clients_append_through_three_changes_of_leaders() -> Result<()> {
-    // At more than a thousand records a second all would be over before anything happens.
+    // Unpaced, at over a thousand records a second, the appends would end before the first fault.
     let (writers, records, pace) = match is_long() {
         true => (100, 1_000, 0),
         false => (30, 120, 50),

@@ -19,7 +19,7 @@ const SETUP: Setup = Setup {
     settings: &[("QUARRY_OUT_AFTER_SECONDS", "5")],
 };
 
-/// Files of the tree, and the longest of them in bytes: work for some seconds.
+/// The number of files and their maximum length in bytes, for a few seconds of work.
 const FILES: usize = 1_500;
 const LEN_MAX: usize = 100_000;
 
@@ -33,12 +33,12 @@ fn make_files(drill: &mut Drill, dir: &Path, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Whether there is anything in a directory, which may not be there yet.
+/// Whether a directory exists and has entries.
 fn has_entries(dir: &Path, name: &str) -> bool {
     fs::read_dir(dir.join(name)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// Runs a command to its good end, and does something once it is at work.
+/// Runs a command that must succeed, and injects a fault once it is under way.
 fn in_the_middle(
     drill: &mut Drill,
     args: &[&str],
@@ -61,7 +61,7 @@ fn in_the_middle(
     Ok(())
 }
 
-/// The leader and a dataserver die; others take their places before they are back.
+/// Kills the leader and a dataserver. Others take over before they return.
 fn two_die(drill: &mut Drill) -> Result<()> {
     let (leader, _) = drill.leader()?;
     let all = drill.dataservers();
@@ -74,15 +74,15 @@ fn two_die(drill: &mut Drill) -> Result<()> {
     })
 }
 
-/// What a directory of the cluster has is what a local one has.
-fn is_as(drill: &Drill, remote: &str, local: &Path) -> Result<()> {
+/// Checks that a directory of the cluster equals a local one.
+fn check_equal(drill: &Drill, remote: &str, local: &Path) -> Result<()> {
     let back = drill.local().join("back");
     drill.cluster.ok(["get", "-r", remote, utf8(&back)?])?;
     assert_same(local, &back)?;
     Ok(fs::remove_dir_all(back)?)
 }
 
-/// A new place for backups.
+/// Creates a backup repository.
 fn new_target(drill: &mut Drill) -> Result<PathBuf> {
     let name = format!("backups-{:08x}", drill.random.random::<u32>());
     let target = drill.local().join(name);
@@ -107,11 +107,11 @@ fn backups_go_on() -> Result<()> {
     })
 }
 
-/// While the leader and a dataserver die, and all lose power.
+/// Backups and restores survive the loss of the leader and a dataserver, and a power cut.
 fn backups_and_restores(drill: &mut Drill, tree: &Path) -> Result<()> {
     let (mut target, strikes) = (PathBuf::new(), [Drill::cut_power, two_die]);
     for strike in strikes {
-        // All is read for it: what an earlier backup has would be taken over.
+        // A new repository has no blobs to reuse, so the backup reads every file.
         target = new_target(drill)?;
         let create = ["backup", "create", "/tree", utf8(&target)?];
         let is_begun = |_: &Drill| Ok(has_entries(&target, "running"));
@@ -131,13 +131,13 @@ fn backups_and_restores(drill: &mut Drill, tree: &Path) -> Result<()> {
         Ok(!listed.stdout.is_empty())
     };
     in_the_middle(drill, &restore, is_begun, Drill::cut_power)?;
-    is_as(drill, "/restored", tree)?;
+    check_equal(drill, "/restored", tree)?;
     drill.cluster.ok(["rm", "-r", "/restored"])?;
     drill.cluster.ok(["backup", "verify", "--deep", place])?;
     Ok(fs::remove_dir_all(target)?)
 }
 
-/// What was changed in a directory since its snapshot is undone as a whole.
+/// A restore undoes all changes to a directory since its snapshot.
 fn a_directory_comes_back(drill: &mut Drill, tree: &Path) -> Result<()> {
     drill.cluster.ok(["snapshot", "create", "/tree", "good"])?;
     drill.cluster.ok(["rm", "-r", "/tree/a/1", "/tree/b"])?;
@@ -149,12 +149,12 @@ fn a_directory_comes_back(drill: &mut Drill, tree: &Path) -> Result<()> {
     };
     let restore = ["snapshot", "restore", "/tree", "--at", "good"];
     in_the_middle(drill, &restore, is_at_work, two_die)?;
-    is_as(drill, "/tree", tree)?;
+    check_equal(drill, "/tree", tree)?;
     let delete = ["snapshot", "delete", "/tree", "good"];
     drill.cluster.ok(delete).map(drop)
 }
 
-/// The leader makes a scheduled backup and is cut off: the next one makes it.
+/// The leader is partitioned during a scheduled backup, and its successor completes it.
 fn a_schedule_moves_on(drill: &mut Drill) -> Result<()> {
     let target = new_target(drill)?;
     let place = utf8(&target)?;

@@ -19,12 +19,12 @@ const SETUP: Setup = Setup {
     settings: &[("QUARRY_OUT_AFTER_SECONDS", "5")],
 };
 
-/// Bytes of the file that goes up and down: several chunks.
+/// The length of the transferred file, which spans several chunks.
 fn len() -> usize {
     if is_long() { 400_000_000 } else { 80_000_000 }
 }
 
-/// Whoever is silent for so long is missed.
+/// A dataserver that is silent for this long is marked down.
 const DOWN: Duration = Duration::from_secs(7);
 
 fn some_dataserver(drill: &mut Drill) -> Result<String> {
@@ -64,7 +64,7 @@ fn busiest(drill: &Drill, transfer: &mut Child) -> Result<String> {
     }
 }
 
-/// Runs a transfer by the command line and kills a dataserver that has a part in it.
+/// Runs a transfer command, and kills a dataserver that takes part in it.
 fn transfer_with_a_death(drill: &mut Drill, args: &[&str], transport: &str) -> Result<()> {
     let mut command = drill.cluster.quarry(args);
     let mut transfer = command.env("QUARRY_READ_TRANSPORT", transport).spawn()?;
@@ -109,7 +109,7 @@ fn dataservers_are_killed_in_transfers() -> Result<()> {
     })
 }
 
-/// Who wakes up after the groups have moved acknowledges nothing under its old epoch.
+/// A dataserver that resumes after its groups have moved acknowledges no write under its old epoch.
 #[test]
 fn dataservers_are_paused() -> Result<()> {
     let setup = Setup {
@@ -153,14 +153,14 @@ fn dataservers_are_cut_off() -> Result<()> {
                 peers.retain(|server| *server != some[0]);
                 let fault = match shape {
                     0 => Fault::cut(&some, &clients),
-                    // Not from its peers: writes go on through it, and must not count.
+                    // It still reaches its peers, so writes continue through it, but must not be acknowledged.
                     1 => Fault::cut(&some, &metaservers),
                     2 => Fault::cut(&some, &peers),
                     3 => Fault::cut_one_way(&some, &metaservers),
                     4 => Fault::cut_one_way(&peers, &some),
                     _ => Fault::cut_one_way(&some, &clients),
                 };
-                // In a few minutes there is time for some of them.
+                // A short drill runs only some shapes.
                 if !drill.is_long && shape > 1 {
                     continue;
                 }
@@ -178,8 +178,7 @@ fn dataservers_are_cut_off() -> Result<()> {
     })
 }
 
-/// A client that sleeps for longer than its lease finds its session lost, and what it was told to do is done or is
-/// reported.
+/// A client that is paused beyond its lease loses its session, and either completes its command or reports the failure.
 #[test]
 fn clients_are_paused() -> Result<()> {
     let setup = Setup {

@@ -13,7 +13,7 @@ fn disk_of(drill: &Drill, server: &str) -> PathBuf {
     drill.cluster.folder(server).join("disk-1")
 }
 
-/// Starts a server that must refuse its disk, and say so with these words.
+/// Starts a server that must refuse its disk with this message.
 fn start_is_refused(drill: &mut Drill, server: &str, words: &str) -> Result<()> {
     ensure!(drill.cluster.start(server).is_err(), "{server} started");
     let log = fs::read_to_string(drill.cluster.folder(server).join("log"))?;
@@ -24,7 +24,7 @@ fn start_is_refused(drill: &mut Drill, server: &str, words: &str) -> Result<()> 
     Ok(())
 }
 
-/// An operator says that the disk is gone for good.
+/// Starts a server whose old disk the operator has declared lost.
 fn start_with_a_new_disk(drill: &mut Drill, server: &str) -> Result<()> {
     let disk = disk_of(drill, server);
     let disk = disk.to_str().context("utf-8")?;
@@ -35,7 +35,7 @@ fn start_with_a_new_disk(drill: &mut Drill, server: &str) -> Result<()> {
     Ok(())
 }
 
-/// A copy of a disk as it is now.
+/// Copies a disk's directory.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let args = ["-a", "--sparse=always"]
         .map(Path::new)
@@ -44,7 +44,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     tool("cp", args).map(drop)
 }
 
-/// Away for so long that its groups move, and back with all that it had.
+/// A disk is away until its groups have moved, and returns with all its data.
 fn returns_after_its_groups_moved(drill: &mut Drill, one: &str) -> Result<()> {
     drill.strike_and(&Fault::Killed(vec![one.to_owned()]), |drill| {
         drill.wait_until_clean_without(one)?;
@@ -64,7 +64,7 @@ fn is_emptied(drill: &mut Drill, one: &str) -> Result<()> {
     drill.wait_until_clean()
 }
 
-/// One is away already: two that go at once may take the second copy of something with them.
+/// One is already away, because losing two at once could take the second replica of a chunk.
 fn are_swapped(drill: &mut Drill, one: &str, other: &str) -> Result<()> {
     drill.cluster.kill(one)?;
     drill.wait_until_clean_without(one)?;
@@ -109,7 +109,7 @@ fn is_lost_for_good(drill: &mut Drill, one: &str) -> Result<()> {
     drill.wait_until_clean_without(one)
 }
 
-/// One thing after the other, each with another dataserver; between two all groups are clean.
+/// The faults run in sequence, each on another dataserver. All groups become clean in between.
 #[test]
 fn no_byte_is_lost_whatever_happens_to_a_disk() -> Result<()> {
     let setup = Setup {
@@ -134,7 +134,7 @@ fn no_byte_is_lost_whatever_happens_to_a_disk() -> Result<()> {
             is_rolled_back_to_an_older_copy(drill, c)?;
             are_swapped(drill, d, e)?;
             if drill.is_long {
-                // The same with what repair has built.
+                // The same with the replicas that repair has built.
                 is_emptied(drill, a)?;
                 is_rolled_back_to_an_older_copy(drill, b)?;
                 are_swapped(drill, a, c)?;

@@ -7,10 +7,10 @@ use quarry_tests::load::{Kind, Plan};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Servers that die.
+/// The number of kills.
 const DEATHS: usize = 20;
 
-/// What a death does shows within this.
+/// The effects of a kill show within this time.
 const LASTING: Duration = Duration::from_secs(8);
 
 const SETUP: Setup = Setup {
@@ -25,8 +25,7 @@ const SETUP: Setup = Setup {
     settings: &[("QUARRY_OUT_AFTER_SECONDS", "600")],
 };
 
-/// Kills a server so many times and prints, for each kind of operation, how long there was none, and how long the
-/// slowest took.
+/// Kills servers repeatedly, and prints the longest gap and the slowest operation of each kind.
 fn measure(
     setup: Setup,
     mut victim: impl FnMut(&mut Drill, usize) -> Result<String>,
@@ -69,7 +68,7 @@ fn figures_of_dead_dataservers() -> Result<()> {
         name: "figures_of_dead_dataservers",
         ..SETUP
     };
-    // In turn: one that dies again and again waits for longer each time.
+    // Take turns, because a server that fails repeatedly waits longer each time.
     measure(setup, |drill, number| {
         Ok(drill.dataservers().swap_remove(number % setup.dataservers))
     })

@@ -22,14 +22,14 @@ const DAMAGES: usize = 100;
 /// Parts of the names of the files that a metaserver reads. RocksDB also writes diagnostics and its options.
 const NAMES: [&str; 6] = [".sst", ".log", "MANIFEST", "CURRENT", "synced", "meta"];
 
-/// In every so many rounds the leader is killed before the victim has been rebuilt. In every second one of those, the
+/// The interval, in rounds, at which the leader is killed before the victim has been rebuilt. Every second time, the
 /// third member lacks the newest entries.
 const KILL_LEADER_EVERY: usize = 10;
 
 const VICTIM: &str = "metaserver-1";
 const OTHERS: [&str; 2] = ["metaserver-2", "metaserver-3"];
 
-/// What the victim logs when it has noticed damage.
+/// The log messages with which the victim reports damage.
 const NOTICED: [&str; 4] = [
     "are damaged",
     "is damaged",

@@ -14,14 +14,14 @@ const SETUP: Setup = Setup {
     settings: &[],
 };
 
-/// Everybody who is not the leader.
+/// The metaservers other than the leader.
 fn others(drill: &Drill, leader: &str) -> Vec<String> {
     let mut others = drill.metaservers();
     others.retain(|server| server != leader);
     others
 }
 
-/// Whoever waited asks again by then.
+/// Waiting clients retry within this time.
 const RECOVERY: Duration = Duration::from_secs(5);
 
 /// An election is over by then, however slow the machine.
@@ -49,7 +49,7 @@ fn leaders_are_killed() -> Result<()> {
     })
 }
 
-/// Who wakes up finds another leader, and changes nothing: what it had been asked for before, it was asked for once.
+/// A paused leader finds a successor when it resumes and changes nothing. Its pending requests are applied once.
 #[test]
 fn leaders_are_paused() -> Result<()> {
     let setup = Setup {
@@ -68,7 +68,7 @@ fn leaders_are_paused() -> Result<()> {
             })?;
             drill.wait_until_clean()?;
         }
-        // A follower is not missed, and catches up.
+        // A paused follower causes no stall, and catches up.
         let (leader, _) = drill.leader()?;
         let follower = others(drill, &leader).swap_remove(0);
         let lasting = Duration::from_secs(if drill.is_long { 75 } else { 3 });
@@ -92,7 +92,7 @@ fn leaders_are_cut_off() -> Result<()> {
         };
         for lasting in lasting.into_iter().map(Duration::from_secs) {
             for shape in 0..4 {
-                // In a few minutes there is time for two: it alone is cut off from the others, and it hears nobody.
+                // A short drill runs two shapes: the leader is cut off from its peers, and it receives no packets.
                 if !drill.is_long && [1, 2].contains(&shape) {
                     continue;
                 }
@@ -106,7 +106,7 @@ fn leaders_are_cut_off() -> Result<()> {
                 ]
                 .concat();
                 let fault = match shape {
-                    // It still hears clients and dataservers.
+                    // Clients and dataservers still reach it.
                     0 => Fault::cut(&leader, &others),
                     1 => Fault::cut(&leader, &everybody),
                     2 => Fault::cut_one_way(&leader, &others),
@@ -126,7 +126,7 @@ fn leaders_are_cut_off() -> Result<()> {
     })
 }
 
-/// Clients that do not reach the leader wait for it, or find it another way: nothing fails, nothing happens twice.
+/// Clients that cannot reach the leader wait or find another route. No request fails or is applied twice.
 #[test]
 fn clients_are_cut_off_from_metaservers() -> Result<()> {
     let setup = Setup {
@@ -153,10 +153,10 @@ fn clients_are_cut_off_from_metaservers() -> Result<()> {
             for fault in shapes.into_iter().take(count) {
                 drill.strike_and(&fault, |_| {
                     std::thread::sleep(lasting);
-                    // Nobody else can serve them.
+                    // No other metaserver can serve them.
                     Ok(lasting + GAP_MAX)
                 })?;
-                // What meets two of them in a row waits for longer than the minute after which it fails.
+                // An operation that spanned two faults would exceed its timeout of a minute.
                 std::thread::sleep(RECOVERY);
             }
         }

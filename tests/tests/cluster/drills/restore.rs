@@ -69,13 +69,13 @@ fn the_quorum_is_lost() -> Result<()> {
         ensure!(searched(drill)?["lost_file_count"] == 0);
         drill.load.wait_for_progress(3, 2 * GAP_MAX)?;
 
-        // They may be told to stop before they are ready.
+        // They may be ordered to stop before they are ready.
         drill.cluster.start_several(&former).ok();
         for name in &former {
             let marker = drill.cluster.folder(name).join("state/superseded");
             wait_until("a former metaserver has stopped", || Ok(marker.exists()))?;
         }
-        drill.say("the two others came back, and were told to stop");
+        drill.say("the two others came back, and were ordered to stop");
         drill.cluster.ok(["metaserver", "confirm-restore"])?;
         drill.load.wait_for_progress(3, 2 * GAP_MAX)?;
         drill.wait_until_clean()

@@ -37,7 +37,7 @@ fn java_clients_get_what_hdfs_promises() -> Result<()> {
         .env("TOKEN_FILE", &token_file);
     run_suite(&mut suite, 18, &[])?;
 
-    // What Hadoop wrote is an ordinary file of the cluster.
+    // A file that Hadoop wrote is an ordinary file of the cluster.
     let path = "/aTokenFileIdentifiesItsUserWhereSimpleIsRefused/file";
     ensure!(dev.ok(["cat", path])?.stdout.len() == 10);
     Ok(())

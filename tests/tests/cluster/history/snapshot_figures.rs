@@ -11,18 +11,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Operations that are under way at once.
+/// The number of concurrent operations.
 const CALLERS: u64 = 128;
 
-/// Files of a directory.
+/// The number of files in a directory.
 const DIR_LEN: u64 = 10_000;
 
-/// Files of each tree that one comparison changes, and the turns that the trees take with them: what else the machine does meanwhile
-/// slows both.
+/// The files of each tree that one comparison changes, and the number of turns. The trees alternate, so that background
+/// load slows both.
 const SOME: u64 = 40_000;
 const TURNS: u64 = 20;
 
-/// Does something for each number of a range, and returns the seconds that it took.
+/// Runs an operation for each number of a range, and returns the elapsed seconds.
 async fn took<F: Future<Output = Result<()>> + Send + 'static>(
     numbers: std::ops::Range<u64>,
     one: impl Fn(u64) -> F + Clone + Send + 'static,
@@ -83,7 +83,7 @@ impl Tree {
         Ok(self.client.mutate(op).await.map(drop)?)
     }
 
-    /// Changes the mode of a file, by its name: the inode is looked up with it.
+    /// Changes the mode of a file by name, which includes a lookup.
     async fn change(self, number: u64) -> Result<()> {
         let dir = self.dirs[(number / DIR_LEN) as usize];
         let inode = self
@@ -115,8 +115,7 @@ impl Tree {
     }
 }
 
-/// Does everything in both trees by turns, to files that nobody has changed yet and are those of the `part`th comparison, and prints how
-/// long that took.
+/// Runs each operation in both trees alternately, on the unchanged files of comparison `part`, and prints the times.
 async fn compare(what: &str, part: u64, plain: &Tree, held: &Tree) -> Result<()> {
     type Do = fn(Tree, u64) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>;
     let kinds: [(&str, Do); 3] = [

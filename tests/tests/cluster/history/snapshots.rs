@@ -16,7 +16,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Stores a file of that text.
+/// Stores a file with this text.
 fn put(dev: &Dev, scratch: &Path, text: &str, path: &str) -> Result<()> {
     let local = scratch.join("text");
     fs::write(&local, text)?;
@@ -35,14 +35,14 @@ fn is_same(dev: &Dev, scratch: &Path, args: &[&str], local: &Path) -> Result<()>
     fs::remove_dir_all(back).map_err(Into::into)
 }
 
-/// What a comparison of snapshots names: what happened, and to what.
+/// The kind and path of each change in a snapshot diff.
 fn changes(dev: &Dev, args: &[&str]) -> Result<BTreeSet<(String, String)>> {
     let mut words = vec!["snapshot", "diff", "--json"];
     words.extend(args);
     let all = dev.parsed(&words)?;
     let all = all.as_array().context("a list")?.iter().map(|one| {
         let text = |key: &str| Some(one[key].as_str()?.to_owned());
-        // Odd names are told in base64.
+        // Unusual names are printed in base64.
         Some((
             text("change")?,
             text("path").or_else(|| text("path_base64"))?,
@@ -63,7 +63,7 @@ scenarios! {
     hard_links_are_compared_and_restored: files_with_several_names(&it.dev, it.scratch.path());
     every_reading_command_takes_a_snapshot_name: all_that_reads_sees_snapshots(&it.dev, it.scratch.path());
     a_large_directory_is_restored_in_place: a_large_directory_comes_back_in_place(&it.dev, it.scratch.path());
-    a_restore_keeps_directory_settings: what_has_settings_keeps_them(&it.dev, it.scratch.path());
+    a_restore_keeps_directory_settings: restored_directories_keep_their_settings(&it.dev, it.scratch.path());
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     make(&odd, 20_261_221, Scale::Medium)?;
     let local = odd.to_str().context("utf-8")?;
 
-    // Taken of a tree that is then removed, while everything dies.
+    // Snapshot a tree, remove it, and kill all servers.
     dev.ok(["mkdir", "/a"])?;
     dev.ok(["put", "-r", "--owners", local, "/a/odd"])?;
     dev.ok(["snapshot", "create", "/a", "one"])?;
@@ -102,7 +102,7 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
             .contains("snapshots are read-only")
     );
 
-    // It comes back whole, beside and in place; for what was never there nothing is made.
+    // It is restored completely, to another path and in place. Restoring a path that never existed creates nothing.
     let nothing = [
         "snapshot", "restore", "/a", "--at", "one", "no", "--to", "/no",
     ];
@@ -117,7 +117,7 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     let left = changes(&dev, &["/a", "one"])?;
     ensure!(left.is_empty(), "{left:?}");
 
-    // A directory keeps its snapshots where it goes, and does not go without them.
+    // Snapshots move with their directory, and prevent its removal.
     dev.ok(["mv", "/a", "/c"])?;
     is_same(&dev, scratch, &["/c/.snapshot/one/odd"], &odd)?;
     ensure!(dev.refused(["rm", "-r", "/c"])?.contains("snapshot"));
@@ -190,8 +190,8 @@ fn files_with_several_names(dev: &Dev, scratch: &Path) -> Result<()> {
     let found = changes(dev, &["/l", "old"])?;
     let expected = set(&[("modified", "other"), ("renamed", "c"), ("deleted", "x/b")]);
     ensure!(found == expected, "{found:?}");
-    names_that_come_and_go_change_no_file(dev, scratch)?;
-    // One file in both, and not the same.
+    added_and_removed_links_modify_no_file(dev, scratch)?;
+    // Both snapshots have the same inode, with different contents.
     dev.ok([
         "cp",
         "-r",
@@ -204,8 +204,8 @@ fn files_with_several_names(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Each is told by itself, and what the file is and has is looked at all the same.
-fn names_that_come_and_go_change_no_file(dev: &Dev, scratch: &Path) -> Result<()> {
+/// A diff reports each changed name separately, and still compares the file's contents and attributes.
+fn added_and_removed_links_modify_no_file(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mkdir", "/m"])?;
     for name in ["same", "plain", "other", "a"] {
         put(dev, scratch, name, &format!("/m/{name}"))?;
@@ -235,8 +235,9 @@ fn names_that_come_and_go_change_no_file(dev: &Dev, scratch: &Path) -> Result<()
     Ok(())
 }
 
-/// Directories in a tree that comes back stay themselves, if others in their place would have no schedules, policies and snapshots.
-fn what_has_settings_keeps_them(dev: &Dev, scratch: &Path) -> Result<()> {
+/// A restore keeps the inodes of subdirectories, because replacements would lose their schedules, policies and
+/// snapshots.
+fn restored_directories_keep_their_settings(dev: &Dev, scratch: &Path) -> Result<()> {
     for dir in ["/n/a/scheduled", "/n/a/policy", "/n/b/shown", "/n/c"] {
         dev.ok(["mkdir", "-p", dir])?;
         put(dev, scratch, "old", &format!("{dir}/file"))?;
@@ -272,7 +273,7 @@ fn what_has_settings_keeps_them(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whatever reads takes the name of a snapshot.
+/// Every reading command accepts the name of a snapshot.
 fn all_that_reads_sees_snapshots(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mkdir", "/at"])?;
     put(dev, scratch, "then", "/at/file")?;
@@ -307,10 +308,10 @@ fn a_large_directory_comes_back_in_place(dev: &Dev, scratch: &Path) -> Result<()
     put(dev, scratch, "other", "/many/8")?;
     dev.ok(["snapshot", "restore", "/many", "--at", "one"])?;
     is_same(dev, scratch, &["/many"], &many)?;
-    // Files that had not changed are themselves still, not copies in their place.
+    // Unchanged files keep their inodes.
     let removed = dev.stdout(&["undelete", "list", "--json", "/many"])?;
     ensure!(removed.contains("/many/8\"") && !removed.contains("/many/10\""));
-    // What was replaced has its name.
+    // A replaced file can be undeleted by its name.
     dev.ok(["undelete", "/many/8", "--to", "/many/9-"])?;
     ensure!(dev.stdout(&["cat", "/many/9-"])? == "other");
     comes_back_in_one_step(dev, 1_200)?;
@@ -321,7 +322,7 @@ fn a_large_directory_comes_back_in_place(dev: &Dev, scratch: &Path) -> Result<()
     Ok(())
 }
 
-/// Whoever looks while a directory that has snapshots comes back sees none of its files, or all.
+/// During the restore of a directory with snapshots, a reader sees either none of its files or all.
 fn comes_back_in_one_step(dev: &Dev, files: usize) -> Result<()> {
     let names = (0..files).map(|number| format!("/many/{number}"));
     let words: Vec<String> = ["rm".into()].into_iter().chain(names).collect();
@@ -346,7 +347,7 @@ fn comes_back_in_one_step(dev: &Dev, files: usize) -> Result<()> {
         })?;
         seen.insert(count(&client, dir).await?);
         ensure!(seen == BTreeSet::from([0, files]), "{seen:?}");
-        // Nobody may have looked between two steps: each would have a time of its own.
+        // The reader may have missed an intermediate state, but separate steps would have different times.
         let (mut times, mut entries) = (BTreeSet::new(), client.list(dir, true));
         while let Some(entry) = entries.next().await? {
             times.insert(entry.attr.context("attributes")?.ctime);
@@ -357,7 +358,7 @@ fn comes_back_in_one_step(dev: &Dev, files: usize) -> Result<()> {
     })
 }
 
-/// Files in a directory.
+/// The number of files in a directory.
 async fn count(client: &Client, dir: InodeId) -> Result<usize> {
     let (mut count, mut entries) = (0, client.list(dir, false));
     while let Some(entry) = entries.next().await? {
@@ -366,14 +367,14 @@ async fn count(client: &Client, dir: InodeId) -> Result<usize> {
     Ok(count)
 }
 
-/// Who is no admin: its commands are run with its client file.
+/// An ordinary user, whose commands run with the user's client file.
 struct User<'a> {
     dev: &'a Dev,
     file: PathBuf,
 }
 
 impl User<'_> {
-    /// What a command that succeeds writes, and what it says.
+    /// Runs a command that must succeed, and returns its standard output and standard error.
     fn ok(&self, args: &[&str]) -> Result<(String, String)> {
         let mut command = self.dev.quarry(args);
         let output = quarry_tests::run::ok(command.env("QUARRY_CLUSTER", &self.file))?;
@@ -398,7 +399,7 @@ fn an_ordinary_user_restores_their_own_files() -> Result<()> {
     replaced_directories_are_named(&ann, scratch.path())
 }
 
-/// They were removed, and not by the names that they had: these are told.
+/// Replaced directories are deleted under other names, which the restore prints.
 fn replaced_directories_are_named(ann: &User, scratch: &Path) -> Result<()> {
     let local = scratch.join("text");
     let write = |text: &str| -> Result<()> {
@@ -409,7 +410,7 @@ fn replaced_directories_are_named(ann: &User, scratch: &Path) -> Result<()> {
     ann.ok(&["mkdir", "/home/ann/e"])?;
     write("then")?;
     ann.ok(&["snapshot", "create", "/home/ann", "one"])?;
-    // The directory alone, and as a part of one that stays.
+    // First the directory alone, then as part of its parent.
     for (part, inside, before) in [(Some("e"), "", "/home/ann/a"), (None, "/e", "/home/ann/b")] {
         write("now")?;
         let restore = ["snapshot", "restore", "/home/ann", "--at", "one"];
@@ -424,7 +425,7 @@ fn replaced_directories_are_named(ann: &User, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// An access control list: all may read and enter, and one more user by name.
+/// An access control list that lets all users read and enter, with one named user.
 fn list() -> Vec<u8> {
     let entries = [
         (1u16, u32::MAX),
@@ -447,7 +448,8 @@ async fn set_list(client: &Client, path: &str, which: &[u8]) -> Result<()> {
     Ok(set.await?)
 }
 
-/// A program acts for nobody else than before, and what comes back gets nothing from the directory that it comes back to.
+/// A restored set-id program never runs as another user than before, and restored files inherit no ACL from their
+/// parent.
 fn rights_come_back_as_they_were(dev: &Dev, ann: &User, scratch: &Path) -> Result<()> {
     let mode = |path: &str| -> Result<String> {
         let about = dev.parsed(&["stat", "--json", path])?;
@@ -481,7 +483,7 @@ fn rights_come_back_as_they_were(dev: &Dev, ann: &User, scratch: &Path) -> Resul
     Ok(())
 }
 
-/// A directory that stays has the attributes that it had, though its owner could not set them then.
+/// A directory that is kept gets its old attributes back, even if its mode forbids its owner to set them.
 fn a_read_only_directory(ann: &User) -> Result<()> {
     let dir = "/home/ann/d";
     ann.ok(&["mkdir", dir])?;
@@ -553,7 +555,7 @@ fn undelete_restores_every_version() -> Result<()> {
             .contains("nothing to restore: no file of that name")
     );
 
-    // Removed one by one, as rm(1) does on a mount and users do who are no admins.
+    // Removed one by one, as by rm(1) on a mount or by an ordinary user.
     dev.ok(["mkdir", "-p", "/t/u"])?;
     for name in ["/t/gone-before", "/t/a", "/t/u/b"] {
         put(&dev, scratch, name, name)?;
@@ -575,7 +577,7 @@ fn undelete_restores_every_version() -> Result<()> {
     let inherit = ["policy", "set", "/", "undelete=inherit"];
     ensure!(dev.refused(inherit)?.contains("/ has no parent"));
 
-    // Where nothing is kept nothing comes back.
+    // With undelete off, files cannot be restored.
     dev.ok(["policy", "set", "/t", "undelete=0"])?;
     dev.ok(["rm", "/t/a"])?;
     ensure!(
@@ -585,7 +587,7 @@ fn undelete_restores_every_version() -> Result<()> {
     Ok(())
 }
 
-/// Whatever name they have by then.
+/// A locked snapshot cannot be deleted, even after a rename.
 fn locked_snapshots_stay(dev: &Dev) -> Result<()> {
     dev.ok(["mkdir", "/locked"])?;
     dev.ok(["snapshot", "create", "/locked", "one"])?;
@@ -598,8 +600,8 @@ fn locked_snapshots_stay(dev: &Dev) -> Result<()> {
     Ok(())
 }
 
-/// By the metaserver, as somebody makes one by hand.
-fn scheduled_backups_are_made_or_told(dev: &Dev, scratch: &Path) -> Result<()> {
+/// The metaserver runs a scheduled backup like a manual one, and reports failures.
+fn scheduled_backups_run_or_report_failure(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mkdir", "/backed-up", "/no-target"])?;
     put(dev, scratch, "of the schedule", "/backed-up/file")?;
     let target = scratch.join("backups");
@@ -621,19 +623,19 @@ fn scheduled_backups_are_made_or_told(dev: &Dev, scratch: &Path) -> Result<()> {
     let to = back.to_str().context("utf-8")?;
     dev.ok(["backup", "restore", target, to])?;
     ensure!(fs::read_to_string(back.join("file"))? == "of the schedule");
-    wait_until("the schedule that fails is told", || {
+    wait_until("the failing schedule is reported", || {
         let status = dev.quarry(["status"]).output()?;
         let said = [status.stdout, status.stderr].concat();
         Ok(String::from_utf8_lossy(&said).contains("the schedule of /no-target"))
     })?;
-    // Another snapshot is taken, and is no backup.
+    // Taking another snapshot does not clear the failure.
     dev.ok(["schedule", "run", "/no-target"])?;
-    let told = dev.parsed(&["schedule", "list", "--json", "/no-target"])?;
-    ensure!(told[0]["failed"].is_string(), "{told}");
+    let listed = dev.parsed(&["schedule", "list", "--json", "/no-target"])?;
+    ensure!(listed[0]["failed"].is_string(), "{listed}");
     Ok(())
 }
 
-/// Damages the only copy of what has this text in it.
+/// Damages the only replica that contains this text.
 fn damage(dev: &Dev, text: &str) -> Result<()> {
     let mut grep = std::process::Command::new("grep");
     let found = grep.args(["-rlF", text]).arg(dev.dir()).output()?.stdout;
@@ -647,10 +649,10 @@ fn damage(dev: &Dev, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// It is made once for each snapshot, is told, and takes the place of older ones.
+/// An incomplete backup is made once for each snapshot, is reported, and replaces older ones.
 fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mkdir", "/lacks"])?;
-    let text = "this can not be read any more; ".repeat(1_000);
+    let text = "this file will be made corrupt ".repeat(1_000);
     put(dev, scratch, &text, "/lacks/file")?;
     damage(dev, &text[..1_000])?;
     let target = scratch.join("lacking");
@@ -670,10 +672,10 @@ fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
             }
             Ok(is_new)
         })?;
-        wait_until("what it lacks is told", || {
-            let told = dev.parsed(&["schedule", "list", "--json", "/lacks"])?;
-            let told = told[0]["failed"].as_str().unwrap_or_default();
-            Ok(told.starts_with("the last backup omits") && told.contains("/lacks/file"))
+        wait_until("the omitted file is reported", || {
+            let listed = dev.parsed(&["schedule", "list", "--json", "/lacks"])?;
+            let listed = listed[0]["failed"].as_str().unwrap_or_default();
+            Ok(listed.starts_with("the last backup omits") && listed.contains("/lacks/file"))
         })?;
     }
     let create = dev
@@ -683,8 +685,8 @@ fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["schedule", "remove", "/lacks"]).map(drop)
 }
 
-/// Those that were made by hand of another directory stay.
-fn old_scheduled_backups_go(dev: &Dev, scratch: &Path) -> Result<()> {
+/// Pruning keeps the manual backups of another directory.
+fn old_scheduled_backups_are_pruned(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mkdir", "/pruned", "/by-hand"])?;
     let target = scratch.join("pruned");
     let target = target.to_str().context("utf-8")?;
@@ -746,8 +748,8 @@ fn schedules_take_snapshots_and_keep_the_last() -> Result<()> {
     let left = dev.parsed(&["snapshot", "list", "/s", "--json"])?;
     ensure!(left.as_array().context("a list")?.len() == 1, "{left}");
     locked_snapshots_stay(&dev)?;
-    scheduled_backups_are_made_or_told(&dev, disk.path())?;
-    old_scheduled_backups_go(&dev, disk.path())?;
+    scheduled_backups_run_or_report_failure(&dev, disk.path())?;
+    old_scheduled_backups_are_pruned(&dev, disk.path())?;
     a_scheduled_backup_may_lack_a_file(&dev, disk.path())?;
     dev.ok(["schedule", "pause", "/s"])?;
     let schedules = dev.parsed(&["schedule", "list", "--json"])?;

@@ -94,7 +94,7 @@ fn restores_since(dev: &Dev) -> Result<()> {
             .contains("no such")
     );
 
-    // What is still deleted is counted correctly: "old" and "one".
+    // Only "old" and "one" are still deleted.
     let left = entries(dev.quarry(["undelete", "purge", "/p"]), 0)?;
     let bytes = left.iter().filter_map(|entry| entry["bytes"].as_u64());
     ensure!(bytes.sum::<u64>() == 6, "{left:?}");

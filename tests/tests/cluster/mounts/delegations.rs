@@ -1,4 +1,4 @@
-//! What other clients see of a tree that a write-back mount holds: recalls, failover, and a holder that hangs or dies.
+//! Other clients access a tree that a write-back mount holds: recalls, failover, and a holder that hangs or dies.
 
 use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
@@ -125,7 +125,7 @@ fn frozen(it: &Cluster) -> Result<()> {
     signal(&holder, Signal::CONT)?;
     let said = String::from_utf8(mkdir.wait_with_output()?.stderr)?;
     ensure!(has_waited && said.contains("exists"), "{said}");
-    // Whatever the other mount has cached of the empty tree is invalidated.
+    // The other mount's cache of the empty tree is invalidated.
     wait_until("the files are visible", || {
         Ok(is_filled(&it.other.at("frozen/tree")))
     })?;

@@ -10,20 +10,20 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 
-/// Names that a directory has.
+/// The number of names in the large directory.
 const MANY: u64 = 1_000_000;
 
-/// And one that is emptied again through the mount, name by name.
+/// The number in a directory that is emptied through the mount.
 const SOME: u64 = 10_000;
 
-/// Names that are made at once.
+/// The number of concurrent creations.
 const MAKERS: u64 = 128;
 
 fn name(number: u64) -> String {
     format!("file {number:07}")
 }
 
-/// Makes a directory with so many files: through the library, which waits for many at a time.
+/// Creates a directory with `count` files through the library, which can run many calls concurrently.
 fn make(dev: &Dev, path: &str, count: u64) -> Result<()> {
     let file = ClientFile::load(&dev.client_file())?;
     tokio::runtime::Runtime::new()?.block_on(async {
@@ -52,13 +52,13 @@ fn make(dev: &Dev, path: &str, count: u64) -> Result<()> {
     })
 }
 
-/// Lists a directory while a hundred of its names go and as many come: every one that stays is there exactly once.
+/// Lists a directory while a hundred names are removed and as many added. Every other name must appear exactly once.
 fn list_while_it_changes(dir: &Path, count: u64) -> Result<()> {
     let mut seen = BTreeSet::new();
     for (at, entry) in (0..).zip(fs::read_dir(dir)?) {
         let found = entry?.file_name().into_string().ok().context("utf-8")?;
         if at % (count / 100) == 0 {
-            // One that was seen goes, and one that was not there comes.
+            // Remove a name that was listed, and add a new one.
             fs::remove_file(dir.join(&found))?;
             File::create(dir.join(format!("{found} new")))?;
         }
@@ -70,7 +70,7 @@ fn list_while_it_changes(dir: &Path, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// How many inodes the kernel has in memory, of all file systems.
+/// The number of inodes that the kernel caches, for all file systems.
 fn kernels_inodes() -> Result<u64> {
     let counts = fs::read_to_string("/proc/sys/fs/inode-nr")?;
     Ok(counts
@@ -91,7 +91,7 @@ pub fn large_directories(dev: &Dev, mount: &Mount) -> Result<()> {
     make(dev, "/many", MANY)?;
     let before = kernels_inodes()?;
     list_while_it_changes(&mount.at("many"), MANY)?;
-    // Each takes memory of the mount.
+    // Each takes memory in the mount process.
     wait_until("the kernel forgets most of them", || {
         Ok(kernels_inodes()? < before + MANY / 2)
     })?;

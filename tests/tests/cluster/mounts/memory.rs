@@ -13,17 +13,17 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::thread;
 use std::time::Instant;
 
-/// What `--cache` says, and what comes to it at most: the program, its connections, what the allocator holds on to.
+/// The value of `--cache`, and the maximum overhead for code, connections and the allocator.
 const CACHE_MIB: u64 = 32;
-const BESIDE_MIB: u64 = 96;
+const OVERHEAD_MIB: u64 = 96;
 
 const MIB: usize = 1 << 20;
 
-/// Files that are made and read one after the other, and files that are open and written to at the same time.
+/// The number of files that are written and read in sequence, and of those that are written concurrently.
 const FILES: usize = 500;
 const OPEN: usize = 160;
 
-/// The most that it has had in memory so far.
+/// The peak resident memory so far.
 fn resident_mib(mount: &Mount) -> Result<u64> {
     let pid = mount.pid().context("it runs")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -36,7 +36,7 @@ fn check(mount: &Mount, after: &str) -> Result<()> {
     let resident = resident_mib(mount)?;
     println!("{resident} MiB after {after}");
     ensure!(
-        resident <= CACHE_MIB + BESIDE_MIB,
+        resident <= CACHE_MIB + OVERHEAD_MIB,
         "the mount takes {resident} MiB after {after}"
     );
     Ok(())
@@ -66,7 +66,7 @@ fn a_mount_keeps_its_memory_limit_and_uses_its_disk_cache() -> Result<()> {
     }
     check(&mount, "many files that were read")?;
 
-    // More than there is room for, all open at once and none of them synced.
+    // More data than fits in the cache, in files that are all open and unsynced.
     let large = |number: usize| mount.at(format!("large-{number}"));
     let files = (0..OPEN).map(|number| File::create(large(number)));
     let files: Vec<File> = files.collect::<std::io::Result<_>>()?;
@@ -97,7 +97,7 @@ fn a_mount_keeps_its_memory_limit_and_uses_its_disk_cache() -> Result<()> {
     check(&mount, "large files that were read")?;
     mount.end()?;
 
-    // The cluster's own folder in it, whose files nobody else may read.
+    // The cluster's own subdirectory, whose files must be private.
     let mut own = fs::read_dir(&cache)?;
     let own = own.next().context("it is used")??.path();
     ensure!(fs::metadata(&own)?.mode() & 0o777 == 0o700);
@@ -105,12 +105,12 @@ fn a_mount_keeps_its_memory_limit_and_uses_its_disk_cache() -> Result<()> {
     Ok(())
 }
 
-/// Directories of a great tree, and the files in each.
+/// The number of directories in a large tree, and of files in each.
 const DIRS: u64 = 100;
 const DIR_LEN: u64 = 10_000;
 
-/// What comes to `--cache` with as many files as the kernel may remember (`quarry mount --help`).
-const BESIDE_WITH_FILES_MIB: u64 = 200;
+/// The overhead beyond `--cache` with as many files as the kernel may cache (`quarry mount --help`).
+const OVERHEAD_WITH_FILES_MIB: u64 = 200;
 
 async fn make_tree(file: ClientFile, dirs: u64) -> Result<()> {
     let client = Client::connect(file).await?;
@@ -152,7 +152,7 @@ fn open_directories_take_little_and_are_listed_whole() -> Result<()> {
         open.push(listing);
     }
     check(&mount, "directories that stay open")?;
-    // The last has short pages from the beginning, the first from now on.
+    // The last listing has short pages from its start, and the first from now on.
     for listing in [open.pop(), Some(open.swap_remove(0))] {
         let names = listing.into_iter().flatten();
         let names = names.map(|entry| Ok(entry?.file_name()));
@@ -202,8 +202,8 @@ fn a_million_files_are_found_and_take_what_is_documented() -> Result<()> {
         }
     }
     println!("figure | all were opened | {} MiB", resident_mib(&mount)?);
-    // Nothing was written or read, for which the cache is.
-    let may = BESIDE_WITH_FILES_MIB;
+    // No file data was read or written, so the cache is empty.
+    let may = OVERHEAD_WITH_FILES_MIB;
     let resident = resident_mib(&mount)?;
     ensure!(resident <= may, "{resident} MiB, not {may}");
     mount.end()

@@ -23,17 +23,17 @@ mod writeback;
 
 use anyhow::{Context, Result, ensure};
 use caching::pages::{
-    what_was_written_is_read, who_opens_a_changed_file_reads_what_it_is,
-    who_reads_meanwhile_leaves_no_old_pages,
+    an_open_after_a_change_reads_new_data, own_writes_survive_invalidation,
+    reads_during_writes_leave_no_stale_pages,
 };
 use faults::outages::{
     a_mount_whose_reads_wait_is_umounted, an_outage_is_waited_for_and_can_be_killed,
-    what_was_synced_survives_a_killed_mount,
+    synced_writes_outlive_the_mount,
 };
 use large::{changing_directories, large_directories};
 use mountpoints::{
-    a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
-    what_stands_in_the_way_is_told, where_it_goes,
+    a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_a_subdirectory,
+    mount_and_umount_know_the_type, what_stands_in_the_way_is_told,
 };
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
@@ -50,14 +50,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What another mount has written to a file that stays open is seen within a second; a busy machine takes its time besides.
+/// An open file sees another mount's writes within a second. The rest allows for a busy machine.
 const SEEN_WITHIN: Duration = Duration::from_millis(2_500);
 
 fn mounted(dev: &Dev, place: &Path, options: &[&str]) -> Result<Mount> {
     Mount::new(dev.quarry([&["mount"], options].concat()), place)
 }
 
-/// What is put into the cluster is in the mount, and the other way round.
+/// Uploaded trees are visible in the mount, and the other way round.
 fn trees(dev: &Dev, scratch: &Path, mount: &Mount) -> Result<()> {
     let tree = scratch.join("tree");
     make(&tree, 20_261_128, Scale::Small)?;
@@ -80,9 +80,9 @@ fn trees(dev: &Dev, scratch: &Path, mount: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// What two mounts write to one file, and when the other sees it.
+/// Two mounts write to one file, and see each other's writes.
 fn two_mounts(one: &Mount, other: &Mount) -> Result<()> {
-    // Appending: each record whole, none over another.
+    // Appended records are whole and do not overlap.
     let append = |mount: &Mount, letter: u8| -> Result<()> {
         let mut file = OpenOptions::new()
             .append(true)
@@ -112,7 +112,7 @@ fn two_mounts(one: &Mount, other: &Mount) -> Result<()> {
             );
         }
     }
-    // Without opening it again, in place and beyond the end.
+    // Overwrites and appends are visible without reopening.
     let writer = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -132,7 +132,7 @@ fn two_mounts(one: &Mount, other: &Mount) -> Result<()> {
             }
         }
     }
-    // Close to open.
+    // Close-to-open consistency.
     for round in 0..20 {
         let text = format!("round {round}");
         fs::write(one.at("seen"), &text)?;
@@ -145,8 +145,8 @@ fn two_mounts(one: &Mount, other: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// Whether a write goes to the end is what fcntl(2) says at that time, not what open(2) said.
-fn append_that_comes_and_goes(mount: &Mount, other: &Mount) -> Result<()> {
+/// A write follows the current `O_APPEND` flag, which fcntl(2) may have changed since open(2).
+fn append_flag_is_toggled(mount: &Mount, other: &Mount) -> Result<()> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true);
     let mut file = options.open(mount.at("turns"))?;
@@ -166,7 +166,7 @@ fn append_that_comes_and_goes(mount: &Mount, other: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// A file is there as long as it is open, whatever becomes of its names.
+/// An open file stays usable after it is unlinked.
 fn unlinked_but_open(mount: &Mount, other: &Mount) -> Result<()> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true);
@@ -181,7 +181,7 @@ fn unlinked_but_open(mount: &Mount, other: &Mount) -> Result<()> {
     file.read_to_string(&mut text)?;
     ensure!(text == "before and after", "{text:?}");
     ensure!(file.metadata()?.nlink() == 0 && file.metadata()?.len() == 16);
-    // Another one takes its name, and neither is the other.
+    // A new file with its name is independent of it.
     fs::write(mount.at("gone"), b"new")?;
     let mut all = [0; 16];
     let begun = Instant::now();
@@ -206,10 +206,10 @@ fn a_full_cluster_says_so_and_loses_nothing() -> Result<()> {
 
 #[test]
 fn nothing_fails_while_servers_die_and_disks_are_rebuilt() -> Result<()> {
-    faults::outages::programs_go_on_while_servers_die(tempfile::tempdir()?.path())
+    faults::outages::programs_continue_while_servers_fail(tempfile::tempdir()?.path())
 }
 
-/// What a directory was is in its `.snapshot`.
+/// A directory's earlier states are in its `.snapshot`.
 #[test]
 fn directories_show_their_snapshots() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -238,8 +238,8 @@ fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
     fs::create_dir(&local)?;
     rules_of_containers(&local, mount.path())?;
     let other = mounted(&dev, &scratch.path().join("other"), &[])?;
-    permissions::what_another_has_just_made_is_opened_by_its_mode(&mount, &other)?;
-    permissions::who_was_the_owner_is_it_no_more(&mount, &other)?;
+    permissions::a_concurrently_created_file_is_checked_on_open(&mount, &other)?;
+    permissions::a_former_owner_loses_access(&mount, &other)?;
     other.end()?;
     mount.end()?;
     dev.stop()
@@ -302,7 +302,7 @@ impl TwoMounts {
 // Cache coherence between mounts.
 scenarios! {
     it = TwoMounts::start(1, &[], &[]);
-    cached_metadata_is_requested_once: caching::invalidation::what_is_cached_is_asked_for_once(it.one.path());
+    cached_metadata_is_requested_once: caching::invalidation::cached_files_need_no_requests(it.one.path());
     remote_changes_are_visible_at_once: caching::invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
     a_new_owner_has_the_rights_at_once:
         it.with_third("allow_other", |shared| caching::invalidation::a_new_owner_may_change_the_mode(it.one.path(), shared.path()));
@@ -315,13 +315,13 @@ scenarios! {
     cached_listings_are_correct: caching::listings::kept_listings_are_right(&it.one, &it.other);
     local_changes_look_the_same_on_every_mount: caching::invalidation::own_changes_look_the_same_everywhere(&it.one, &it.other);
     new_names_are_visible_in_a_busy_directory: caching::races::names_are_seen_in_a_directory_that_is_busy(&it.one, &it.other);
-    superseded_attributes_are_not_cached: caching::races::what_was_overtaken_is_not_believed(&it.one, &it.other);
-    attributes_are_committed_with_the_data: caching::invalidation::attributes_go_with_the_bytes(&it.one, &it.other);
+    superseded_attributes_are_not_cached: caching::races::stale_replies_are_not_cached(&it.one, &it.other);
+    attributes_are_committed_with_the_data: caching::invalidation::attributes_commit_with_buffered_data(&it.one, &it.other);
     a_continued_listing_revives_no_stale_entry:
-        caching::invalidation::a_listing_that_goes_on_brings_nothing_old_back(&it.one, &it.other);
+        caching::invalidation::a_resumed_listing_stays_fresh(&it.one, &it.other);
     // This mount receives no invalidations, so it makes the changes itself.
     a_continued_listing_revives_no_stale_entry_with_a_ttl:
-        it.with_third("ttl=60", |ttl| caching::invalidation::a_listing_that_goes_on_brings_nothing_old_back(ttl, ttl));
+        it.with_third("ttl=60", |ttl| caching::invalidation::a_resumed_listing_stays_fresh(ttl, ttl));
     a_stale_name_sends_no_write_to_a_deleted_file:
         it.with_third("ttl=60", |ttl| caching::stale_names::a_write_reaches_the_file_that_has_the_name(&it.one, ttl));
     a_stale_name_does_not_fail_the_rename_of_a_directory:
@@ -336,8 +336,8 @@ scenarios! {
         it.with_third("strict", |strict| caching::pages::a_log_that_grows_is_read_as_it_was_written(&it.one, strict));
     two_mounts_changing_one_directory_do_not_deadlock:
         caching::invalidation::two_that_change_one_directory_do_not_stop_each_other(&it.one, &it.other);
-    paths_in_use_survive_invalidations: caching::invalidation::what_is_in_use_stays_while_names_change(&it.one, &it.other);
-    a_stopped_mount_delays_one_mutation: caching::invalidation::a_stopped_mount_costs_a_second_once(&it.one, &it.other);
+    paths_in_use_survive_invalidations: caching::invalidation::busy_directories_survive_nearby_changes(&it.one, &it.other);
+    a_stopped_mount_delays_one_mutation: caching::invalidation::a_stopped_mount_delays_others_once(&it.one, &it.other);
 }
 
 // File system semantics, and mounting itself.
@@ -349,14 +349,14 @@ scenarios! {
     large_directories_are_listed_while_they_change: changing_directories(&it.dev, &it.one);
     large_directories_are_listed_and_evicted: large_directories(&it.dev, &it.one);
     writes_from_two_mounts_reach_one_file: two_mounts(&it.one, &it.other);
-    append_mode_can_be_toggled: append_that_comes_and_goes(&it.one, &it.other);
+    append_mode_can_be_toggled: append_flag_is_toggled(&it.one, &it.other);
     an_unlinked_file_stays_usable_while_open: unlinked_but_open(&it.one, &it.other);
-    concurrent_reads_leave_no_stale_pages: who_reads_meanwhile_leaves_no_old_pages(&it.one);
-    open_sees_the_latest_contents: who_opens_a_changed_file_reads_what_it_is(&it.one, &it.other);
-    a_mount_reads_its_own_writes: what_was_written_is_read(&it.one, &it.other);
-    synced_data_survives_a_killed_mount: what_was_synced_survives_a_killed_mount(&it.dev, &it.at("third"));
+    concurrent_reads_leave_no_stale_pages: reads_during_writes_leave_no_stale_pages(&it.one);
+    open_sees_the_latest_contents: an_open_after_a_change_reads_new_data(&it.one, &it.other);
+    a_mount_reads_its_own_writes: own_writes_survive_invalidation(&it.one, &it.other);
+    synced_data_survives_a_killed_mount: synced_writes_outlive_the_mount(&it.dev, &it.at("third"));
     // The later steps use the files and the user of the first.
-    a_subdirectory_is_mounted_by_command_helper_and_unprivileged_user: where_it_goes(&it.dev, it.scratch.path())
+    a_subdirectory_is_mounted_by_command_helper_and_unprivileged_user: mount_a_subdirectory(&it.dev, it.scratch.path())
         .and_then(|()| mount_and_umount_know_the_type(&it.dev, it.scratch.path()))
         .and_then(|()| a_user_mounts_and_umounts(it.scratch.path()));
     a_busy_mount_can_be_unmounted: a_mount_in_use_is_umounted(&it.dev, it.scratch.path());

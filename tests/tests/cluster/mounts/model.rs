@@ -59,7 +59,7 @@ fn a_mount_does_what_a_local_disk_does() -> Result<()> {
     check(Kind::One, 1, 12)
 }
 
-/// What one has synced the other sees at once, also in what it has open.
+/// Each mount sees the other's synced writes at once, also in open files.
 #[test]
 fn two_mounts_are_one_file_system() -> Result<()> {
     check(Kind::Two, 2, 8)

@@ -20,8 +20,8 @@ fn line_of(place: &Path) -> Result<Option<String>> {
     Ok(line.map(str::to_owned))
 }
 
-/// A directory of the cluster, read-only, in the background, by the helper of mount(8).
-pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
+/// Mounts a subdirectory, read-only and in the background, through the helper of mount(8).
+pub fn mount_a_subdirectory(dev: &Dev, scratch: &Path) -> Result<()> {
     let place = scratch.join("place");
     fs::create_dir(&place)?;
     let shown = place.to_str().context("utf-8")?;
@@ -56,7 +56,7 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
         "{line}"
     );
     ensure!(fs::read(place.join("file"))? == b"text");
-    // What is not named stays as it is.
+    // Options that are not named keep their values.
     ensure!(
         line.contains("nosuid") && !line.contains("noexec"),
         "{line}"
@@ -77,7 +77,7 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
     ensure!(!line.contains(",sync"), "{line}");
     tool("umount", [&place])?;
 
-    // A user's: what is its in the cluster is its here, and what is not is not.
+    // On a user's mount, only that user's files appear as owned by the local user.
     dev.ok([
         "user",
         "add",
@@ -109,7 +109,7 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What an administrator does, where the links stand in /sbin.
+/// An administrator's commands, with the helpers linked in /sbin.
 const BY_MOUNT: &str = r#"
 set -eu
 client=$1 place=$2 fstab=$3
@@ -152,7 +152,7 @@ test "$(flags)" = nosuid
 ends
 "#;
 
-/// By mount(8), a line of fstab(5) and umount(8), after [`where_it_goes`].
+/// By mount(8), a line of fstab(5) and umount(8), after [`mount_a_subdirectory`].
 pub fn mount_and_umount_know_the_type(dev: &Dev, scratch: &Path) -> Result<()> {
     let [links, place, fstab] = ["links", "by-mount", "fstab"].map(|name| scratch.join(name));
     fs::create_dir(&place)?;
@@ -171,7 +171,7 @@ pub fn mount_and_umount_know_the_type(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A machine on which everybody may use FUSE, as on most, and a user there who has the program and a client file.
+/// Sets up a machine on which all users may use FUSE, as on most, and a user with the binary and a client file.
 const AS_NOBODY: &str = r#"
 set -eu
 mount -t tmpfs -o dev,mode=755 none /mnt
@@ -186,7 +186,7 @@ cd /mnt
 exec setpriv --reuid nobody --regid nogroup --clear-groups env QUARRY_CLUSTER=/mnt/client.toml sh -exc "$3"
 "#;
 
-/// What that user does.
+/// That user's commands.
 const BY_A_USER: &str = r#"
 trap 'fusermount3 -quz q || true' EXIT
 ./quarry mount -o log=/dev/null --subdir /home/ann q
@@ -203,7 +203,7 @@ test ! -e q/by-a-user
 cat <&3 2>&1 | grep 'not connected'
 "#;
 
-/// Who is not root mounts and umounts through fusermount3, after [`where_it_goes`].
+/// An unprivileged user mounts and unmounts through fusermount3, after [`mount_a_subdirectory`].
 pub fn a_user_mounts_and_umounts(scratch: &Path) -> Result<()> {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", AS_NOBODY, "sh"]);
@@ -213,7 +213,7 @@ pub fn a_user_mounts_and_umounts(scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What is open goes on in a mount that is out of sight, and fails in one that was forced.
+/// Open files keep working after a lazy unmount, and fail after a forced one.
 pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
     for (flag, answer) in [("--lazy", "(4, None)"), ("--force", "errno 107")] {
         let mount = mounted(dev, &scratch.join("in-use"), &[])?;
@@ -227,7 +227,7 @@ pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Each error names its own cause, rather than a timeout, and what to do.
+/// Each error names its own cause, rather than a timeout, and the remedy.
 pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
     let path = |name: &str| {
         scratch
@@ -264,7 +264,7 @@ pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
         let said = dev.refused(&args)?;
         ensure!(said.contains(wanted), "{args:?}: {said}");
     }
-    // It is in use: told, and out of sight if that is wanted.
+    // A busy mount is refused, and the error suggests `--lazy`.
     let file = fs::File::create(second.at("open"))?;
     let said = dev.refused(["umount", &there])?;
     ensure!(

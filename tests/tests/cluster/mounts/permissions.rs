@@ -21,10 +21,10 @@ use std::time::Duration;
 
 const ACCESS: &str = "system.posix_acl_access";
 
-/// Files with random lists.
+/// The number of files with random ACLs.
 const FILES: usize = 120;
 
-/// Users and groups of which some are in the lists.
+/// Users and groups, some of which are in the ACLs.
 const CALLERS: [(u32, &[u32]); 6] = [
     (4000, &[4000]),
     (4001, &[4001, 5000]),
@@ -34,7 +34,7 @@ const CALLERS: [(u32, &[u32]); 6] = [
     (4005, &[5001]),
 ];
 
-/// A list that the kernel takes: up to three users and groups.
+/// A valid ACL with up to three users and groups.
 fn random_acl(random: &mut StdRng) -> Vec<u8> {
     let mut entries: Vec<(u8, u32)> = vec![(1, u32::MAX)];
     let mut some = |tag, first: u32, entries: &mut Vec<(u8, u32)>| {
@@ -53,7 +53,7 @@ fn random_acl(random: &mut StdRng) -> Vec<u8> {
     value
 }
 
-/// Who may read, write and run what, by the cluster and by the kernel on a local disk.
+/// The cluster and the kernel on a local disk grant the same read, write and execute access.
 fn lists_are_understood_as_on_a_local_disk(dev: &Dev, local: &Path) -> Result<()> {
     let mut random = StdRng::seed_from_u64(20_261_218);
     let dir = local.join("lists");
@@ -155,8 +155,8 @@ fn errno<T>(done: std::io::Result<T>) -> Option<i32> {
     done.err().and_then(|error| error.raw_os_error())
 }
 
-/// Rights are checked when a file is opened.
-fn what_is_open_stays_open(everybodys: &Mount, users: &Mount) -> Result<()> {
+/// Permissions are checked when a file is opened.
+fn open_files_survive_permission_changes(everybodys: &Mount, users: &Mount) -> Result<()> {
     let dir = everybodys.at("shared");
     fs::create_dir(&dir)?;
     set_mode(&dir, 0o777)?;
@@ -186,11 +186,11 @@ fn what_is_open_stays_open(everybodys: &Mount, users: &Mount) -> Result<()> {
     writer.write_all_at(b"!", 3)?;
     writer.sync_all()?;
     ensure!(both.metadata()?.len() == 4);
-    ensure!(listing.count() == 1, "what was begun is listed to its end");
+    ensure!(listing.count() == 1, "an open listing must continue");
     drop((both, reader, writer));
     ensure!(fs::read(dir.join("file"))? == b"aft!");
     set_mode(&dir, 0o777)?;
-    // One that was made with a mode that forbids everything, or writing, as git does.
+    // A file created with a mode that forbids all access, or writing, as git does.
     for mode in [0, 0o444, 0o200] {
         let name = format!("shared/made {mode:o}");
         let mut options = OpenOptions::new();
@@ -198,7 +198,7 @@ fn what_is_open_stays_open(everybodys: &Mount, users: &Mount) -> Result<()> {
         let mut file = options.open(users.at(&name))?;
         file.write_all(b"text")?;
         file.sync_all()?;
-        // Given away, it is open still.
+        // It stays usable after a chown.
         chown(everybodys.at(&name), Some(0), Some(0))?;
         file.write_all(b" and more")?;
         file.sync_all()?;
@@ -215,7 +215,7 @@ fn libc_eacces() -> i32 {
     rustix::io::Errno::ACCESS.raw_os_error()
 }
 
-/// A list names the user of the mount as who mounted it, and counts for it.
+/// On a user's mount, an ACL entry for that user appears with the local user's id, and grants access.
 fn lists_of_a_users_mount(everybodys: &Mount, users: &Mount) -> Result<()> {
     let path = everybodys.at("shared/listed");
     fs::write(&path, "text")?;
@@ -246,8 +246,8 @@ fn lists_of_a_users_mount(everybodys: &Mount, users: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// Names that the kernel believes are of no use once the right to search their directory is gone, in whatever way.
-fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -> Result<()> {
+/// Cached dentries become unusable once the search permission on their directory is lost in any way.
+fn cached_names_need_search_permission(everybodys: &Mount, users: &Mount) -> Result<()> {
     let (theirs, own) = (
         everybodys.at("shared/searched"),
         users.at("shared/searched"),
@@ -259,7 +259,7 @@ fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -
         tool("setfacl", args.chain([theirs.as_os_str()])).map(drop)
     };
     let finds = |may: bool, after: &str| {
-        // The second time from the kernel's memory.
+        // The second pass uses the kernel's cache.
         for _ in 0..2 {
             let found = ["file", "below", "none"].map(|name| errno(own.join(name).metadata()));
             let expected = match may {
@@ -294,15 +294,16 @@ fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -
     Ok(())
 }
 
-/// Does something in a thread that is a user's.
+/// Runs `work` in a thread with this user id.
 fn as_uid<T: Send>(uid: u32, work: impl FnOnce() -> T + Send) -> Result<T> {
     let as_user =
         || rustix::thread::set_thread_uid(rustix::fs::Uid::from_raw(uid)).map(|()| work());
     Ok(thread::scope(|scope| scope.spawn(as_user).join()).expect("it returns errors")?)
 }
 
-/// A kernel that has found a name free asks to make the file, and checks nothing of one that another machine has made meanwhile.
-pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, other: &Mount) -> Result<()> {
+/// After a negative lookup the kernel sends a create, and checks no permissions if another machine has created the file
+/// meanwhile.
+pub fn a_concurrently_created_file_is_checked_on_open(one: &Mount, other: &Mount) -> Result<()> {
     fs::create_dir(one.at("raced"))?;
     set_mode(&one.at("raced"), 0o777)?;
     let mut roots = OpenOptions::new();
@@ -328,11 +329,11 @@ pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, other: &Mou
     Ok(())
 }
 
-/// The kernel goes on taking who has a file open for its owner, when another machine has given it away.
-pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()> {
+/// The kernel's cached owner of an open file is stale after a chown on another machine, and must grant no access.
+pub fn a_former_owner_loses_access(one: &Mount, other: &Mount) -> Result<()> {
     fs::write(other.at("given"), "")?;
     let list = random_acl(&mut StdRng::seed_from_u64(1));
-    // The second time the kernel was told of several owners.
+    // By the second pass the kernel has seen several owners.
     for _ in 0..2 {
         chown(other.at("given"), Some(4321), None)?;
         let file = File::open(one.at("given"))?;
@@ -351,7 +352,7 @@ pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()>
         ensure!(tried.iter().all(Option::is_some), "{tried:?}");
         set_mode(&one.at("given"), 0o644).context("root may")?;
     }
-    // And it keeps the set-group-id bit for a member of the group that the file had.
+    // The kernel would also keep the set-group-id bit for a member of the file's former group.
     chown(one.at("given"), Some(4321), Some(0))?;
     let file = File::open(one.at("given"))?;
     chown(other.at("given"), None, Some(42))?;
@@ -375,7 +376,7 @@ fn s3_settings_are_not_copied(dev: &Dev, mount: &Mount) -> Result<()> {
     dev.ok(["rmdir", "/bucket"]).map(drop)
 }
 
-/// All of it, in a cluster with a mount for everybody.
+/// Runs all scenarios, in a cluster with a mount for all users.
 pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Result<()> {
     lists_are_understood_as_on_a_local_disk(dev, local)?;
     s3_settings_are_not_copied(dev, everybodys)?;
@@ -390,10 +391,10 @@ pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Re
         Mount::new(command, &scratch.join(place))
     };
     let users = mounted("eve")?;
-    what_is_open_stays_open(everybodys, &users)?;
+    open_files_survive_permission_changes(everybodys, &users)?;
     lists_of_a_users_mount(everybodys, &users)?;
-    cached_names_go_with_the_right_to_search(everybodys, &users)?;
-    invalidation::what_is_cached_is_asked_for_once(&users.at("shared"))?;
+    cached_names_need_search_permission(everybodys, &users)?;
+    invalidation::cached_files_need_no_requests(&users.at("shared"))?;
     let second = mounted("eve again")?;
     invalidation::changes_are_seen_at_once(&second.at("shared"), &users.at("shared"))?;
     second.end()?;

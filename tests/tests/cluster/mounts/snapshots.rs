@@ -22,7 +22,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
-/// Who is in a snapshot that was deleted finds out within this, on a busy machine as well.
+/// A process inside a deleted snapshot gets errors within this time, even on a busy machine.
 const GONE_WITHIN: Duration = Duration::from_secs(15);
 
 /// Takes and deletes snapshots, as another machine would.
@@ -76,8 +76,8 @@ fn refused<T>(done: std::io::Result<T>) -> Option<Errno> {
     Errno::from_io_error(&error)
 }
 
-/// A tree is in its snapshot as it was, whatever becomes of it.
-fn what_was_there_is_seen(taker: &Taker, scratch: &Path, mount: &Mount) -> Result<()> {
+/// A snapshot shows the tree as it was, regardless of later changes.
+fn a_snapshot_shows_the_old_tree(taker: &Taker, scratch: &Path, mount: &Mount) -> Result<()> {
     let (local, tree) = (scratch.join("tree"), mount.at("tree"));
     make(&local, 20_261_221, Scale::Small)?;
     tool("cp", ["-a".as_ref(), local.as_os_str(), tree.as_os_str()])?;
@@ -102,7 +102,7 @@ fn what_was_there_is_seen(taker: &Taker, scratch: &Path, mount: &Mount) -> Resul
         ["-r".as_ref(), tree.as_os_str(), tuesday.as_os_str()],
     )?;
     tool("df", [&then])?;
-    // Listed with the numbers that they have.
+    // Listings have the same inode numbers as stat(2).
     for dir in [&folder, &then] {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -112,8 +112,8 @@ fn what_was_there_is_seen(taker: &Taker, scratch: &Path, mount: &Mount) -> Resul
     Ok(())
 }
 
-/// What the kernel has read of a file then is not what it has read of it now; and what was there comes back without being copied.
-fn a_file_is_two(taker: &Taker, mount: &Mount) -> Result<()> {
+/// The kernel caches a file and its snapshot version separately, and the old version is restored without copying data.
+fn snapshot_and_live_file_are_cached_apart(taker: &Taker, mount: &Mount) -> Result<()> {
     let dir = mount.at("large");
     let (then, now) = (dir.join(".snapshot/one/file"), dir.join("file"));
     fs::create_dir(&dir)?;
@@ -170,7 +170,7 @@ with open(sys.argv[1], 'rb') as file:
     Ok(())
 }
 
-/// Whatever would change something there.
+/// Every modification of a snapshot is refused.
 fn nothing_is_changed(mount: &Mount, taker: &Taker) -> Result<()> {
     let dir = mount.at("kept");
     fs::create_dir_all(dir.join("sub"))?;
@@ -276,8 +276,8 @@ fn nothing_is_changed(mount: &Mount, taker: &Taker) -> Result<()> {
     Ok(())
 }
 
-/// The same inode is locked now, and not then.
-fn locks_are_the_presents(mount: &Mount) -> Result<()> {
+/// A lock on the live file does not affect its snapshot version.
+fn locks_apply_only_to_the_live_file(mount: &Mount) -> Result<()> {
     let then = File::open(mount.at("kept/.snapshot/now/file"))?;
     let lock = |file: &File, how| rustix::fs::fcntl_lock(file, how);
     let writer = OpenOptions::new().write(true).open(mount.at("kept/file"))?;
@@ -287,7 +287,7 @@ fn locks_are_the_presents(mount: &Mount) -> Result<()> {
     rustix::fs::flock(&then, FlockOperation::Unlock)?;
     let alone = rustix::fs::flock(&then, FlockOperation::NonBlockingLockExclusive);
     ensure!(alone == Err(Errno::ROFS), "{alone:?}");
-    // A process that closes a file gives its locks back: of that file, which this is not.
+    // Closing a file releases the process's locks on it, but not those on the live file.
     drop(then);
     let program = "import fcntl,sys; fcntl.lockf(open(sys.argv[1]), fcntl.LOCK_SH|fcntl.LOCK_NB)";
     let other = Command::new("python3")
@@ -298,7 +298,7 @@ fn locks_are_the_presents(mount: &Mount) -> Result<()> {
     Ok(lock(&writer, FlockOperation::Unlock)?)
 }
 
-/// Rights are those of that time.
+/// A snapshot has the permissions of its time.
 fn a_user_sees_what_it_could_see(dev: &Dev, taker: &Taker, scratch: &Path) -> Result<()> {
     let file = scratch.join("ann.toml");
     let shown = file.to_str().context("utf-8")?;
@@ -330,7 +330,7 @@ fn a_user_sees_what_it_could_see(dev: &Dev, taker: &Taker, scratch: &Path) -> Re
     ann.end()
 }
 
-/// Who is in it finds out; who reads gets what was there or an error; and it keeps nobody from umounting.
+/// After a snapshot is deleted, its users get errors, reads return the old data or fail, and unmounting works.
 fn a_deleted_snapshot_is_gone(mount: &Mount, taker: &Taker) -> Result<()> {
     let dir = mount.at("short");
     fs::create_dir(&dir)?;
@@ -378,17 +378,17 @@ fn a_deleted_snapshot_is_gone(mount: &Mount, taker: &Taker) -> Result<()> {
         assert!(some[..len].iter().all(|byte| *byte == 7), "wrong bytes");
         Ok(())
     })?;
-    // Nobody has asked for it by its path.
+    // This needs no lookup of its path.
     until_gone(&|| Ok(look().map(drop)?))?;
     ensure!(refused(fs::read_dir(&then)) == Some(Errno::NOENT));
-    // Another one of its name is another one.
+    // A new snapshot with the same name is distinct.
     taker.take("/short", "lived")?;
     ensure!(fs::read(then.join("file"))? == vec![8; 3 << 20]);
     Ok(())
 }
 
-/// A mount of a directory shows what it and those below it have.
-fn a_part_has_its_own(dev: &Dev, taker: &Taker, place: &Path) -> Result<()> {
+/// A mount of a subdirectory shows the snapshots of that directory and those below it.
+fn a_subdirectory_mount_shows_its_snapshots(dev: &Dev, taker: &Taker, place: &Path) -> Result<()> {
     taker.take("/kept/sub", "inner")?;
     let part = mounted(dev, place, &["--subdir", "/kept/sub"])?;
     ensure!(names(&part.at(".snapshot"))? == ["inner"]);
@@ -398,11 +398,11 @@ fn a_part_has_its_own(dev: &Dev, taker: &Taker, place: &Path) -> Result<()> {
 
 pub fn snapshots(dev: &Dev, scratch: &Path, mount: &Mount) -> Result<()> {
     let taker = Taker::new(dev)?;
-    what_was_there_is_seen(&taker, scratch, mount)?;
-    a_file_is_two(&taker, mount)?;
+    a_snapshot_shows_the_old_tree(&taker, scratch, mount)?;
+    snapshot_and_live_file_are_cached_apart(&taker, mount)?;
     nothing_is_changed(mount, &taker)?;
-    locks_are_the_presents(mount)?;
+    locks_apply_only_to_the_live_file(mount)?;
     a_user_sees_what_it_could_see(dev, &taker, scratch)?;
     a_deleted_snapshot_is_gone(mount, &taker)?;
-    a_part_has_its_own(dev, &taker, &scratch.join("part"))
+    a_subdirectory_mount_shows_its_snapshots(dev, &taker, &scratch.join("part"))
 }

@@ -11,7 +11,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// `features` are what a mount has beyond the suite's least; those that it does not name there are FreeBSD's.
+/// `features` lists the optional features that a mount supports. The others are specific to FreeBSD.
 const PJDFSTEST: &str = r#"
 [features]
 posix_fallocate = {}
@@ -27,7 +27,7 @@ entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 naptime = 0.01
 "#;
 
-/// Everything that it can do, in a file that is longer than what a mount gathers before it writes out.
+/// All operations, on a file that is longer than a mount's write buffer.
 const FSX: &str = r#"
 flen = 6000000
 
@@ -51,7 +51,7 @@ posix_fadvise = 1.0
 copy_file_range = 3.0
 "#;
 
-/// A run with the same number does the same.
+/// A fixed seed makes the run reproducible.
 const FSX_SEED: &str = "20261218";
 const FSX_OPERATIONS: &str = "4000";
 
@@ -71,7 +71,7 @@ fn program(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Gives a mount, and a directory of another file system.
+/// Runs a test with a mount, and a directory on another file system.
 fn on_a_mount(run: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     // Its tests act as other users, too.
@@ -97,7 +97,7 @@ fn pjdfstest(mut suite: Command, settings: &str, mount: &Path, other: &Path) -> 
     let config = config(&format!("{PJDFSTEST}\n{settings}"))?;
     suite.arg("-c").arg(config.path()).arg("-p").arg(mount);
     let output = suite.arg("-s").arg(other).output()?;
-    // Hundreds pass, and each says so.
+    // Hundreds of tests pass, and each prints a line.
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let failed: Vec<&str> = said.lines().filter(|line| !line.ends_with(" ok")).collect();
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -109,7 +109,7 @@ fn pjdfstest(mut suite: Command, settings: &str, mount: &Path, other: &Path) -> 
 fn pjdfstest_passes() -> Result<()> {
     on_a_mount(|mount, other| {
         pjdfstest(program("pjdfstest")?, "", mount, other)?;
-        // These make the mount read-only, and nothing else may have files open for writing then, as the others do.
+        // These remount read-only, which fails while other tests have files open for writing.
         let links = tempfile::tempdir()?;
         let mut suite = with_helpers(&links.path().join("sbin"))?;
         suite.arg(program("pjdfstest")?.get_program()).arg("erofs");

@@ -7,7 +7,7 @@ use quarry_tests::run::{tool, wait_until};
 use std::fs::File;
 use std::io::Write;
 
-/// Loop devices by which mounts hear of sync(2).
+/// The number of loop devices through which mounts detect sync(2).
 fn listeners() -> Result<usize> {
     Ok(tool("losetup", ["--all"])?.matches("quarry-sync").count())
 }
@@ -20,7 +20,7 @@ fn writes_before_sync_survive_a_killed_mount() -> Result<()> {
     let before = listeners()?;
     for len in [10, 5_000, 3_000_000] {
         let mount = Mount::new(dev.quarry(["mount"]), &scratch.path().join("mount"))?;
-        // What is left alone for a second is stored anyway: the next sync(2) is to be quicker.
+        // Idle data is flushed after a second anyway, so the next sync(2) must finish sooner.
         rustix::fs::sync();
         let mut file = File::create(mount.at("open"))?;
         file.write_all(&vec![7; len])?;

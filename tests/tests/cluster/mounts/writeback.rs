@@ -1,5 +1,5 @@
-//! `-o writeback` answers for new directories without the cluster, and commits what it has answered.
-//! [`super::delegations`] tests recalls and failures.
+//! `-o writeback` acknowledges changes in new directories locally, and commits them later. [`super::delegations`] tests
+//! recalls and failures.
 
 use super::rules::{rules, rules_of_containers, rules_of_id_mapping};
 use super::{TwoMounts, mounted};

@@ -1,4 +1,4 @@
-//! What operators see of a cluster, also with wrong clocks.
+//! Monitoring and diagnosis for operators, also with wrong clocks.
 
 pub(super) mod browser;
 pub(super) mod clocks;

@@ -103,7 +103,7 @@ struct Tally {
     errors: Mutex<Vec<String>>,
 }
 
-/// What a crowd achieved, from its start until its last operation ended.
+/// The results of a crowd, from its start until its last operation ended.
 #[derive(Debug)]
 pub struct Outcome {
     pub done: u64,

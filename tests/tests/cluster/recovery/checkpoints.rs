@@ -176,7 +176,7 @@ fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
     );
     check(&cluster, "/last")?;
 
-    // They may be told to stop before they are ready.
+    // They may be ordered to stop before they are ready.
     cluster.start_several(&former).ok();
     for name in former {
         let marker = cluster.folder(name).join("state/superseded");

@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Leaders that are killed.
+/// The number of leaders to kill.
 const DEATHS: usize = 20;
 
-/// Tasks that change something all the time.
+/// The number of tasks that mutate continuously.
 const WORKERS: u64 = 16;
 
-/// A failover takes less, as those who wait for an answer see it.
+/// The limit for a failover, as waiting clients observe it.
 const FAILOVER: Duration = Duration::from_secs(3);
 
-/// For what takes as long as a busy machine needs.
+/// A timeout that allows for a busy machine.
 const LONG: Duration = Duration::from_secs(60);
 
 fn start(dir: &std::path::Path) -> Result<Processes<'static>> {
@@ -48,7 +48,7 @@ async fn leader(cluster: &Processes<'_>) -> Result<u64> {
         .context("nobody leads")
 }
 
-/// Waits until all metaservers answer, vote and have what the leader has.
+/// Waits until all metaservers respond, vote and have caught up.
 async fn wait_until_whole(cluster: &Processes<'_>, count: usize) -> Result<()> {
     let begun = Instant::now();
     loop {
@@ -65,8 +65,7 @@ async fn wait_until_whole(cluster: &Processes<'_>, count: usize) -> Result<()> {
     }
 }
 
-/// Makes files and renames some, one after the other; what happened twice or not at all shows as an error or in the
-/// listing.
+/// Creates and renames files in sequence. A repeated or lost mutation shows as an error or in the listing.
 async fn work(
     client: Client,
     worker: u64,
@@ -82,11 +81,11 @@ async fn work(
         }
         let begun = Instant::now();
         let (made, moved) = (format!("{dir}/f{number}"), format!("{dir}/m{number}"));
-        // Twice would be EEXIST.
+        // A second execution would fail with EEXIST.
         client.create(made.as_bytes(), 0o644, true).await?;
         longest = longest.max(begun.elapsed());
         if number % 3 == 0 {
-            // Twice would be ENOENT.
+            // A second execution would fail with ENOENT.
             let mode = RenameMode::NoReplace;
             client
                 .rename(made.as_bytes(), moved.as_bytes(), mode)
@@ -162,7 +161,7 @@ async fn every_change_happens_exactly_once_over_twenty_deaths_of_leaders() -> Re
         failovers[DEATHS - 1].as_secs_f64(),
         longest.as_secs_f64()
     );
-    // One or two may meet a machine that does something else.
+    // One or two failovers may be slowed by a busy machine.
     let most = failovers[DEATHS * 9 / 10];
     ensure!(most < FAILOVER, "failovers took {failovers:?}");
     Ok(())
@@ -195,7 +194,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
         "check",
         folder.join("metaserver.toml").to_str().context("utf-8")?,
     ])?;
-    // Not twice, and not another's folder.
+    // An address or an output directory that is in use is refused.
     let never = scratch.path().join("never-made");
     let never = never.to_str().context("utf-8")?;
     for (at, out, said) in [
@@ -211,7 +210,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
             "{at}: {text}"
         );
     }
-    // A name may be known to the others alone.
+    // A host name may resolve only on the other machines.
     let invited = cluster.ok(["metaserver", "add", "nohost.invalid", "--out", never])?;
     let text = String::from_utf8_lossy(&invited.stderr);
     ensure!(
@@ -245,7 +244,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
     there.sort();
     ensure!(listed(&client, 0).await? == there, "other files are there");
 
-    // One of the three may die; and one whose absence would stop the others is not removed.
+    // One of the three may fail, and a removal that would lose the quorum is refused.
     let rest: Vec<u64> = metaservers(&cluster)
         .await?
         .iter()
@@ -273,8 +272,8 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
     wait_until_whole(&cluster, 2).await
 }
 
-/// A client file and a dataserver's configuration that name none of the metaservers that there are: the removed ones, as
-/// long as they run, name the others, and the dataserver has noted them.
+/// A client file and a dataserver's configuration name only removed metaservers. Those redirect to the current ones
+/// while they run, and the dataserver stores the new addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -320,14 +319,14 @@ async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<
         Ok(())
     };
     wait_until_noted().await?;
-    // Without the note those of the configuration are asked: they name the others as long as they run.
+    // Without stored addresses, the dataserver asks the configured metaservers, which redirect it while they run.
     cluster.kill("dataserver-1")?;
     std::fs::remove_file(&noted)?;
     cluster.start("dataserver-1")?;
     wait_until_noted().await?;
     let old = ["metaserver-1", "metaserver-2", "metaserver-3"];
     cluster.kill_all(&[&old[..], &["dataserver-1"]].concat())?;
-    // Ready, it has registered: with those that its configuration does not name.
+    // It is ready only after it has registered with metaservers that its configuration does not name.
     cluster.start("dataserver-1")?;
     let mut file = ClientFile::load(&cluster.client_file())?;
     for (there, address) in file.metaservers.iter_mut().zip(addresses) {
@@ -340,7 +339,7 @@ async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<
     Ok(())
 }
 
-/// What a command says that is to fail: within seconds, far from the minute for which others wait.
+/// The output of a command that must fail within seconds, well before the usual timeout of a minute.
 fn fails_soon(cluster: &Processes<'_>, args: &[&str]) -> Result<(String, String)> {
     let begun = Instant::now();
     let output = cluster.quarry(args).output()?;

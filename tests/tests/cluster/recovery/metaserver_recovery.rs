@@ -37,7 +37,7 @@ pub fn directory(cluster: &Processes, server: &str) -> PathBuf {
     cluster.folder(server).join("state")
 }
 
-/// What a server has logged.
+/// A server's log.
 pub fn log(cluster: &Processes, server: &str) -> Result<String> {
     Ok(fs::read_to_string(cluster.folder(server).join("log"))?)
 }
@@ -54,10 +54,10 @@ fn shorten_log(cluster: &Processes, server: &str) -> Result<()> {
 fn wait_until(
     cluster: &Processes,
     what: &str,
-    mut is_so: impl FnMut() -> Result<bool>,
+    mut is_met: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
     let begun = Instant::now();
-    while !is_so()? {
+    while !is_met()? {
         let logs = || ALL.map(|server| cluster.end_of_log(server)).join("\n");
         ensure!(begun.elapsed() < WITHIN, "not {what}:\n{}", logs());
         std::thread::sleep(Duration::from_millis(100));
@@ -238,7 +238,7 @@ mod long {
         cluster.start(ALL[0])?;
         cluster.stop(ALL[0])?;
         cluster.start(ALL[0])?;
-        // Brings what the command needs into the cache.
+        // Loads the data that the command needs into the cache.
         cluster.quarry(["status"]).output()?;
         damage_tables(&cluster, ALL[0])?;
         wait_until(&cluster, "reported", || {

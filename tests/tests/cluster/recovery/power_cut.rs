@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Uploads files one after the other until a command fails; remembers what was reported as stored.
+/// Uploads files in sequence until a command fails, and records the acknowledged ones.
 fn upload_until_cut(
     dev: &Dev,
     scratch: &Path,
@@ -97,7 +97,7 @@ fn acknowledged_files_survive_a_power_cut() -> Result<()> {
             {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            // Servers and the power at once: nothing gets the time to tidy up.
+            // Kill the servers and cut the power together, so that no cleanup runs.
             rustix::process::kill_process(
                 rustix::process::Pid::from_raw(dev.pid().context("running")? as i32)
                     .context("a pid")?,
@@ -138,18 +138,18 @@ fn acknowledged_files_survive_a_power_cut() -> Result<()> {
     Ok(())
 }
 
-/// Names the folder to [`programs_write_on_a_mount`]: it has the mount, and beside it, on a local disk, what was acknowledged
-/// and the sign that it is over.
+/// Passes a directory to [`programs_write_on_a_mount`]. It holds the mount and, on a local disk, the list of
+/// acknowledged files and the stop flag.
 const FOLDER: &str = "QUARRY_TEST_FOLDER";
 const MOUNT: &str = "mount";
 const ACKNOWLEDGED: &str = "acknowledged";
 const OVER: &str = "over";
 
-/// Writers at a time, and how many files they write together from one cut to the next.
+/// The number of concurrent writers, and of files that they write between two cuts.
 const WRITERS: u64 = 3;
 const FILES: usize = 30;
 
-/// What a file has that is written on the mount: inline, small, around a block, several frames.
+/// The contents of a file on the mount: inline, small, around a block, several frames.
 fn bytes_of(writer: u64, number: u64) -> Vec<u8> {
     let lens = [100, 4_096, 65_537, 1 << 20, 3 << 20];
     let mut bytes = vec![0; lens[number as usize % lens.len()]];
@@ -157,12 +157,13 @@ fn bytes_of(writer: u64, number: u64) -> Vec<u8> {
     bytes
 }
 
-/// What the file that stays open has of each other one.
+/// A file's line in the log that stays open.
 fn line_of(number: u64) -> String {
     format!("{number:07}\n")
 }
 
-/// Writes files until it is over, and tells of each that it was synced, or closed, and its line in the other file synced.
+/// Writes files until it is stopped. Reports each one after it was synced or closed, and its line in the log was
+/// synced.
 fn write_on_a_mount(folder: &Path, writer: u64) -> Result<()> {
     let dir = folder.join(MOUNT).join("written");
     let mut lines = File::create_new(dir.join(format!("lines-{writer}")))?;
@@ -180,7 +181,7 @@ fn write_on_a_mount(folder: &Path, writer: u64) -> Result<()> {
         lines.sync_all()?;
         let mut file = File::create_new(dir.join(format!("{writer}-{number}")))?;
         file.write_all(&bytes_of(writer, number))?;
-        // Each promise by itself: what is synced is told before it is closed.
+        // Test each guarantee alone: a synced file is reported before it is closed.
         if number % 2 == 0 {
             file.sync_all()?;
             tell()?;
@@ -192,8 +193,8 @@ fn write_on_a_mount(folder: &Path, writer: u64) -> Result<()> {
     Ok(())
 }
 
-/// A part of [`acknowledged_writes_on_a_mount_survive_power_cuts`], in a process of its own: servers that the test starts
-/// would inherit files that it has open on the mount, and close them before they serve, which waits for them.
+/// Part of [`acknowledged_writes_on_a_mount_survive_power_cuts`], in a separate process. Otherwise restarted servers
+/// would inherit files on the mount, and deadlock when they close them before they serve.
 #[test]
 #[ignore = "another test starts it"]
 fn programs_write_on_a_mount() -> Result<()> {
@@ -233,7 +234,7 @@ impl Programs {
 
     /// The writer of each file that was acknowledged, a line each.
     fn acknowledged(&self) -> String {
-        // There is none before the first.
+        // The file is missing until the first acknowledgement.
         fs::read_to_string(self.folder.join(ACKNOWLEDGED)).unwrap_or_default()
     }
 
@@ -246,7 +247,7 @@ impl Programs {
         })
     }
 
-    /// Lets them end; returns how many files of each were acknowledged.
+    /// Stops the writers, and returns the number of acknowledged files of each.
     fn end(mut self) -> Result<Vec<u64>> {
         File::create(self.folder.join(OVER))?;
         wait_until("writing ends", || Ok(self.process.try_wait()?.is_some()))?;
@@ -263,13 +264,13 @@ impl Programs {
 
 impl Drop for Programs {
     fn drop(&mut self) {
-        // Not waited for: if the cluster is away it ends with the mount.
+        // Do not wait: if the cluster is down, the process exits only with the mount.
         self.process.kill().ok();
     }
 }
 
-/// Programs on a mount go on by themselves when the servers have power again, and nothing is lost that these had acknowledged. The mount lives
-/// on: what it owes by itself is shown where it is killed.
+/// Programs on a mount continue after a power cut of the servers, and no acknowledged write is lost. The mount survives
+/// here, and other tests kill it.
 #[test]
 fn acknowledged_writes_on_a_mount_survive_power_cuts() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -288,7 +289,7 @@ fn acknowledged_writes_on_a_mount_survive_power_cuts() -> Result<()> {
     let counts = programs.end()?;
     mount.end()?;
 
-    // Another client, which has nothing in its memory.
+    // A new client, with empty caches.
     let back = scratch.path().join("back");
     fs::create_dir(&back)?;
     dev.ok(["get", "-r", "/written", back.to_str().context("utf-8")?])?;

@@ -76,7 +76,7 @@ impl Tiers {
         Ok(serde_json::from_value(self.quarry("disk list")?)?)
     }
 
-    /// Waits until the disks that are up report so many chunks, by class.
+    /// Waits until the disks that are up report the expected numbers of chunks, by class.
     fn wait_for_chunks(&self, is_expected: impl Fn(u64, u64) -> bool) -> Result<()> {
         poll_until("the disks have the expected chunks", || {
             let disks = self.disks()?;

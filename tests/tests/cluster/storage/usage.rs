@@ -18,11 +18,11 @@ fn put(cluster: &impl Admin, path: &str, len: u64) -> Result<()> {
 }
 
 /// Waits until the key `space` of a command's output meets a condition, and returns the output.
-fn wait_for(cluster: &impl Admin, command: &str, is_so: impl Fn(&Value) -> bool) -> Result<Value> {
+fn wait_for(cluster: &impl Admin, command: &str, is_met: impl Fn(&Value) -> bool) -> Result<Value> {
     let mut last = Value::Null;
     let waited = poll_until("the space is as expected", || {
         last = cluster.quarry_json(&[command])?;
-        Ok(is_so(&last["space"]))
+        Ok(is_met(&last["space"]))
     });
     waited.with_context(|| format!("{command}: {last}"))?;
     Ok(last)

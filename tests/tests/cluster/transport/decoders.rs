@@ -22,10 +22,10 @@ const THREADS: usize = 2;
 /// The most CPU time that one decoding may take.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Bytes at which encodings turn: tags of variable-length numbers, signs, ends.
+/// Boundary bytes of encodings: varint tags, signs and extremes.
 const TURNS: [u8; 12] = [0, 1, 2, 127, 128, 249, 250, 251, 252, 253, 254, 255];
 
-/// A sample with a few things wrong.
+/// A sample with a few random mutations.
 fn mutated(samples: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     let mut bytes = samples[random.random_range(0..samples.len())].clone();
     for _ in 0..random.random_range(1..4) {
@@ -121,7 +121,7 @@ fn no_bytes_make_a_decoder_panic() -> Result<()> {
     })
 }
 
-/// Where types are that are sent or stored.
+/// The directories with types that are sent or stored.
 const SOURCES: [&str; 6] = [
     "common/src/wire",
     "common/src/map",
@@ -131,7 +131,7 @@ const SOURCES: [&str; 6] = [
     "metaserver/store/src/entry.rs",
 ];
 
-/// Types that serde never hears the name of, since they are written as the number they hold.
+/// Types whose names serde never sees, because they are encoded as plain numbers.
 const NUMBERS: [&str; 3] = ["Flags", "MovePace", "ShardSet"];
 
 fn rust_files(at: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
@@ -148,7 +148,7 @@ fn rust_files(at: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// The names of the types in a source that can be read by serde.
+/// The names of the deserializable types in a source file.
 fn readable_types(source: &str) -> Vec<String> {
     let mut names = Vec::new();
     let source = source
@@ -229,7 +229,7 @@ fn every_format_of_a_disk_is_pinned_beside_it() -> Result<()> {
     Ok(())
 }
 
-/// What programs that are in use store and send.
+/// The bytes that released programs store and send.
 const PINNED: &str = include_str!("../../formats.golden");
 
 #[test]

@@ -27,8 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-/// A server has closed a stream by then: a first byte or the rest of a message may be awaited for ten
-/// seconds.
+/// The timeout for a server to close a stream. It waits up to ten seconds for the first byte or the rest of a message.
 const CLOSED_WITHIN: Duration = Duration::from_secs(20);
 
 fn capability(access: Access) -> Capability {
@@ -43,7 +42,7 @@ fn capability(access: Access) -> Capability {
     }
 }
 
-/// What opens a stream of that kind; `wide` is the number of bytes of its length.
+/// The valid first message of a stream. `wide` is the size of its length prefix in bytes.
 struct Opening {
     bytes: Vec<u8>,
     wide: usize,
@@ -98,7 +97,7 @@ fn opening(kind: u8) -> Opening {
     }
 }
 
-/// Everything that is sent on streams of that kind, with what it is.
+/// The malformed inputs for one kind of stream, each with a description.
 fn attacks(kind: u8) -> Vec<(String, Vec<u8>)> {
     let Opening { bytes, wide } = opening(kind);
     let mut attacks = Vec::new();
@@ -121,7 +120,7 @@ fn attacks(kind: u8) -> Vec<(String, Vec<u8>)> {
     attacks
 }
 
-/// Dials as `identity`, trusting whom `user` trusts, and does not wait until the server has let us in.
+/// Connects as `identity` with the CA of `user`, without waiting for the server to accept the certificate.
 async fn dial(
     identity: &Identity,
     user: &Identity,
@@ -137,8 +136,7 @@ async fn dial(
     Ok((endpoint, connection))
 }
 
-/// Sends all of it on a stream of its own and waits until the server has closed that. What it
-/// answered; an error is how the stream ended.
+/// Sends `bytes` on a new stream and waits until the server has closed it. Returns the reply, or the stream's error.
 async fn send(connection: &quinn::Connection, kind: u8, bytes: &[u8]) -> Result<Result<Vec<u8>>> {
     let sent = async {
         let (mut send, mut recv) = connection.open_bi().await?;
@@ -155,8 +153,8 @@ async fn send(connection: &quinn::Connection, kind: u8, bytes: &[u8]) -> Result<
     closed.context("the server did not close the stream")
 }
 
-/// Every attack on streams of every kind at one server, as a user of the cluster: its streams end and
-/// its connection stays.
+/// Sends every input on every kind of stream as a user of the cluster. The streams must end, and the connection must
+/// survive.
 async fn by_a_user(user: &Identity, address: SocketAddr, peer: &PeerName) -> Result<u32> {
     let mut ended = 0;
     for kind in kinds() {
@@ -164,7 +162,7 @@ async fn by_a_user(user: &Identity, address: SocketAddr, peer: &PeerName) -> Res
         for (what, bytes) in attacks(kind) {
             let answer = send(&connection, kind, &bytes).await;
             let answer = answer.with_context(|| format!("{peer}, stream {kind}, {what}"))?;
-            // A stream that ends well says in its answer what is wrong, or was no more than opened.
+            // A stream that ends cleanly has an error reply, or was only opened.
             if let Ok(answer) = &answer {
                 ensure!(
                     answer.len() < 1_000,
@@ -194,7 +192,7 @@ async fn by_a_stranger(
     let mut sent = 0;
     for kind in kinds() {
         for (what, bytes) in attacks(kind) {
-            // The server may refuse before this end counts itself in.
+            // The server may refuse before the handshake completes on this side.
             let Ok((_endpoint, connection)) = dial(identity, user, address, peer).await else {
                 continue;
             };
@@ -218,14 +216,14 @@ fn kinds() -> impl Iterator<Item = u8> {
     known.chain([0, 7, 255])
 }
 
-/// Somebody with a certificate of another authority, which may name this cluster or another.
+/// An identity from another CA, which may name this cluster or another.
 fn stranger(cluster: ClusterId) -> Result<Identity> {
     let forged = Authority::create(cluster, SystemTime::now())?;
     let name = PeerName::user(cluster, "root")?;
     Ok(forged.issue(&name, USER_VALID, SystemTime::now())?)
 }
 
-/// Stores a file and reads it back, again and again.
+/// Stores a file and reads it back, repeatedly.
 fn transfers(dev: &Dev, scratch: &Path, over: &AtomicBool) -> Result<u32> {
     let mut bytes = vec![0; 5 << 20];
     SmallRng::seed_from_u64(77).fill_bytes(&mut bytes);
@@ -242,7 +240,7 @@ fn transfers(dev: &Dev, scratch: &Path, over: &AtomicBool) -> Result<u32> {
     Ok(0)
 }
 
-/// Where the first dataserver listens.
+/// The address of the first dataserver.
 fn dataserver_address(dev: &Dev) -> Result<SocketAddr> {
     let plan = fs::read_to_string(dev.dir().join("dev.toml"))?;
     let line = plan

@@ -42,7 +42,7 @@ fn chunk_files(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Those of a disk on which two chunks are; while one is replaced there are others.
+/// The files of a disk with two chunks. During a repair there may be others.
 fn two_chunk_files(dir: &Path) -> Result<Vec<PathBuf>> {
     let until = Instant::now() + Duration::from_secs(10);
     loop {
@@ -81,7 +81,7 @@ fn files_are_read_past_the_network_and_checked_all_the_same() -> Result<()> {
         client.same_host_len()
     );
 
-    // One bit of each chunk on one disk after the other: clients that have the files open, and new ones.
+    // Flip a bit of each chunk on each disk in turn, and read with new clients and with those that have the files open.
     for disk in 1..=3 {
         let folder = dev.dir().join(format!("dataserver-{disk}"));
         let files = two_chunk_files(&folder)?;
@@ -97,14 +97,14 @@ fn files_are_read_past_the_network_and_checked_all_the_same() -> Result<()> {
         let fresh = runtime.block_on(connect(&dev, true))?;
         ensure!(runtime.block_on(read(&fresh, b"/file"))? == bytes);
         ensure!(fresh.same_host_len() > 0);
-        // Who read a bad copy has it replaced, sooner or later: then this changes nothing.
+        // A read of a corrupt replica triggers a repair. If that has finished, this changes nothing.
         for (path, byte) in two_chunk_files(&folder)?.iter().zip(&before) {
             let file = File::options().write(true).open(path)?;
             file.write_all_at(byte, 3 << 20)?;
         }
     }
 
-    // The sockets go with the servers and have other names afterwards.
+    // The sockets have new names after a restart.
     dev.kill()?;
     dev.start_again()?;
     ensure!(runtime.block_on(read(&client, b"/file"))? == bytes);

@@ -7,10 +7,10 @@ use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// A command that waits says so sooner.
-const SAYS_SO_WITHIN: Duration = Duration::from_secs(60);
+/// A waiting command logs its warning within this time.
+const WARNS_WITHIN: Duration = Duration::from_secs(60);
 
-/// A command, and the lines it says.
+/// A command, and the lines of its log.
 struct Waiting {
     command: Child,
     lines: Receiver<String>,
@@ -25,21 +25,21 @@ impl Waiting {
         let (said, lines) = channel();
         std::thread::spawn(move || {
             let lines = BufReader::new(stderr).lines().map_while(Result::ok);
-            // Nobody listens any more where the test has failed.
+            // The receiver is gone if the test has failed.
             let _ = lines.map(|line| said.send(line)).find(Result::is_err);
         });
         Ok(Waiting { command, lines })
     }
 
-    /// Waits until it says that it waits.
-    fn until_it_says(&self, what: &str) -> Result<()> {
-        let line = self.lines.recv_timeout(SAYS_SO_WITHIN);
+    /// Waits for the command's warning.
+    fn expect_warning_line(&self, what: &str) -> Result<()> {
+        let line = self.lines.recv_timeout(WARNS_WITHIN);
         let line = line.with_context(|| format!("'{what}' is not said"))?;
         ensure!(line.contains(what), "'{what}' is not in: {line}");
         Ok(())
     }
 
-    /// Waits for its end, which is to succeed without another word.
+    /// Waits for the command, which must succeed without further output.
     fn ends_well(mut self) -> Result<()> {
         let more: Vec<String> = self.lines.iter().collect();
         let status = self.command.wait()?;
@@ -67,15 +67,15 @@ fn a_stalled_client_warns_once_and_then_continues() -> Result<()> {
     let back = back.to_str().context("utf-8")?;
     let up = Waiting::spawn(&cluster, &["put", "-r", tree, "/again"])?;
     let down = Waiting::spawn(&cluster, &["get", "-r", "/tree", back])?;
-    up.until_it_says("cannot write to the dataservers yet")?;
-    down.until_it_says("from any dataserver yet")?;
+    up.expect_warning_line("cannot write to the dataservers yet")?;
+    down.expect_warning_line("from any dataserver yet")?;
     cluster.start("dataserver-1")?;
     up.ends_well()?;
     down.ends_well()?;
 
     cluster.stop("metaserver-1")?;
     let list = Waiting::spawn(&cluster, &["ls", "-R", "/"])?;
-    list.until_it_says("waiting for a metaserver to respond")?;
+    list.expect_warning_line("waiting for a metaserver to respond")?;
     cluster.start("metaserver-1")?;
     list.ends_well()
 }

@@ -162,7 +162,7 @@ fn a_stored_compressed_checkpoint_and_its_archive_restore_every_change() -> Resu
 }
 
 #[test]
-fn stored_uploads_continue_and_packed_writes_share_their_chunk() -> Result<()> {
+fn stored_uploads_continue_and_coalesced_writes_share_their_chunk() -> Result<()> {
     let fixture = Fixture::start(Release::V0_4)?;
     finalize(&fixture.cluster, Release::V0_4)?;
     let located = fixture

@@ -28,9 +28,9 @@ fn rot_last_record(server: Server) {
 }
 
 /// Polls often enough to see the state during a slow sync.
-async fn until(world: &World, is_so: &dyn Fn() -> bool) {
+async fn until(world: &World, is_met: &dyn Fn() -> bool) {
     for _ in 0..12_000 {
-        if is_so() {
+        if is_met() {
             return;
         }
         world.pause(5..6).await;

@@ -87,7 +87,7 @@ fn appends_and_renames_apply_once_while_leaders_are_killed_paused_and_cut_off() 
         let (mut names, mut records) = (Names(["/log".to_owned()].into()), Vec::new());
         let mut burst = async || {
             let mut appends = JoinSet::new();
-            // Records are inline, staged, packed into segments, or chunks of their own.
+            // Records are inline, staged, stored in segments, or in chunk files.
             for (writer, len) in writers
                 .iter()
                 .cloned()

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 const FILES: usize = 10;
 
-/// Uploads files at once: one with a chunk file of its own, and others that are packed into segments.
+/// Uploads files at once: one with a chunk file of its own, and others that are stored in segments.
 async fn upload(client: &Client, dir: &str) -> Result<()> {
     client.mkdir_all(dir.as_bytes(), 0o755).await?;
     let mut uploads = JoinSet::new();

@@ -97,7 +97,7 @@ impl Member {
             .await;
     }
 
-    /// Reads a counter and adds to it under a lock, and goes on even if the lock is lost.
+    /// Reads a counter and adds to it under a lock, and continues even if the lock is lost.
     pub async fn work_under_lock(self, side: usize) -> Result<()> {
         let (held, locks) = (self.acquire(side).await?, &self.shared.locks);
         let path = format!("{}/guarded", DIRS[1 - side]).into_bytes();

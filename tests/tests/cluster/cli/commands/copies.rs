@@ -2,14 +2,14 @@
 
 use super::*;
 
-/// Of odd names, modes, times, attributes and files of several names.
-pub(super) fn a_copied_tree_is_as_the_one_it_is_of(dev: &Dev, scratch: &Path) -> Result<()> {
+/// Covers unusual names, modes, times, attributes and hard links.
+pub(super) fn a_copy_keeps_all_metadata(dev: &Dev, scratch: &Path) -> Result<()> {
     let (tree, back) = (scratch.join("odd"), scratch.join("odd-back"));
     make(&tree, 11, Scale::Small)?;
     let (local, fetched) = (tree.to_str(), back.to_str());
     let (local, fetched) = (local.context("utf-8")?, fetched.context("utf-8")?);
     let put = dev.parsed(&["--json", "put", "-r", local, "/odd"])?;
-    // The second time over what is there.
+    // The second pass overwrites the first copy.
     for _ in 0..2 {
         let copied = dev.parsed(&["--json", "cp", "-rp", "/odd/.", "/odd-too"])?;
         for figure in ["files", "directories", "failed"] {
@@ -53,7 +53,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
         );
     }
     ensure!(dev.stdout(&["cat", "/tree/second"])?.len() == 200_000);
-    // Also over what is named one after the other.
+    // Hard links are also preserved across operands.
     dev.ok(["mkdir", "/c2"])?;
     dev.ok(["ln", "/c/data", "/c2/third"])?;
     dev.ok(["mkdir", "/both"])?;
@@ -64,7 +64,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
         ensure!(copies[at]["inode"] == copies[0]["inode"], "{copies}");
     }
     dev.ok(["rm", "-r", "/both", "/c2"])?;
-    // A file by itself goes where a link leads.
+    // A single file follows a symbolic link at its destination.
     let local = scratch.join("by-itself");
     fs::write(&local, "put")?;
     let local = local.to_str().context("utf-8")?;
@@ -98,7 +98,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     ensure!(dev.stdout(&["cat", "/t/file"])? == "input");
     dev.ok(["rm", "-r", "/t"])?;
 
-    // Within a tree nothing goes where a link leads.
+    // A tree copy follows no symbolic link at its destination.
     dev.ok(["mkdir", "-p", "/from/sub", "/into", "/outside"])?;
     with_input(dev.quarry(["put", "-", "/from/sub/file"]), b"new")?;
     dev.ok(["ln", "-s", "/outside", "/into/sub"])?;
@@ -111,7 +111,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
 
     head(dev, "/c/data")?;
 
-    // However the way into itself is spelled.
+    // A copy into itself is refused, however its path is spelled.
     dev.ok(["ln", "-s", "/c", "/to-c"])?;
     for (from, to) in [("/c/.", "/c/in"), ("//c", "/c/in"), ("/c", "/to-c/in")] {
         let refused = dev.refused(["cp", "-r", from, to])?;

@@ -84,13 +84,13 @@ impl Browser {
         Ok(serde_json::from_str(&body)?)
     }
 
-    fn wait_for(&self, path: &str, mut is_so: impl FnMut(&Value) -> bool) -> Result<Value> {
+    fn wait_for(&self, path: &str, mut is_met: impl FnMut(&Value) -> bool) -> Result<Value> {
         let mut last = Value::Null;
         let waited = wait_until(path, || {
             std::thread::sleep(Duration::from_millis(100));
             let (code, body) = self.send(path, &[])?;
             last = serde_json::from_str(&body).unwrap_or_default();
-            Ok(code == 200 && is_so(&last))
+            Ok(code == 200 && is_met(&last))
         });
         waited.with_context(|| last.to_string())?;
         Ok(last)

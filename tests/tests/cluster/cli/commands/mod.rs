@@ -11,7 +11,7 @@ mod sync;
 mod users;
 
 use anyhow::{Context, Result, ensure};
-use copies::{a_copied_tree_is_as_the_one_it_is_of, links_and_copies};
+use copies::{a_copy_keeps_all_metadata, links_and_copies};
 use paths::{odd_names, slashes};
 use quarry_client::{Client, ClientFile, OpenOptions};
 use quarry_tests::cluster::{Dev, Sandbox};
@@ -28,9 +28,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-use users::{lost_client_files, what_is_allowed};
+use users::{lost_client_files, partial_permissions};
 
-/// Runs a command with that on its standard input.
+/// Runs a command with `input` on its standard input.
 fn with_input(mut command: Command, input: &[u8]) -> Result<Output> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
@@ -61,10 +61,10 @@ scenarios! {
     files_are_linked_copied_and_removed: contents(&it.dev, it.scratch.path())
         .and_then(|()| links_and_copies(&it.dev, it.scratch.path()))
         .and_then(|()| removals(&it.dev));
-    a_copied_tree_equals_its_source: a_copied_tree_is_as_the_one_it_is_of(&it.dev, it.scratch.path());
+    a_copied_tree_equals_its_source: a_copy_keeps_all_metadata(&it.dev, it.scratch.path());
     trailing_slashes_require_directories: slashes(&it.dev, it.scratch.path());
     trees_are_stored_and_fetched: trees(&it.dev, it.scratch.path());
-    users_are_limited_by_permissions: what_is_allowed(&it.dev, it.scratch.path());
+    users_are_limited_by_permissions: partial_permissions(&it.dev, it.scratch.path());
     lost_client_files_are_replaced: lost_client_files(&it.dev, it.scratch.path());
     unusual_names_are_handled: odd_names(&it.dev);
     status_commands_describe_the_cluster: directories_and_lists(&it.dev)
@@ -101,7 +101,7 @@ fn directories_and_lists(dev: &Dev) -> Result<()> {
     ensure!(dev.stdout(&["ls", "-d", "/l"])? == "/l\n");
     let deep = dev.stdout(&["ls", "-R", "/l/a"])?;
     ensure!(deep == "/l/a:\nb\n\n/l/a/b:\n", "{deep:?}");
-    // Files before directories, each in their order; a link that leads to nothing is itself a file.
+    // Files come before directories, each sorted. A dangling link counts as a file.
     dev.ok(["ln", "-s", "nowhere", "/l/c/dangling"])?;
     let operands = ["/l/c", "/l/small", "/l/a", "/l/large", "/l/c/dangling"];
     let sorted = |flag: &'static str| -> Result<String> {
@@ -165,7 +165,7 @@ fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
     let mut full = dev.quarry(["cat", "/file"]);
     let output = full.stdout(fs::File::create("/dev/full")?).output()?;
     ensure!(output.status.code() == Some(1), "{output:?}");
-    // There is room for one piece of three.
+    // Only one of the three pieces fits below the maximum file size.
     with_input(dev.quarry(["put", "-", "/long"]), b"")?;
     let len = i64::MAX as u64 - (20 << 20);
     dev.ok(["truncate", "-s", &len.to_string(), "/long"])?;
@@ -181,7 +181,7 @@ fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
         "{refused}"
     );
     dev.ok(["rm", "/long"])?;
-    an_interrupted_append_tells_what_stays(dev)?;
+    an_interrupted_append_reports_its_progress(dev)?;
     let refused = dev.refused(["put", "/", "/tree"])?;
     ensure!(refused.contains("use -r"), "{refused}");
     ensure!(
@@ -196,7 +196,7 @@ fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A reader that goes away is no failure.
+/// A closed pipe is not a failure.
 fn head(dev: &Dev, path: &str) -> Result<()> {
     let mut command = dev.quarry(["cat", path, path]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -224,7 +224,7 @@ async fn log(client_file: ClientFile, records: u32) -> Result<()> {
     Ok(client.close().await?)
 }
 
-fn an_interrupted_append_tells_what_stays(dev: &Dev) -> Result<()> {
+fn an_interrupted_append_reports_its_progress(dev: &Dev) -> Result<()> {
     with_input(dev.quarry(["put", "-", "/pieces"]), b"")?;
     let mut append = dev.quarry(["append", "/pieces"]);
     let append = append.stdin(Stdio::piped()).stderr(Stdio::piped());
@@ -235,7 +235,7 @@ fn an_interrupted_append_tells_what_stays(dev: &Dev) -> Result<()> {
     while dev.parsed(&["stat", "--json", "/pieces"])?[0]["size"] != 16 << 20 {
         ensure!(Instant::now() < until, "a whole piece is not appended");
     }
-    // The cluster has it before the command hears of that.
+    // The append commits before the command receives the reply.
     std::thread::sleep(Duration::from_secs(2));
     let code = interrupt(&mut append)?;
     drop(input);
@@ -267,7 +267,7 @@ fn trees(dev: &Dev, scratch: &Path) -> Result<()> {
         before[0]["mode"] == after[0]["mode"],
         "the root was closed: {after}"
     );
-    // Each failure has its line, and only what was copied is counted.
+    // Each failure has its line, and only copied files are counted.
     fs::create_dir_all(to.join("contents"))?;
     symlink("elsewhere", to.join("contents/two"))?;
     let output = dev
@@ -281,7 +281,7 @@ fn trees(dev: &Dev, scratch: &Path) -> Result<()> {
         told.contains("two: is a symbolic link") && told.lines().count() == 1,
         "{told}"
     );
-    // A file by itself goes where a link leads.
+    // A single file follows a symbolic link at its destination.
     let two = to.join("contents/two");
     dev.ok(["get", "/contents/two", two.to_str().context("utf-8")?])?;
     ensure!(two.is_symlink() && fs::read_to_string(to.join("contents/elsewhere"))? == "two");
@@ -367,7 +367,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
         ensure!(shown.contains(part), "'{part}' is missing: {shown:?}");
     }
 
-    // Standard input goes on for ever: something of it is on its way for certain.
+    // Standard input never ends, so the upload is certain to be in progress.
     let mut put = dev.quarry(["put", "-", "/half"]);
     let mut put = put.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let mut input = put.stdin.take().context("a pipe was asked for")?;
@@ -400,7 +400,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     let code = interrupt(&mut get)?;
     for entry in fs::read_dir(&back)? {
         let entry = entry?;
-        // What is there under its name is whole; it may have been done by then.
+        // The download may have finished. A file with its final name must be complete.
         let whole = entry.metadata()?.size() == 32 * (8 << 20);
         let is_part = entry.file_name().to_string_lossy().starts_with(".quarry-");
         ensure!(whole || is_part, "{:?} is left, {code:?}", entry.path());
@@ -446,7 +446,7 @@ fn an_unreachable_cluster_is_reported_and_ctrl_c_ends_the_wait() -> Result<()> {
     let bounds = Duration::from_secs(10)..Duration::from_secs(30);
     ensure!(bounds.contains(&took), "{took:?}: {refused}");
 
-    // Who waits finds a cluster that comes back.
+    // A waiting command continues when the cluster returns.
     let mut waiting = dev
         .quarry(["ls", "/"])
         .stdout(Stdio::null())

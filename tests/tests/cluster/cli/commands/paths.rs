@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A slash at the end of a path says that a directory is meant.
+/// A trailing slash requires a directory.
 pub(super) fn slashes(dev: &Dev, scratch: &Path) -> Result<()> {
     let local = scratch.join("slashes");
     let local = local.to_str().context("utf-8")?;
@@ -34,7 +34,7 @@ pub(super) fn slashes(dev: &Dev, scratch: &Path) -> Result<()> {
         let named = refused.contains("/s/f") && refused.contains("not a directory");
         ensure!(named, "{args:?}: {refused}");
     }
-    // Neither a link nor what it leads to goes.
+    // Neither a link nor its target is removed.
     for args in [
         vec!["rm", "/s/link/"],
         vec!["rm", "-r", "/s/link/"],
@@ -45,7 +45,7 @@ pub(super) fn slashes(dev: &Dev, scratch: &Path) -> Result<()> {
         let named = refused.contains("/s/link/: ") && refused.contains("not a directory");
         ensure!(named, "{args:?}: {refused}");
     }
-    // A name with a slash is no file's.
+    // A name with a trailing slash cannot be a file.
     for args in [
         vec!["append", "/s/x/", local],
         vec!["truncate", "-s", "1", "/s/x/"],

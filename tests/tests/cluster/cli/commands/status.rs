@@ -19,7 +19,7 @@ pub(super) fn standing(dev: &Dev) -> Result<()> {
     ] {
         dev.parsed(&args)?;
     }
-    // One process runs all servers: they are shown, and can not be ended one by one.
+    // One process runs all servers, so they are listed but cannot be stopped individually.
     let running: serde_json::Value = serde_json::from_str(&dev.dev(&["status", "--json"])?)?;
     ensure!(running["processes"] == false, "{running}");
     let pid = dev.pid().context("it runs")?;
@@ -69,7 +69,7 @@ pub(super) fn standing(dev: &Dev) -> Result<()> {
         made["dataservers"][1] == "dataserver-2" && made["dir"] == new,
         "{made}"
     );
-    // Used wrongly is another thing than failed.
+    // A usage error has another exit code than a failure.
     for (args, code) in [
         (vec!["ls", "/none"], 1),
         (vec!["cat", "/l"], 1),

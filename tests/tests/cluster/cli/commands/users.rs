@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Who may not do everything does the rest, and hears of each thing that was not done.
-pub(super) fn what_is_allowed(dev: &Dev, scratch: &Path) -> Result<()> {
+/// A user with partial permissions completes the allowed part, and gets an error for each refused entry.
+pub(super) fn partial_permissions(dev: &Dev, scratch: &Path) -> Result<()> {
     let client_file = scratch.join("bob.toml");
     let add = ["user", "add", "bob", "--uid", "1234", "--out"].map(OsStr::new);
     dev.ok(add.into_iter().chain([client_file.as_os_str()]))?;
@@ -65,7 +65,7 @@ pub(super) fn what_is_allowed(dev: &Dev, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-/// No key is issued that can not be written, and who lost one gets another.
+/// No key is issued unless its file can be written, and a lost key can be replaced.
 pub(super) fn lost_client_files(dev: &Dev, scratch: &Path) -> Result<()> {
     let told = |args: &[&str], out: &Path| -> Result<String> {
         let output = dev.quarry(args).arg("--out").arg(out).output()?;
@@ -81,7 +81,7 @@ pub(super) fn lost_client_files(dev: &Dev, scratch: &Path) -> Result<()> {
 
     let failed = told(&["user", "add", "carol", "--uid", "1301"], &file)?;
     ensure!(failed.contains("quarry user renew carol"), "{failed}");
-    ensure!(!file.exists(), "what was refused leaves a file");
+    ensure!(!file.exists(), "a refused command left a file");
     let failed = told(&["user", "renew", "dave"], &file)?;
     ensure!(
         failed.contains("no user 'dave'") && !file.exists(),
@@ -95,13 +95,13 @@ pub(super) fn lost_client_files(dev: &Dev, scratch: &Path) -> Result<()> {
         command
     };
     quarry_tests::run::ok(&mut as_carol(&["mkdir", "/home/carol/hers"]))?;
-    // A key is an admin's to give.
+    // Only an admin can issue a key.
     let output = as_carol(&["user", "renew", "carol"]).output()?;
     ensure!(
         output.status.code() == Some(1) && output.stdout.is_empty(),
         "{output:?}"
     );
-    // Others may read it: it is used, with a warning.
+    // A client file that others can read is used, with a warning.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o644);
     fs::set_permissions(&file, mode)?;
     let output = quarry_tests::run::ok(&mut as_carol(&["ls", "/home/carol"]))?;

@@ -15,7 +15,7 @@ for file in /proc/version /sys/devices/system/cpu/possible; do
   same "$(quarry cat "$R/kernel")" "$(cat $file)"
 done
 
-# Whatever else goes to the same output stays.
+# Other data written to the same output is kept.
 { echo before; quarry get "$R/b" /dev/stdout; echo after; } >out
 quarry get "$R/b" /dev/fd/3 3>>out
 same "$(xargs <out) $(quarry get "$R/b" /dev/stdout | cat)" 'before two after two two'

@@ -30,7 +30,7 @@ for path in dir/file dir/sub dir ''; do
 done
 check $home/src
 
-# What the user may not do is reported, and the rest is done.
+# Refused entries are reported, and the others are processed.
 mkdir foreign; echo data >foreign/file; chmod 750 foreign; mknod device c 1 3
 exits 1 'was copied, but has owner' "${as[@]}" put -r --owners foreign $home
 same "$(quarry cat $home/foreign/file) $(stat -c %a "$M$home/foreign")" 'data 750'

@@ -40,10 +40,10 @@ impl Background {
     fn wait_for(
         &mut self,
         what: &str,
-        mut is_so: impl FnMut(&Background) -> Result<bool>,
+        mut is_met: impl FnMut(&Background) -> Result<bool>,
     ) -> Result<()> {
         let start = Instant::now();
-        while !is_so(self)? {
+        while !is_met(self)? {
             let ended = self.process.try_wait()?;
             ensure!(
                 ended.is_none() && start.elapsed() < STEP_TIMEOUT,

@@ -41,7 +41,7 @@ impl Jobs<'_> {
 }
 
 fn files(dev: &Dev, dir: &str) -> Result<String> {
-    // This fails while the directory does not exist, or when the job renames what is being listed.
+    // This fails while the directory does not exist, or when the job renames it during the listing.
     let output = dev.quarry(["find", dir, "-type", "f"]).output()?;
     Ok(String::from_utf8(output.stdout)?)
 }

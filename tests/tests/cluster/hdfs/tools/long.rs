@@ -174,7 +174,7 @@ fn distcp(hadoop: &Hadoop, args: &[&str]) -> Result<String> {
     let mut command = hadoop.java("org.apache.hadoop.tools.DistCp");
     let output = ok(command.args(args).env("HADOOP_LOG_LEVEL", "INFO"))?;
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
-    // distcp only logs this, and goes on unverified.
+    // distcp only logs this, and continues without verification.
     ensure!(!log.contains("Unable to retrieve checksum"), "{log}");
     Ok(log)
 }

@@ -34,13 +34,13 @@ fn tool(name: &str) -> Result<Command> {
     Ok(Command::new(program))
 }
 
-/// Kills a command as soon as something is so.
-fn kill_when(mut command: Command, is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+/// Kills a command as soon as the condition holds.
+fn kill_when(mut command: Command, is_met: impl FnMut() -> Result<bool>) -> Result<()> {
     let mut process = command
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    let seen = wait_until("something to kill", is_so);
+    let seen = wait_until("something to kill", is_met);
     process.kill()?;
     let ended = process.wait()?;
     seen?;
@@ -64,7 +64,7 @@ fn has_files(folder: &Path) -> bool {
         })
 }
 
-/// A cluster, and a place for backups.
+/// A cluster and a backup repository.
 struct World {
     dev: Dev,
     scratch: PathBuf,
@@ -117,7 +117,7 @@ impl World {
         Ok(fs::remove_dir_all(to)?)
     }
 
-    /// The names of the snapshots of a directory, and who holds each.
+    /// The names of a directory's snapshots, each with its holds.
     fn snapshots(&self, dir: &str) -> Result<Vec<(String, Vec<String>)>> {
         let file = ClientFile::load(&self.dev.client_file())?;
         let runtime = tokio::runtime::Runtime::new()?;
@@ -146,7 +146,7 @@ scenarios! {
 fn life_of_a_repository(world: &World) -> Result<()> {
     let first = interrupted_backup(world)?;
     let second = little_is_read(world, &first)?;
-    what_is_in_it_is_listed(world, &second)?;
+    backup_contents_are_listed(world, &second)?;
     interrupted_restores(world)?;
     at_once(world)?;
     damage(world, &first)?;
@@ -155,7 +155,7 @@ fn life_of_a_repository(world: &World) -> Result<()> {
     full(world)
 }
 
-/// A killed backup is none, and the next one uses what it has stored. Returns its id.
+/// A killed backup is not listed, and the next one reuses its blobs. Returns the id of that one.
 fn interrupted_backup(world: &World) -> Result<String> {
     let packs = Path::new(&world.target).join("packs");
     let create = world.backup(&["create", "/tree", &world.target]);
@@ -165,7 +165,7 @@ fn interrupted_backup(world: &World) -> Result<String> {
     let len = |key: &str| made[key].as_u64().context("a number");
     ensure!(len("added")? + (16 << 20) < len("bytes")?, "{made}");
     let id = made["id"].as_str().context("an id")?.to_owned();
-    // Those of the killed one and of this one; this one stays.
+    // Of the snapshots of both runs, only the latest remains.
     let snapshots = world.snapshots("/tree")?;
     ensure!(
         snapshots.len() == 1 && snapshots[0].0 == format!("backup-{id}"),
@@ -176,7 +176,8 @@ fn interrupted_backup(world: &World) -> Result<String> {
     Ok(id)
 }
 
-/// Without a change no bytes of files are needed: the dataserver is dead. Returns the id of one with changes.
+/// A backup without changes reads no file data, so it works without the dataserver. Returns the id of a later one with
+/// changes.
 fn little_is_read(world: &World, first: &str) -> Result<String> {
     let dev = &world.dev;
     dev.dev(&["kill", "data-1"])?;
@@ -203,7 +204,7 @@ fn little_is_read(world: &World, first: &str) -> Result<String> {
 }
 
 /// A directory of a backup is listed with the paths that a restore takes.
-fn what_is_in_it_is_listed(world: &World, id: &str) -> Result<()> {
+fn backup_contents_are_listed(world: &World, id: &str) -> Result<()> {
     let target = format!("{}:{id}", world.target);
     let show = |path: &str| json(&mut world.backup(&["show", "--json", &target, path]));
     let top = show("/")?;
@@ -244,14 +245,14 @@ fn what_is_in_it_is_listed(world: &World, id: &str) -> Result<()> {
     Ok(())
 }
 
-/// A killed restore is run again, to the disk and into the cluster.
+/// A killed restore can be repeated, to a local disk and into the cluster.
 fn interrupted_restores(world: &World) -> Result<()> {
     let to = world.at("local")?;
     let restore = || world.backup(&["restore", &world.target, &to]);
     kill_when(restore(), || Ok(has_files(Path::new(&to))))?;
     ok(&mut restore())?;
     assert_same(&world.scratch.join("changed"), Path::new(&to))?;
-    // Also where an earlier one gave files other rights.
+    // A repeated restore also corrects permissions.
     fs::set_permissions(
         Path::new(&to).join("many/new"),
         fs::Permissions::from_mode(0o7),
@@ -269,7 +270,7 @@ fn interrupted_restores(world: &World) -> Result<()> {
     let back = world.at("back")?;
     world.dev.ok(["get", "-r", "/back", &back])?;
     assert_same(&world.scratch.join("changed"), Path::new(&back))?;
-    // Something else is there now: it stays, and is named.
+    // A different file at the destination is kept and reported.
     fs::write(Path::new(&to).join("many/new"), "mine")?;
     let again = world
         .dev
@@ -282,7 +283,7 @@ fn interrupted_restores(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Two at once do not harm each other.
+/// Two concurrent backups do not interfere.
 fn at_once(world: &World) -> Result<()> {
     let before = world.list()?.len();
     world.dev.ok(["put", "/etc/services", "/tree/many/newer"])?;
@@ -297,7 +298,7 @@ fn at_once(world: &World) -> Result<()> {
     ok(&mut world.backup(&["verify", "--deep", &world.target])).map(drop)
 }
 
-/// A damaged pack is named with what it costs, and mended by the next backup and prune.
+/// A damaged pack is reported with the affected files, and repaired by the next backup and prune.
 fn damage(world: &World, first: &str) -> Result<()> {
     let packs = fs::read_dir(Path::new(&world.target).join("packs"))?;
     let mut packs: Vec<_> = packs.collect::<Result<_, _>>()?;
@@ -336,7 +337,7 @@ fn damage(world: &World, first: &str) -> Result<()> {
     ok(&mut world.backup(&["verify", "--deep", &world.target])).map(drop)
 }
 
-/// What is forgotten is not listed any more, and the others are as they were.
+/// A forgotten backup is no longer listed, and the others are intact.
 fn forgotten(world: &World) -> Result<()> {
     let made = world.create()?;
     let id = made["id"].as_str().context("an id")?;
@@ -373,7 +374,7 @@ fn drills(world: &World, gone: &str) -> Result<()> {
     Ok(())
 }
 
-/// Who does not own a directory backs up a snapshot that its owner has taken.
+/// A user who does not own a directory can back up a snapshot that its owner has taken.
 fn others(world: &World) -> Result<()> {
     let file = world.at("anna.toml")?;
     world
@@ -409,7 +410,7 @@ fn others(world: &World) -> Result<()> {
     ok(&mut as_anna(&["restore", &annas, "/file", &to]))?;
     ensure!(fs::read(&to)? == fs::read("/etc/passwd")?);
 
-    // An admin's backup after hers has what only admins see.
+    // A later backup by an admin includes the files that she cannot read.
     ok(&mut world.backup(&["create", "--at", "monday", "/shared", &annas]))?;
     ok(&mut world.backup(&["restore", &annas, "quarry:///admins"]))?;
     let value = world
@@ -417,7 +418,7 @@ fn others(world: &World) -> Result<()> {
         .ok(["xattr", "get", "/admins/closed", "trusted.of"])?;
     ensure!(value.stdout.starts_with(b"admins"), "{value:?}");
 
-    // What she can not read any more she has as it was.
+    // A file that she can no longer read keeps its previous version in her backup.
     world.dev.ok(["truncate", "-s", "5", "/shared/closed"])?;
     world.dev.ok(["chmod", "600", "/shared/closed"])?;
     world.dev.ok(["snapshot", "create", "/shared", "tuesday"])?;
@@ -433,7 +434,7 @@ fn others(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// A directory of a cluster is a place for backups, too.
+/// A directory of a cluster can hold a repository too.
 fn in_a_cluster(world: &World) -> Result<()> {
     let target = "quarry:///backups/one";
     ok(&mut world.backup(&["init", target]))?;
@@ -450,7 +451,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
         said.contains("several directories (/tree/names, /shared)"),
         "{said}"
     );
-    // A drill takes the newest of all.
+    // A drill chooses the newest backup.
     let mut drill = world.backup(&["drill", target]);
     let drilled = ok(drill.env("TMPDIR", &world.scratch))?;
     let said = String::from_utf8([drilled.stdout, drilled.stderr].concat())?;
@@ -461,7 +462,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// One that knows nothing but docs/internals/formats.md, with and without a password.
+/// An independent implementation of docs/internals/formats.md restores a backup, with and without a password.
 fn another_program_restores_it(world: &World) -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/restore-backup.py");
     make(&world.scratch.join("plain"), 3, Scale::Small)?;
@@ -502,7 +503,7 @@ fn another_program_restores_it(world: &World) -> Result<()> {
         ok(python.args([script.as_os_str(), target.as_ref(), to.as_ref()]))?;
         assert_same(&world.scratch.join("plain"), Path::new(&to))?;
     }
-    // Who has a password does not mean a target that anybody can read.
+    // A password is refused for an unencrypted repository.
     let mut create = world.backup(&["create", "/plain", &world.at("open")?]);
     let refused = create.env("QUARRY_BACKUP_PASSWORD", "x").output()?;
     let said = String::from_utf8(refused.stderr)?;
@@ -513,7 +514,7 @@ fn another_program_restores_it(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// Whoever has the file that `init` wrote needs no password, and nobody else reads anything.
+/// The key file from `init` replaces the password. Without either, the repository is unreadable.
 fn a_key_opens_it(world: &World) -> Result<()> {
     let (target, key) = (world.at("locked")?, world.at("key")?);
     ok(&mut world.backup(&["init", "--new-key", &key, &target]))?;
@@ -522,7 +523,7 @@ fn a_key_opens_it(world: &World) -> Result<()> {
     ok(world.backup(&["create", "/plain", &target]).args(with_key))?;
     let to = world.at("unlocked")?;
     ok(world.backup(&["restore", &target, &to]).args(with_key))?;
-    // Of several targets each has its own.
+    // Each repository can have its own password.
     let passwords = world.at("passwords.toml")?;
     let text = fs::read_to_string(&key)?;
     fs::write(&passwords, format!("\"{target}\" = \"{}\"\n", text.trim()))?;
@@ -530,7 +531,7 @@ fn a_key_opens_it(world: &World) -> Result<()> {
         let mut list = world.backup(&["list", target]);
         ok(list.env("QUARRY_BACKUP_PASSWORDS", &passwords))?;
     }
-    // What is wrong may be a password.
+    // The error must not quote the bad line, which may hold a password.
     fs::write(&passwords, "\"/a\" = \"b\"\n\"/b\" = 12345\n")?;
     let mut list = world.backup(&["list", &target]);
     let refused = list.env("QUARRY_BACKUP_PASSWORDS", &passwords).output()?;
@@ -545,7 +546,7 @@ fn a_key_opens_it(world: &World) -> Result<()> {
     the_question_for_a_password_is_interrupted(world, &target)
 }
 
-/// Ctrl-C needs no Enter, and what is typed afterwards is shown again.
+/// Ctrl-C needs no Enter, and the terminal's echo is restored.
 fn the_question_for_a_password_is_interrupted(world: &World, target: &str) -> Result<()> {
     let person = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     unlockpt(&person)?;
@@ -566,10 +567,10 @@ fn the_question_for_a_password_is_interrupted(world: &World, target: &str) -> Re
     Ok(())
 }
 
-/// Whether a process makes a backup in a target.
+/// Whether a process is writing a backup to `target`.
 fn is_made(target: &str) -> Result<bool> {
     for process in fs::read_dir("/proc")? {
-        // Those that have ended meanwhile say nothing.
+        // A process may have exited meanwhile.
         let words = fs::read(process?.path().join("cmdline")).unwrap_or_default();
         let mut words = words.split(|byte| *byte == 0);
         if words.any(|word| word == b"create") && words.any(|word| word == target.as_bytes()) {
@@ -579,7 +580,7 @@ fn is_made(target: &str) -> Result<bool> {
     Ok(false)
 }
 
-/// What makes its scheduled backup ends with it, and the backup is made when it is back.
+/// The process of a scheduled backup exits with its metaserver, and the backup runs after the restart.
 fn a_killed_metaserver_leaves_no_process(world: &World) -> Result<()> {
     let (dev, target) = (&world.dev, world.at("scheduled")?);
     ok(&mut world.backup(&["init", &target]))?;
@@ -601,7 +602,7 @@ fn a_killed_metaserver_leaves_no_process(world: &World) -> Result<()> {
     dev.ok(["schedule", "remove", "/tree"]).map(drop)
 }
 
-/// A full target says so, and keeps the backups that it has.
+/// A full repository reports the error, and keeps its backups.
 fn full(world: &World) -> Result<()> {
     let disk = LoopDisk::new(&world.scratch, "small", 64 << 20)?;
     let target = utf8(&disk.path().join("backups"))?.to_owned();
@@ -617,7 +618,7 @@ fn full(world: &World) -> Result<()> {
     ok(&mut world.backup(&["verify", "--deep", &target])).map(drop)
 }
 
-/// Through a mount a place in the directory itself is a local one; whatever it is called there.
+/// A repository inside the source directory is refused, also when it is reached through a mount or a link.
 #[test]
 fn a_mount_of_the_directory_is_no_place_for_its_backups() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -649,7 +650,7 @@ fn a_mount_of_the_directory_is_no_place_for_its_backups() -> Result<()> {
     mount.end()
 }
 
-/// One is a place for the backups of the other, and both use one target at once.
+/// Each cluster stores the backups of the other, and both use one repository concurrently.
 #[test]
 fn two_clusters_have_backups_of_each_other() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -671,7 +672,7 @@ fn two_clusters_have_backups_of_each_other() -> Result<()> {
     ok(&mut world.backup(&["init", &world.target]))?;
     let made = world.create()?;
     world.is_restored(made["id"].as_str().context("an id")?, "tree")?;
-    // The other one needs no client file of the first to have it back.
+    // The second cluster restores the backup without a client file of the first.
     let restore = ["restore", "quarry:///backups", "quarry:///tree"];
     ok(&mut other.quarry(["backup"].iter().chain(&restore)))?;
     let back = world.at("back")?;

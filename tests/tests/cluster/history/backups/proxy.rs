@@ -7,24 +7,24 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// How requests begin.
+/// The prefixes of requests.
 const METHODS: [&[u8]; 5] = [b"GET ", b"PUT ", b"POST ", b"HEAD ", b"DELETE "];
 
-/// A request that is cut off has so many bytes, its answer included.
+/// A request is cut off after this many bytes, including its response.
 const CUT_AFTER: i64 = 20_000;
 
-/// What happens to requests.
+/// The fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// Requests pass unchanged.
     None,
-    /// All take long.
+    /// All requests are delayed.
     Slow,
-    /// The connection of every other one ends in the middle.
+    /// Every second request loses its connection midway.
     CutOff,
-    /// Every other one is answered that it can not be carried out now.
+    /// Every second request is answered as temporarily unavailable.
     Unavailable,
-    /// All are answered that they are not allowed.
+    /// All requests are answered as forbidden.
     Forbidden,
 }
 
@@ -56,26 +56,30 @@ impl Proxy {
         thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let shared = serving.clone();
-                // A connection that fails is what this is for.
+                // Failed connections are expected.
                 thread::spawn(move || serve(&shared, client).ok());
             }
         });
         Ok(Proxy { address, shared })
     }
 
-    /// Where it listens.
+    /// The proxy's URL.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Breaks requests from now on in another way; returns how many were broken in the last one.
+    /// Switches the fault, and returns how many requests the previous one affected.
     pub fn set(&self, fault: Fault) -> u64 {
-        *self.shared.fault.lock().expect("nobody panics with it") = fault;
+        *self
+            .shared
+            .fault
+            .lock()
+            .expect("no holder of the lock panics") = fault;
         self.shared.broken.swap(0, Ordering::Relaxed)
     }
 }
 
-/// Passes requests of a connection on, and their answers in a thread of their own.
+/// Forwards a connection's requests, and its responses in another thread.
 fn serve(shared: &Arc<Shared>, mut client: TcpStream) -> std::io::Result<()> {
     let mut server = TcpStream::connect(shared.server)?;
     // Bytes that may still pass in both directions.
@@ -98,7 +102,7 @@ fn serve(shared: &Arc<Shared>, mut client: TcpStream) -> std::io::Result<()> {
         }
         if METHODS.iter().any(|method| buffer.starts_with(method)) {
             let is_odd = shared.requests.fetch_add(1, Ordering::Relaxed) % 2 == 1;
-            let fault = *shared.fault.lock().expect("nobody panics with it");
+            let fault = *shared.fault.lock().expect("no holder of the lock panics");
             let answer = match fault {
                 Fault::Unavailable if is_odd => Some("503 Service Unavailable"),
                 Fault::Forbidden => Some("403 Forbidden"),
@@ -108,7 +112,7 @@ fn serve(shared: &Arc<Shared>, mut client: TcpStream) -> std::io::Result<()> {
                 shared.broken.fetch_add(1, Ordering::Relaxed);
                 let rest = "Content-Length: 0\r\nConnection: close\r\n\r\n";
                 write!(client, "HTTP/1.1 {answer}\r\n{rest}")?;
-                // The rest of the request is read, so that the answer arrives.
+                // Drain the request, so that the response arrives.
                 return std::io::copy(&mut client, &mut std::io::sink()).map(drop);
             }
             if fault == Fault::Slow {
@@ -123,7 +127,7 @@ fn serve(shared: &Arc<Shared>, mut client: TcpStream) -> std::io::Result<()> {
 }
 
 impl Shared {
-    /// Passes bytes on, or ends the connection where no more may pass.
+    /// Forwards bytes, or closes the connection when its budget is used up.
     fn pass(&self, bytes: &[u8], to: &mut TcpStream, left: &AtomicI64) -> std::io::Result<()> {
         let before = left.fetch_sub(bytes.len() as i64, Ordering::Relaxed);
         if before > bytes.len() as i64 {

@@ -24,9 +24,9 @@ struct Server {
 }
 
 impl Server {
-    /// Starts one with one bucket.
+    /// Starts a server with one bucket.
     fn start(log: &Path) -> Result<Server> {
-        // Free by now, and most probably in a moment.
+        // The port is free now, and very likely stays so until the server binds it.
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let process = tool("moto_server")?
             .args(["-H", "127.0.0.1", "-p", &address.port().to_string()])
@@ -54,7 +54,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have died by itself.
+        // It may have exited already.
         self.process.kill().ok();
         self.process.wait().ok();
     }

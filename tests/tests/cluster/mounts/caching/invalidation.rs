@@ -18,11 +18,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 const ROUNDS: u32 = 60;
 
-/// Cached files are looked at at least so often a second, on a busy machine as well: asking the cluster gives a tenth of it at best.
+/// The minimum rate of stat calls per second on cached files, even on a busy machine. Asking the cluster reaches a
+/// tenth of it at best.
 const STATS_LEAST: f64 = 40_000.0;
 
-/// A mount that does not answer is waited for so long at most, with what a busy machine takes besides.
-const STOPPED_PATIENCE: Duration = Duration::from_secs(4);
+/// The longest wait for an unresponsive mount, with a margin for a busy machine.
+const STOPPED_WAIT_MAX: Duration = Duration::from_secs(4);
 
 fn absent(path: &Path) -> Result<()> {
     let found = path.symlink_metadata();
@@ -42,13 +43,13 @@ fn listed(dir: &Path) -> Result<BTreeSet<String>> {
     names.collect()
 }
 
-/// One changes names and attributes in each way there is, the other has looked at all of it just before.
+/// One mount changes names and attributes in every way, just after the other has cached them.
 pub fn changes_are_seen_at_once(one: &Path, other: &Path) -> Result<()> {
     fs::create_dir(one.join("told"))?;
     let (here, there) = (one.join("told"), other.join("told"));
     for round in 0..ROUNDS {
         let text = format!("round {round}");
-        // A name that was not there, and was looked for.
+        // A cached negative lookup.
         absent(&there.join("file"))?;
         absent(&there.join("dir"))?;
         fs::write(here.join("file"), &text)?;
@@ -62,20 +63,20 @@ pub fn changes_are_seen_at_once(one: &Path, other: &Path) -> Result<()> {
         fs::write(here.join("file"), &longer)?;
         ensure!(there.join("file").metadata()?.len() == longer.len() as u64);
         ensure!(fs::read_to_string(there.join("file"))? == longer);
-        // Another file in its place, from either side.
+        // Replacement by another file, from either mount.
         fs::write(there.join("new"), "new")?;
         ensure!(fs::read(here.join("new"))? == b"new");
         fs::rename(here.join("new"), here.join("file"))?;
         absent(&there.join("new"))?;
         ensure!(fs::read(there.join("file"))? == b"new");
-        // Two that change places.
+        // An exchange of two names.
         symlink(&text, here.join("link"))?;
         ensure!(fs::read_link(there.join("link"))?.as_os_str() == OsStr::new(&text));
         let (link, file) = (here.join("link"), here.join("file"));
         renameat_with(CWD, &link, CWD, &file, RenameFlags::EXCHANGE)?;
         ensure!(fs::read(there.join("link"))? == b"new");
         ensure!(fs::read_link(there.join("file"))?.as_os_str() == OsStr::new(&text));
-        // A directory that is moved with what is in it.
+        // A directory is renamed with its contents.
         fs::create_dir(here.join("dir"))?;
         fs::write(there.join("dir/in it"), &text)?;
         ensure!(fs::read_to_string(here.join("dir/in it"))? == text);
@@ -94,7 +95,7 @@ pub fn changes_are_seen_at_once(one: &Path, other: &Path) -> Result<()> {
     Ok(fs::remove_dir(here)?)
 }
 
-/// What is open sees what another writes, in place and behind the end, without being opened again.
+/// An open file sees another mount's overwrites and appends without being reopened.
 pub fn open_files_see_what_others_write(one: &Mount, other: &Mount) -> Result<()> {
     let writer = OpenOptions::new()
         .write(true)
@@ -119,7 +120,7 @@ pub fn open_files_see_what_others_write(one: &Mount, other: &Mount) -> Result<()
     Ok(fs::remove_file(one.at("shared"))?)
 }
 
-/// All that a file system shows of an inode, but when it was read last.
+/// All attributes of an inode except its access time.
 fn shown(path: &Path) -> Result<[i64; 12]> {
     let meta = path.symlink_metadata()?;
     Ok([
@@ -138,7 +139,7 @@ fn shown(path: &Path) -> Result<[i64; 12]> {
     ])
 }
 
-/// What a mount shows of what it changes itself is what others see: programs such as git compare every number.
+/// A mount shows the same attributes for its own changes as other mounts do. Programs such as git compare them all.
 pub fn own_changes_look_the_same_everywhere(one: &Mount, other: &Mount) -> Result<()> {
     let (here, there) = (one.at("own"), other.at("own"));
     fs::create_dir(&here)?;
@@ -185,8 +186,9 @@ pub fn own_changes_look_the_same_everywhere(one: &Mount, other: &Mount) -> Resul
     Ok(())
 }
 
-/// What root sets of a file of its own while bytes are under way is seen here at once, and by others with the bytes.
-pub fn attributes_go_with_the_bytes(one: &Mount, other: &Mount) -> Result<()> {
+/// Attributes that root sets on its own file with buffered writes are visible locally at once, and elsewhere with the
+/// data.
+pub fn attributes_commit_with_buffered_data(one: &Mount, other: &Mount) -> Result<()> {
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
     for round in 0..9 {
         let (here, there) = (one.at("with bytes"), other.at("with bytes"));
@@ -204,7 +206,7 @@ pub fn attributes_go_with_the_bytes(one: &Mount, other: &Mount) -> Result<()> {
         match round % 3 {
             0 => file.sync_all()?,
             1 => {
-                // Newer bytes than that time.
+                // A later write updates the time again.
                 file.write_all_at(b"more", 4)?;
                 ensure!(here.metadata()?.modified()? > time);
                 file.sync_all()?;
@@ -219,8 +221,8 @@ pub fn attributes_go_with_the_bytes(one: &Mount, other: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// Files that nobody changes cost their users nothing but the kernel's own time.
-pub fn what_is_cached_is_asked_for_once(one: &Path) -> Result<()> {
+/// Access to unchanged files is served by the kernel's cache alone.
+pub fn cached_files_need_no_requests(one: &Path) -> Result<()> {
     let dir = one.join("cached");
     fs::create_dir(&dir)?;
     let name = |number: u32| dir.join(format!("{number:05}"));
@@ -236,7 +238,7 @@ pub fn what_is_cached_is_asked_for_once(one: &Path) -> Result<()> {
         Ok(4_000.0 / begun.elapsed().as_secs_f64())
     };
     look()?;
-    // Others have the processors now and then.
+    // Other processes take the CPU at times.
     let best = (0..20).map(|_| look()).collect::<Result<Vec<f64>>>()?;
     let best = best.into_iter().fold(0.0, f64::max);
     println!("{best:.0} looks a second at cached names");
@@ -245,8 +247,8 @@ pub fn what_is_cached_is_asked_for_once(one: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Who reads on in a directory brings nothing back that was changed since the first entries were read.
-pub fn a_listing_that_goes_on_brings_nothing_old_back(lister: &Mount, other: &Mount) -> Result<()> {
+/// A continued listing does not revive entries that changed since it began.
+pub fn a_resumed_listing_stays_fresh(lister: &Mount, other: &Mount) -> Result<()> {
     fs::create_dir(lister.at("listed"))?;
     let name =
         |mount: &Mount, number: u32| mount.at(format!("listed/with a longer name {number:05}"));
@@ -275,7 +277,7 @@ pub fn a_listing_that_goes_on_brings_nothing_old_back(lister: &Mount, other: &Mo
             let found = fs::read_to_string(name(lister, replaced))?;
             ensure!(found == "another", "round {round}: {found:?}");
             absent(&name(lister, new))?;
-            // Longer than what is believed without being told.
+            // Longer than the cache is valid without invalidations.
             thread::sleep(Duration::from_secs(1));
         }
     }
@@ -283,7 +285,7 @@ pub fn a_listing_that_goes_on_brings_nothing_old_back(lister: &Mount, other: &Mo
     Ok(())
 }
 
-/// Two mounts that change the same names at the same time wait for each other's word, and neither for ever.
+/// Two mounts that change the same names wait for each other's acknowledgements, and must not deadlock.
 pub fn two_that_change_one_directory_do_not_stop_each_other(
     one: &Mount,
     other: &Mount,
@@ -297,7 +299,7 @@ pub fn two_that_change_one_directory_do_not_stop_each_other(
         for number in 0..CHANGES {
             let name = |of: u32| dir.join(format!("{}", (number + of) % 5));
             let begun = Instant::now();
-            // Somebody else may be faster with each.
+            // Each call may lose its race.
             File::create(name(thread)).map(drop).ok();
             fs::rename(name(thread), name(thread + 1)).ok();
             fs::remove_file(name(thread + 2)).ok();
@@ -321,15 +323,15 @@ pub fn two_that_change_one_directory_do_not_stop_each_other(
         begun.elapsed(),
         longest.iter().max()
     );
-    // As many as would each have waited for a watch to end.
+    // This fails if the changes had to wait for leases to expire.
     ensure!(begun.elapsed() < Duration::from_secs(60), "{longest:?}");
     ensure!(listed(&one.at("crowded"))? == listed(&other.at("crowded"))?);
     fs::remove_dir_all(one.at("crowded"))?;
     Ok(())
 }
 
-/// What is mounted within a mount stays there, and who works in a directory knows where, whatever others change beside it.
-pub fn what_is_in_use_stays_while_names_change(one: &Mount, other: &Mount) -> Result<()> {
+/// Nested mounts and working directories survive changes to neighbouring names by other mounts.
+pub fn busy_directories_survive_nearby_changes(one: &Mount, other: &Mount) -> Result<()> {
     fs::create_dir_all(one.at("used/below"))?;
     let below = other.at("used/below");
     tool(
@@ -348,8 +350,8 @@ pub fn what_is_in_use_stays_while_names_change(one: &Mount, other: &Mount) -> Re
     Ok(())
 }
 
-/// A mount that does not answer is waited for once, and does not believe what it knew when it goes on.
-pub fn a_stopped_mount_costs_a_second_once(one: &Mount, other: &Mount) -> Result<()> {
+/// An unresponsive mount delays other clients once, and drops its cache when it resumes.
+pub fn a_stopped_mount_delays_others_once(one: &Mount, other: &Mount) -> Result<()> {
     fs::write(one.at("stopped"), "before")?;
     let seen = other.at("stopped");
     ensure!(mode(&seen)? != 0o611 && fs::read(&seen)? == b"before");
@@ -366,7 +368,7 @@ pub fn a_stopped_mount_costs_a_second_once(one: &Mount, other: &Mount) -> Result
     let (first, second) = (first?, second?);
     println!("a stopped mount cost {first:?}, then {second:?}");
     ensure!(first > Duration::from_millis(500), "{first:?}");
-    ensure!(first < STOPPED_PATIENCE, "{first:?}");
+    ensure!(first < STOPPED_WAIT_MAX, "{first:?}");
     ensure!(second < Duration::from_millis(500), "{second:?}");
     let begun = Instant::now();
     while mode(&seen)? != 0o622 {
@@ -380,9 +382,9 @@ pub fn a_stopped_mount_costs_a_second_once(one: &Mount, other: &Mount) -> Result
     Ok(())
 }
 
-/// The next leader knows nothing of what mounts have cached: they ask it again.
+/// A new leader does not know the mounts' caches, so they must revalidate.
 #[test]
-fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
+fn a_killed_leader_leaves_no_stale_cache() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let at = |name: &str| scratch.path().join(name);
     let mut dev = Dev::start_with(&at("cluster"), 1, &["--metaservers", "3", "--processes"])?;
@@ -402,7 +404,7 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
         let name = format!("meta-{}", leader.context("one leads")?);
         mode(idle.path())?;
         dev.dev(&["kill", &name])?;
-        // The kernel knows the root without a lookup, and this one no name in it.
+        // The kernel caches the root without a lookup, and the idle mount has cached no name in it.
         fs::set_permissions(one.path(), Permissions::from_mode(0o750 + round))?;
         let root = mode(idle.path())?;
         ensure!(root == 0o750 + round, "the root has {root:o}");
@@ -411,7 +413,7 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
         fs::write(one.at(format!("{round}")), "new")?;
         ensure!(fs::read(other.at(format!("{round}")))? == b"new");
         dev.dev(&["start", &name])?;
-        // And it is told of changes again.
+        // The mount receives invalidations again.
         thread::sleep(Duration::from_secs(2));
         ensure!(mode(&seen)? == 0o600 + round);
         fs::set_permissions(one.at("file"), Permissions::from_mode(0o700 + round))?;

@@ -14,10 +14,10 @@ use std::time::Duration;
 /// Several pages of the kernel.
 const NAMES: u32 = 400;
 
-/// The numbers that one getdents(2) with little room brings; none at the end.
+/// The numbers that one getdents(2) with a small buffer returns. Empty at the end.
 fn some(dir: &File) -> Result<Vec<u32>> {
-    let mut room = [MaybeUninit::uninit(); 512];
-    let (mut entries, mut found) = (RawDir::new(dir, &mut room), Vec::new());
+    let mut buffer = [MaybeUninit::uninit(); 512];
+    let (mut entries, mut found) = (RawDir::new(dir, &mut buffer), Vec::new());
     while let Some(entry) = entries.next() {
         found.extend(entry?.file_name().to_str()?.parse::<u32>());
         if entries.is_buffer_empty() {
@@ -45,7 +45,7 @@ fn has(mut dir: &File, numbers: Range<u32>) -> Result<()> {
     Ok(())
 }
 
-/// Opens a directory after the mount has heard of the last close, which the kernel does not wait for.
+/// Opens a directory after the mount has handled the last close, which the kernel sends asynchronously.
 fn open(path: &Path) -> Result<File> {
     thread::sleep(Duration::from_millis(20));
     Ok(File::open(path)?)
@@ -75,7 +75,7 @@ pub fn kept_listings_are_right(one: &Mount, other: &Mount) -> Result<()> {
 
     let mut first = 0;
     for changer in [other, one, other, one] {
-        // All that follow get other positions.
+        // This shifts the offsets of all later entries.
         let mut remove_first = || {
             fs::remove_file(name(changer, first))?;
             first += 1;
@@ -88,7 +88,7 @@ pub fn kept_listings_are_right(one: &Mount, other: &Mount) -> Result<()> {
         let mut left = remove_first()?;
         has(&dir, left.clone())?;
         drop(dir);
-        // In the middle of what the kernel has kept, and of what it is about to keep; another lists it meanwhile.
+        // A change in the middle of a cached listing and of one that is being cached, while another process lists it.
         for is_kept in [true, false] {
             if !is_kept {
                 left = remove_first()?;

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 const LEN: usize = 1 << 20;
 
-/// As long as it takes to meet what meets rarely: each was seen within a second.
-const A_WHILE: Duration = Duration::from_secs(4);
+/// Long enough to hit the rare races, each of which was seen within a second.
+const RACE_DURATION: Duration = Duration::from_secs(4);
 
-/// As databases write whose files are copied meanwhile: what comes into the kernel's pages during a write is not there after it.
-pub fn who_reads_meanwhile_leaves_no_old_pages(mount: &Mount) -> Result<()> {
+/// A database's file is copied while it is written. Pages that are read during a write must not outlive it.
+pub fn reads_during_writes_leave_no_stale_pages(mount: &Mount) -> Result<()> {
     let path = mount.at("direct and not");
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
@@ -29,7 +29,7 @@ pub fn who_reads_meanwhile_leaves_no_old_pages(mount: &Mount) -> Result<()> {
             scope.spawn(|| {
                 let mut bytes = vec![0; LEN];
                 while !is_done.load(Ordering::Relaxed) {
-                    // What it finds does not matter.
+                    // The contents do not matter.
                     reader.read_at(&mut bytes, 0).ok();
                 }
             });
@@ -50,14 +50,14 @@ pub fn who_reads_meanwhile_leaves_no_old_pages(mount: &Mount) -> Result<()> {
     })
 }
 
-/// Several programs open a file that another machine has just changed: none finds what was there before.
-pub fn who_opens_a_changed_file_reads_what_it_is(one: &Mount, other: &Mount) -> Result<()> {
+/// Several programs open a file that another machine has just changed, and none reads the old contents.
+pub fn an_open_after_a_change_reads_new_data(one: &Mount, other: &Mount) -> Result<()> {
     let last = 32 * LEN as u64 - 1;
     fs::write(one.at("opened"), vec![0; 32 * LEN])?;
     let writer = OpenOptions::new().write(true).open(other.at("opened"))?;
     let begun = Instant::now();
-    for round in (1..=u8::MAX).take_while(|_| begun.elapsed() < A_WHILE) {
-        // All of it is in the kernel's pages, and nobody has it open.
+    for round in (1..=u8::MAX).take_while(|_| begun.elapsed() < RACE_DURATION) {
+        // The file is fully cached, and closed.
         fs::read(one.at("opened"))?;
         writer.write_all_at(&[round], last)?;
         writer.sync_all()?;
@@ -80,8 +80,8 @@ pub fn who_opens_a_changed_file_reads_what_it_is(one: &Mount, other: &Mount) -> 
     Ok(())
 }
 
-/// Another machine changes a file elsewhere, for which the kernel drops its pages, while bytes that were written into them are on their way.
-pub fn what_was_written_is_read(one: &Mount, other: &Mount) -> Result<()> {
+/// A remote change to another range invalidates the file's pages while local writes to them are in flight.
+pub fn own_writes_survive_invalidation(one: &Mount, other: &Mount) -> Result<()> {
     const PLACES: usize = 32;
     fs::write(one.at("busy"), vec![0; LEN * (PLACES + 1)])?;
     let mut options = OpenOptions::new();
@@ -105,7 +105,7 @@ pub fn what_was_written_is_read(one: &Mount, other: &Mount) -> Result<()> {
         });
         let rounds = || -> Result<()> {
             let begun = Instant::now();
-            for round in (0..).take_while(|_| begun.elapsed() < A_WHILE) {
+            for round in (0..).take_while(|_| begun.elapsed() < RACE_DURATION) {
                 let (at, new) = (
                     (round % PLACES * LEN) as u64,
                     (round / PLACES % 255) as u8 + 1,
@@ -127,7 +127,8 @@ pub fn what_was_written_is_read(one: &Mount, other: &Mount) -> Result<()> {
     })
 }
 
-/// Several follow a log that another machine appends to, while it is listed and looked at: each finds all that was synced before, and no zeros.
+/// Several readers follow a log that another machine appends to, during listings and stat calls. Each sees all synced
+/// data, and no zeros.
 pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) -> Result<()> {
     const LINE: [u8; 37] = [b'x'; 37];
     fs::create_dir(one.at("followed"))?;
@@ -139,7 +140,7 @@ pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) ->
     let follow = |reopens: bool| -> Result<()> {
         let (mut file, mut bytes) = (File::open(&path)?, [0; 8_192]);
         let mut was_held_up = false;
-        while begun.elapsed() < A_WHILE {
+        while begun.elapsed() < RACE_DURATION {
             let least = synced.load(Ordering::SeqCst);
             if reopens {
                 fs::read_dir(other.at("followed"))?
@@ -149,7 +150,8 @@ pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) ->
             let from = least.saturating_sub(200);
             let mut len = file.read_at(&mut bytes, from)?;
             if bytes[..len].contains(&0) && !std::mem::replace(&mut was_held_up, true) {
-                // Its processor may have stood still between a page and the length (docs/reference/posix.md). That is rare, and does not stay.
+                // The reader may have been preempted between reading a page and the length (docs/reference/posix.md).
+                // That is rare and transient.
                 len = file.read_at(&mut bytes, from)?;
             }
             let end = from + len as u64;
@@ -164,7 +166,7 @@ pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) ->
     thread::scope(|scope| {
         let followers =
             [false, false, false, true].map(|reopens| scope.spawn(move || follow(reopens)));
-        while begun.elapsed() < A_WHILE {
+        while begun.elapsed() < RACE_DURATION {
             log.write_all(&LINE)?;
             log.sync_all()?;
             synced.fetch_add(LINE.len() as u64, Ordering::SeqCst);

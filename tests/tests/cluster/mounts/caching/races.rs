@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// One in fifty has the two meet.
+/// The two calls overlap in about one round of fifty.
 const ROUNDS: u64 = 400;
 
 const ACL: &str = "system.posix_acl_access";
 
-/// What a mount does in a directory, in a round.
+/// The action of one mount in a directory, in one round.
 type Move = fn(&Path, u64) -> io::Result<()>;
 
 /// Changes the directory twice.
@@ -44,7 +44,7 @@ fn set_mode(dir: &Path, round: u64) -> io::Result<()> {
     fs::set_permissions(dir.join("file"), mode)
 }
 
-/// Lets a user read whose number is that of the round.
+/// Grants read access to the user whose id is the round's number.
 fn set_acl(dir: &Path, round: u64) -> io::Result<()> {
     // Tag, permissions and id of the owner, that user, the group, the mask and others, after the version.
     let entries = [(1u16, 0), (2, round as u32), (4, 0), (16, 0), (32, 0)];
@@ -56,7 +56,7 @@ fn set_acl(dir: &Path, round: u64) -> io::Result<()> {
     Ok(rustix::fs::setxattr(dir.join("file"), ACL, &acl, flags)?)
 }
 
-/// Twice, so that the first has the other mount ask.
+/// Sets it twice, so that the first change makes the other mount send a request.
 fn set_acls(dir: &Path, round: u64) -> io::Result<()> {
     set_acl(dir, round + ROUNDS)?;
     set_acl(dir, round)
@@ -78,8 +78,8 @@ fn read_acl(dir: &Path, _round: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// When both calls have returned, both mounts show the same.
-pub fn what_was_overtaken_is_not_believed(one: &Mount, other: &Mount) -> Result<()> {
+/// After both calls have returned, both mounts show the same state.
+pub fn stale_replies_are_not_cached(one: &Mount, other: &Mount) -> Result<()> {
     let races: [(&str, Move, Move); 4] = [
         ("walk", make_and_remove, walk_through),
         ("link", lengthen, link),
@@ -99,7 +99,7 @@ pub fn what_was_overtaken_is_not_believed(one: &Mount, other: &Mount) -> Result<
             })?;
             for path in ["", "file"] {
                 let shown = |dir: &Path| {
-                    // First: a look at the attributes may renew it.
+                    // Read it first, because a stat may refresh it.
                     let acl = acl(&dir.join(path))?;
                     let meta = fs::metadata(dir.join(path))?;
                     let changed = (meta.ctime(), meta.ctime_nsec());
@@ -116,7 +116,8 @@ pub fn what_was_overtaken_is_not_believed(one: &Mount, other: &Mount) -> Result<
     Ok(())
 }
 
-/// What one has made or replaced the other opens at once, though a program there has the directory locked nearly all the time.
+/// One mount can open a file as soon as the other has created or replaced it, even while its directory is locked most
+/// of the time.
 pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) -> Result<()> {
     let (here, there) = (one.at("busy"), other.at("busy"));
     fs::create_dir(&here)?;
@@ -124,7 +125,7 @@ pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) ->
     let misses = || -> Result<u64> {
         let mut missed = 0;
         for round in 0..ROUNDS {
-            // Every other one is new, and the other mount knows that it is not there.
+            // Every second name is new, and the other mount has cached its absence.
             let (name, text) = ((round / 2).to_string(), round.to_string());
             let is_seen = || fs::read_to_string(there.join(&name)).is_ok_and(|seen| seen == text);
             ensure!(!is_seen() && !is_seen());
@@ -145,7 +146,8 @@ pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) ->
         missed
     })?;
     println!("{missed} of {ROUNDS} names were seen late");
-    // On a machine that is too busy a mount does not wait long enough (docs/reference/posix.md). One that does not wait misses one in seven.
+    // On an overloaded machine, a mount does not wait long enough (docs/reference/posix.md). Without the wait, it
+    // misses one in seven.
     ensure!(missed <= ROUNDS / 20, "{missed} of {ROUNDS}");
     Ok(())
 }

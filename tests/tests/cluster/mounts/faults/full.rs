@@ -12,7 +12,7 @@ use std::path::Path;
 const DISK_LEN: u64 = 512 << 20;
 const FILE_LEN: u64 = 16 << 20;
 
-/// What statfs(2) may be off by: the refused file, and the metadata on the same disk.
+/// The tolerance for statfs(2): the refused file, and the metadata on the same disk.
 const SLACK: u64 = 3 * FILE_LEN;
 
 fn free(path: &Path) -> Result<u64> {
@@ -20,7 +20,7 @@ fn free(path: &Path) -> Result<u64> {
     Ok(space.f_bavail * space.f_frsize)
 }
 
-/// As much goes in as statfs(2) has promised; then close(2) says ENOSPC, and all that it had accepted is there.
+/// The free space of statfs(2) can be filled. Then close(2) returns ENOSPC, and all accepted files are intact.
 pub fn a_full_cluster_says_so(dir: &Path) -> Result<()> {
     let disk = LoopDisk::new(dir, "disk", DISK_LEN)?;
     let mut dev = Dev::start(&disk.path().join("cluster"), 1)?;
@@ -30,9 +30,9 @@ pub fn a_full_cluster_says_so(dir: &Path) -> Result<()> {
     let mut program = Program::start(mount.path())?;
     let mut count = 0;
     let refusal = loop {
-        ensure!(count * FILE_LEN < DISK_LEN, "more than there is room for");
+        ensure!(count * FILE_LEN < DISK_LEN, "more was accepted than fits");
         program.says(&format!("file = opened('{count}')"), "None")?;
-        // Either may tell of a failure, and close(2) must.
+        // Either call may report the failure, and close(2) must.
         program.does(&format!("os.write(file, bytes([{count}]) * {FILE_LEN})"))?;
         match program.does("os.close(file)")?.as_str() {
             "None" => count += 1,
@@ -43,7 +43,7 @@ pub fn a_full_cluster_says_so(dir: &Path) -> Result<()> {
     let stored = count * FILE_LEN;
     ensure!(stored.abs_diff(promised) <= SLACK, "{stored} of {promised}");
     wait_until("statfs says so", || Ok(free(mount.path())? <= SLACK))?;
-    // Who has no room can still make some.
+    // Files can be removed from a full cluster.
     fs::remove_file(mount.at(count.to_string()))?;
     drop(program);
     mount.end()?;

@@ -17,10 +17,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// As long as a busy machine may need for what takes no time.
+/// A timeout for quick operations that allows for a busy machine.
 const LONG: Duration = Duration::from_secs(20);
 
-pub fn what_was_synced_survives_a_killed_mount(dev: &Dev, place: &Path) -> Result<()> {
+pub fn synced_writes_outlive_the_mount(dev: &Dev, place: &Path) -> Result<()> {
     let mount = mounted(dev, place, &[])?;
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(0o600);
@@ -31,7 +31,7 @@ pub fn what_was_synced_survives_a_killed_mount(dev: &Dev, place: &Path) -> Resul
     synced.sync_all()?;
     synced.write_all(b"not synced")?;
     fs::write(mount.at("closed"), "closed")?;
-    // Whoever writes so is told only of what is stored.
+    // With these flags, a write returns only once it is durable.
     options.custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     let direct = options.open(mount.at("direct"))?;
     aio::write_at(&direct, &bytes[..1 << 16], 0)?;
@@ -58,7 +58,7 @@ pub fn what_was_synced_survives_a_killed_mount(dev: &Dev, place: &Path) -> Resul
     mount.end()
 }
 
-/// Nobody has the bytes of a file, somebody wanted to read them, and somebody else changes it.
+/// A file's data is unavailable, a read of it is waiting, and another client changes it.
 pub fn a_mount_whose_reads_wait_is_umounted(dir: &Path) -> Result<()> {
     let addresses = Processes::free_addresses(2)?;
     let mut servers = Processes::init(&dir.join("servers"), &addresses, None)?;
@@ -97,8 +97,8 @@ fn bytes_of(number: usize) -> Vec<u8> {
     vec![number as u8; [100, 4_096, 65_537, 3 << 20][number % 4]]
 }
 
-/// A dataserver dies for good, then the leader, with files open and unsynced; all that is written and read meanwhile succeeds.
-pub fn programs_go_on_while_servers_die(dir: &Path) -> Result<()> {
+/// A dataserver and then the leader fail, with files open and unsynced. All reads and writes succeed.
+pub fn programs_continue_while_servers_fail(dir: &Path) -> Result<()> {
     let disk = LoopDisk::new(dir, "disk", 16 << 30)?;
     let shape = ["--processes", "--metaservers", "3"];
     let mut dev = Dev::start_with(&disk.path().join("cluster"), 4, &shape)?;
@@ -141,7 +141,7 @@ pub fn programs_go_on_while_servers_die(dir: &Path) -> Result<()> {
     dev.stop()
 }
 
-/// While all servers are away programs wait: they can be killed, go on afterwards, and fail only where a timeout was asked for.
+/// During an outage programs wait. They can be killed, continue afterwards, and fail only if a timeout is configured.
 pub fn an_outage_is_waited_for_and_can_be_killed(
     dev: &mut Dev,
     mount: &Mount,
@@ -162,10 +162,10 @@ pub fn an_outage_is_waited_for_and_can_be_killed(
     reader.says("file = opened('file')", "None")?;
     reader.says("os.pread(file, 9, 0)", "b'before'")?;
     dev.kill()?;
-    // It has kept nothing, not for a moment.
+    // The strict mount has cached no data.
     reader.says("os.pread(file, 9, 0)", "errno 5")?;
     drop((reader, strict));
-    // What is cached is believed for 0.8 s.
+    // The cache stays valid for 0.8 s.
     std::thread::sleep(Duration::from_secs(1));
 
     let mut waiting = Command::new("cat")
@@ -190,7 +190,7 @@ pub fn an_outage_is_waited_for_and_can_be_killed(
         "EIO: {failed:?}"
     );
     ensure!(begun.elapsed() < LONG, "failed after {:?}", begun.elapsed());
-    // A write is only taken: whether it is stored the close tells.
+    // The write is only buffered, and the close reports the failure.
     writer.says("os.write(lost, b'not stored')", "10")?;
     writer.says("os.close(lost)", "errno 5")?;
     drop(writer);

@@ -16,8 +16,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Steps of two processes. `0 STATEMENT` has an answer; `0& STATEMENT` is begun, `0.` shows that it still waits, and `0=` is its
-/// answer.
+/// Steps of two processes. `0 STATEMENT` runs to its result. `0& STATEMENT` starts one, `0.` checks that it still
+/// waits, and `0=` takes its result.
 const RULES: &str = "
 0 a = opened('f')
 0 b = opened('f')
@@ -114,10 +114,10 @@ const RULES: &str = "
 1 setlk(o, SH, 4, 1, True)
 ";
 
-/// Something that waits has no answer for so long.
+/// A statement without a result for this long counts as blocked.
 const WAITS: Duration = Duration::from_millis(400);
 
-/// Carries the rules out in two directories; what was answered.
+/// Runs the steps in two directories, and returns their results.
 fn rules(dirs: [&Path; 2]) -> Result<Vec<String>> {
     let mut programs = [Program::start(dirs[0])?, Program::start(dirs[1])?];
     let mut answers = Vec::new();
@@ -157,7 +157,7 @@ fn as_on_a_local_disk(local: &Path, one: &Path, other: &Path) -> Result<()> {
         }
         ensure!(differences.is_empty(), "{differences}");
     }
-    // A process is named where it is.
+    // The holder's pid is visible only on its own mount.
     let [mut first, mut second] = [Program::start(one)?, Program::start(one)?];
     let mut third = Program::start(other)?;
     first.does("a = opened('pid'); setlk(a, EX, 0, 0)")?;
@@ -169,7 +169,7 @@ fn as_on_a_local_disk(local: &Path, one: &Path, other: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Eight processes count on two mounts, each number once.
+/// Eight processes on two mounts increment a counter, and no number repeats.
 fn counters(one: &Path, other: &Path, meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     const ROUNDS: usize = 40;
     let mut programs = Vec::new();
@@ -203,7 +203,7 @@ fn counters(one: &Path, other: &Path, meanwhile: impl FnOnce() -> Result<()>) ->
     Ok(())
 }
 
-/// Kills the metaserver that leads and starts it again.
+/// Kills the leader and restarts it.
 fn leader_dies(dev: &Dev) -> Result<()> {
     sleep(Duration::from_millis(500));
     let output = dev.ok(["--json", "metaserver", "status"])?;
@@ -239,7 +239,7 @@ fn databases(one: &Path, other: &Path) -> Result<()> {
     let rows = 4 * ROWS;
     for program in &mut programs[..2] {
         program.says("queried('db', 'pragma integrity_check')", "[('ok',)]")?;
-        // Each saw all that were there before.
+        // Each transaction saw all earlier rows.
         let query = "select count(*), count(distinct before), max(before) from t";
         let expected = format!("[({rows}, {rows}, {})]", rows - 1);
         program.says(&format!("queried('db', '{query}')"), &expected)?;
@@ -247,7 +247,7 @@ fn databases(one: &Path, other: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A lock is free within seconds after the machine of who had it has lost its mount.
+/// A lock is released within seconds after its holder's mount is killed.
 fn killed_mount(dev: &Dev, one: &Path, place: &Path) -> Result<()> {
     let mount = mounted(dev, place, &[])?;
     let (mut dead, mut waiting) = (Program::start(mount.path())?, Program::start(one)?);
@@ -263,10 +263,10 @@ fn killed_mount(dev: &Dev, one: &Path, place: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A mount stands still until its session is lost. Others then have its lock, and what it had written under it and not committed
-/// never comes, nor does what it wrote without one where others have written since; where nothing happened it goes on.
+/// A mount is paused until its session expires. Others then get its lock. Its uncommitted writes are dropped if they
+/// were under the lock, or if others have written the file since. Its other files keep working.
 fn paused_mount(dev: &Dev, one: &Path, scratch: &Path) -> Result<()> {
-    // Else it could be had back, and read by whoever has it open.
+    // Otherwise the file could be undeleted, and would stay readable through open handles.
     dev.ok(["policy", "set", "/", "undelete=0"])?;
     let log = scratch.join("paused.log");
     let mut command = dev.quarry(["mount"]);
@@ -294,11 +294,11 @@ fn paused_mount(dev: &Dev, one: &Path, scratch: &Path) -> Result<()> {
     kill_process(process, Signal::STOP)?;
     let begun = Instant::now();
     other.begin("setlk(taken, EX, 0, 0, True)")?;
-    // With another leader the lease begins anew.
+    // A new leader restarts the lease.
     let got = other.answer(Duration::from_secs(150));
     let waited = begun.elapsed();
     ensure!(got.as_deref() == Some("None"), "{got:?}");
-    // It lives, so it has its lease.
+    // The process is alive, so it keeps its full lease.
     ensure!(waited > Duration::from_secs(30), "after {waited:?}");
     other.says("os.pread(taken, 9, 0)", "b'before'")?;
     for name in ["taken", "unlocked"] {
@@ -307,7 +307,7 @@ fn paused_mount(dev: &Dev, one: &Path, scratch: &Path) -> Result<()> {
             "None",
         )?;
     }
-    // What has no name is purged.
+    // The orphan is purged.
     sleep(Duration::from_secs(10));
     kill_process(process, Signal::CONT)?;
     for (name, synced, found) in [

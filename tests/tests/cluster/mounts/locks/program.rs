@@ -7,13 +7,13 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-/// What it runs.
+/// The interpreter of the statements.
 const SCRIPT: &str = include_str!("program.py");
 
-/// An answer that does not wait for anybody comes within this, on a busy machine too.
+/// The timeout for a statement that does not block, which allows for a busy machine.
 const SOON: Duration = Duration::from_secs(60);
 
-/// One that was killed is gone within this, unless it waits for somebody.
+/// A killed process exits within this time, unless it is blocked.
 const GONE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Python in a directory; killed when dropped.
@@ -36,7 +36,7 @@ impl Program {
         let (send, answers) = channel();
         std::thread::spawn(move || {
             let lines = BufReader::new(output).lines().map_while(Result::ok);
-            // Until nobody wants them any more.
+            // Until the receiver is dropped.
             lines
                 .map(|line| send.send(line))
                 .take_while(Result::is_ok)
@@ -49,24 +49,24 @@ impl Program {
         })
     }
 
-    /// Begins something.
+    /// Starts a statement.
     pub fn begin(&mut self, statement: &str) -> Result<()> {
         Ok(writeln!(self.input, "{statement}")?)
     }
 
-    /// The answer to what was begun, if it comes in time.
+    /// The result of the running statement, if it arrives in time.
     pub fn answer(&self, within: Duration) -> Option<String> {
         self.answers.recv_timeout(within).ok()
     }
 
-    /// Does something.
+    /// Runs a statement.
     pub fn does(&mut self, statement: &str) -> Result<String> {
         self.begin(statement)?;
         let answer = self.answer(SOON);
         answer.with_context(|| format!("no answer to {statement}"))
     }
 
-    /// Does something that must have this answer.
+    /// Runs a statement that must have this result.
     pub fn says(&mut self, statement: &str, expected: &str) -> Result<()> {
         let answer = self.does(statement)?;
         ensure!(answer == expected, "{statement}: {answer}, not {expected}");
@@ -76,7 +76,7 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // It may have ended by itself, or wait for a mount that a test has stopped.
+        // It may have exited already, or be blocked on a mount that the test has stopped.
         self.process.kill().ok();
         let begun = Instant::now();
         while begun.elapsed() < GONE_WITHIN && matches!(self.process.try_wait(), Ok(None)) {

@@ -12,10 +12,10 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Who root of the container is on this machine.
+/// The host's user id for root in the container.
 const FIRST_ID: u32 = 100_000;
 
-/// What a package manager and a service do, one after the other. `foreign` belongs to nobody in the container.
+/// Typical steps of a package manager and a service. The owner of `foreign` is not mapped into the container.
 const SCRIPTS: [&str; 14] = [
     "mkdir -m 700 data && chown 70:70 data && echo x > data/roots",
     "user 'echo x > data/own && mv data/roots data/moved'",
@@ -33,7 +33,7 @@ const SCRIPTS: [&str; 14] = [
     "rm -r data out",
 ];
 
-/// Runs a script as a user who is not root.
+/// Runs a script as an unprivileged user.
 const USER: &str =
     r#"user() { setpriv --reuid 70 --regid 70 --clear-groups --inh-caps -all sh -c "$1"; }"#;
 
@@ -60,12 +60,12 @@ impl Namespace {
         Ok(Namespace(holder))
     }
 
-    /// The command that runs another as its root.
+    /// The command prefix that runs a program as root of the namespace.
     fn enter(&self) -> String {
         format!("nsenter --user --target {}", self.0.id())
     }
 
-    /// A mount of a directory, attached nowhere, in which root's files are those of its root.
+    /// A detached id-mapped mount of a directory, in which root's files belong to root of the namespace.
     fn map(&self, dir: &Path) -> Result<OwnedFd> {
         let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         let tree = open_tree(rustix::fs::CWD, dir, flags)?;
@@ -76,7 +76,7 @@ impl Namespace {
             propagation: 0,
             userns_fd: users.as_raw_fd().try_into()?,
         };
-        // SAFETY: it reads a string and a structure of that length.
+        // SAFETY: the call only reads a string and a structure of the given length.
         let done = unsafe {
             libc::syscall(
                 libc::SYS_mount_setattr,
@@ -92,19 +92,19 @@ impl Namespace {
     }
 
     fn end(mut self) -> Result<()> {
-        // Its input is closed by that.
+        // `wait` closes its standard input.
         self.0.wait()?;
         Ok(())
     }
 }
 
-/// What a script says that a command runs.
+/// The output of a script that runs under `command`.
 fn under(command: &str, dir: &Path, script: &str) -> Result<String> {
     let all = format!("{command} sh <<'END'\n{USER}\n{script}\nEND");
     as_user(dir, "0", "", &all)
 }
 
-/// Runs all scripts where a directory is `seen`, and notes what becomes of it.
+/// Runs all scripts on a directory through the path `seen`, and records their effects.
 fn run_scripts(command: &str, dir: &Path, seen: &Path, found: &mut Found) -> Result<()> {
     let foreign =
         "mkdir foreign && install -m 600 /dev/null foreign/file && chown -R 70000:70000 foreign";
@@ -141,7 +141,8 @@ pub fn id_mapped(dir: &Path, found: &mut Found) -> Result<()> {
     namespace.end()
 }
 
-/// All layers are here. The kernel changes them with the rights of who mounted it, for a user who has none.
+/// All layers are on this file system. The kernel changes them with the mounter's credentials, for an unprivileged
+/// user.
 pub fn overlay(dir: &Path, found: &mut Found) -> Result<()> {
     let namespace = Namespace::new()?;
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777))?;

@@ -71,7 +71,7 @@ pub fn lengths(dir: &Path, found: &mut Found) -> Result<()> {
     Ok(())
 }
 
-/// Nobody writes to a program while it runs, and nobody empties it.
+/// A running executable cannot be written or truncated.
 pub fn running(dir: &Path, found: &mut Found) -> Result<()> {
     let at = dir.join("sleep");
     fs::copy("/bin/sleep", &at)?;
@@ -189,7 +189,7 @@ pub fn times(dir: &Path, found: &mut Found) -> Result<()> {
     found.is("as set", get()?);
     found.of("far ahead", set(time(4_000_000_000, 0), time(0, OMIT)));
     found.is("as set", get()?);
-    // A time that is set stays, though bytes were written before the close.
+    // An explicit time survives the close, even with buffered writes.
     let mut file = OpenOptions::new()
         .append(false)
         .write(true)
@@ -204,7 +204,7 @@ pub fn times(dir: &Path, found: &mut Found) -> Result<()> {
     )?;
     drop(file);
     found.is("as set", get()?);
-    // What changes which time.
+    // Records which times each call changes.
     let change = |what: &str, found: &mut Found, act: &dyn Fn() -> Result<()>| -> Result<()> {
         let state = |path: &Path| -> Result<_> {
             let meta = fs::symlink_metadata(path)?;
@@ -254,7 +254,7 @@ pub fn times(dir: &Path, found: &mut Found) -> Result<()> {
     Ok(())
 }
 
-/// What reading changes (relatime).
+/// The effect of reads on access times (relatime).
 pub fn access_times(dir: &Path, found: &mut Found) -> Result<()> {
     let at = |name: &str| dir.join(name);
     fs::write(at("file"), "text")?;

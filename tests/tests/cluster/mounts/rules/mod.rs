@@ -11,7 +11,7 @@ use std::fmt::{Debug, Write as _};
 use std::fs;
 use std::path::Path;
 
-/// What was found, a line each.
+/// The results, one on each line.
 #[derive(Default)]
 pub struct Found(String);
 
@@ -35,7 +35,7 @@ impl Found {
 
 type Rule = fn(&Path, &mut Found) -> Result<()>;
 
-/// Runs all rules in both directories, each in one of its own.
+/// Runs all rules on both file systems, each in its own directory.
 pub fn rules(local: &Path, mount: &Path) -> Result<()> {
     let all: [(&str, Rule); 18] = [
         ("names", names::names),
@@ -60,7 +60,7 @@ pub fn rules(local: &Path, mount: &Path) -> Result<()> {
     compare(local, mount, &all)
 }
 
-/// The same in a mount for containers, and what holds only there.
+/// The same for a mount for containers, plus the rules that apply only there.
 pub fn rules_of_containers(local: &Path, mount: &Path) -> Result<()> {
     rules(local, mount)?;
     let more: [(&str, Rule); 3] = [

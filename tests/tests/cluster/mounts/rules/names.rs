@@ -181,15 +181,15 @@ pub fn xattrs(dir: &Path, found: &mut Found) -> Result<()> {
     let file = dir.join("file");
     fs::write(&file, "")?;
     let set = |name: &str, value: &[u8], flags| rustix::fs::setxattr(&file, name, value, flags);
-    let get = |name: &str, room: usize| {
-        let mut value = vec![0; room];
+    let get = |name: &str, capacity: usize| {
+        let mut value = vec![0; capacity];
         rustix::fs::getxattr(&file, name, &mut value[..])
-            .map(|len| (len, value[..len.min(room)].to_vec()))
+            .map(|len| (len, value[..len.min(capacity)].to_vec()))
     };
     let any = XattrFlags::empty();
     found.of("none", get("user.a", 10));
     found.of(
-        "replace what is not there",
+        "replace a missing attribute",
         set("user.a", b"1", XattrFlags::REPLACE),
     );
     found.of("create", set("user.a", b"1", XattrFlags::CREATE));
@@ -199,7 +199,7 @@ pub fn xattrs(dir: &Path, found: &mut Found) -> Result<()> {
     );
     found.of("replace", set("user.a", b"value", XattrFlags::REPLACE));
     found.of("get", get("user.a", 10));
-    found.of("get with too little room", get("user.a", 3));
+    found.of("get with a short buffer", get("user.a", 3));
     let mut nothing: [u8; 0] = [];
     found.of(
         "its length",
@@ -287,7 +287,7 @@ pub fn opening(dir: &Path, found: &mut Found) -> Result<()> {
     );
     drop(unnamed);
     found.of("what is in it", fs::read_to_string(at("named")));
-    // What was opened may go on, whatever its mode is by then.
+    // An open file stays usable regardless of its mode.
     let file = rustix::fs::open(at("shut"), OFlags::CREATE | OFlags::RDWR, Mode::empty())
         .map(File::from)?;
     found.of("write what nobody may", (&file).write(b"shut"));

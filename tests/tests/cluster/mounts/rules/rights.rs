@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::process::Command;
 
-/// What a shell says that runs as another user, in a directory that is everybody's.
+/// The output of a shell that runs as another user in a shared directory.
 pub(super) fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Result<String> {
     let mut command = Command::new("setpriv");
     command.args(["--reuid", user, "--regid", user]);
@@ -16,7 +16,7 @@ pub(super) fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Res
         "" => command.arg("--clear-groups"),
         groups => command.args(["--groups", groups]),
     };
-    // Names of the directory differ, so that they are left out of what is compared.
+    // The directories have different paths, so keep those out of the output.
     let output = command
         .args(["sh", "-c", script])
         .current_dir(dir)
@@ -34,7 +34,7 @@ pub fn permissions(dir: &Path, found: &mut Found) -> Result<()> {
     let at = |name: &str| dir.join(name);
     let mode = |name: &str, mode| fs::set_permissions(at(name), fs::Permissions::from_mode(mode));
     let owner = |name: &str, uid, gid| std::os::unix::fs::chown(at(name), Some(uid), Some(gid));
-    // Everybody can come here, if anybody can.
+    // Let all users reach the directory.
     for above in dir
         .ancestors()
         .take_while(|above| *above != std::env::temp_dir())
@@ -140,7 +140,8 @@ pub fn set_id(dir: &Path, found: &mut Found) -> Result<()> {
     Ok(())
 }
 
-/// A program whose name the kernel cuts within a letter has its groups; root without CAP_FSETID loses set-id bits.
+/// A program whose name the kernel truncates within a character keeps its groups. Root without CAP_FSETID clears set-id
+/// bits.
 pub fn unusual_callers(dir: &Path, found: &mut Found) -> Result<()> {
     as_user(
         dir,
@@ -165,7 +166,7 @@ pub fn unusual_callers(dir: &Path, found: &mut Found) -> Result<()> {
     Ok(())
 }
 
-/// What root sets of a file that it is still writing counts for its new owner at once.
+/// Attributes that root sets on a file that it is still writing apply to the new owner at once.
 pub fn given_away(dir: &Path, found: &mut Found) -> Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o1777))?;
     for script in [
@@ -201,7 +202,7 @@ pub fn given_away(dir: &Path, found: &mut Found) -> Result<()> {
     Ok(())
 }
 
-/// What a program may do whoever runs it, and what takes that away.
+/// File capabilities, and the calls that clear them.
 pub fn capabilities(dir: &Path, found: &mut Found) -> Result<()> {
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777))?;
     for (user, script) in [

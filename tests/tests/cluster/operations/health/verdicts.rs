@@ -142,7 +142,7 @@ fn check_alerts(site: &Site, before: &Scrape, expected: Expected, has_leader: bo
             r#"absent(ALERTS{{alertstate="firing",alertname="{alert}",severity="{severity}"}})"#
         )
     };
-    // Each query returns what is wrong.
+    // Each query returns the violations.
     let (health, mut queries) = match expected {
         Expected::Healthy => (0, vec!["ALERTS".to_owned()]),
         Expected::Warning(_, alert) => (

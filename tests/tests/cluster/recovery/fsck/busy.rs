@@ -77,9 +77,9 @@ impl Transport for Gate {
     }
 }
 
-async fn wait_until(what: &str, mut is_so: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+async fn wait_until(what: &str, mut is_met: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
     let deadline = Instant::now() + Duration::from_secs(150);
-    while !is_so().await? {
+    while !is_met().await? {
         ensure!(Instant::now() < deadline, "timed out until {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

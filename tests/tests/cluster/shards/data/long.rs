@@ -17,7 +17,7 @@ async fn a_silent_shard_keeps_its_chunks_and_only_delays_the_end_of_a_rebuild() 
     }
     site.cluster.kill_all(&["metaserver-3", "dataserver-4"])?;
     site.remove(1, 0..10).await?;
-    // All chunks are copied and shard 1's garbage goes, although shard 2 cannot list its chunks.
+    // All chunks are copied and shard 1's garbage is deleted, although shard 2 cannot list its chunks.
     eventually("three disks have the referenced chunks", async || {
         site.three_disks_have(50)
     })

@@ -24,7 +24,7 @@ fn contents(name: &str) -> String {
 }
 
 /// Runs `body` on a new cluster, and prints the metaservers' logs if it fails. Each metaserver keeps an audit log in
-/// its folder.
+/// its directory.
 fn with_cluster(
     metaservers: usize,
     body: impl FnOnce(&mut Processes<'static>) -> Result<()>,

@@ -1,4 +1,4 @@
-//! What one release has stored, the other opens whole.
+//! Each release opens the other's data intact.
 
 use super::{Release, Released, SERVERS};
 use crate::upgrades::contents::Contents;

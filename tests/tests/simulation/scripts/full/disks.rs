@@ -1,4 +1,4 @@
-//! Fills the disks, and looks at them directly.
+//! Fills the disks, and inspects them directly.
 
 use super::super::{MINUTE, SECOND};
 use crate::cluster::Server;
@@ -40,28 +40,28 @@ fn len_of(server: Server, folder: &str) -> i64 {
 }
 
 /// The bytes that clients may still write to a disk. Negative if they have used the reserve.
-fn room_on(server: Server) -> i64 {
+fn writable_bytes_on(server: Server) -> i64 {
     let space = rustix::fs::statvfs(server.dir()).unwrap();
     (space.f_bavail * space.f_frsize) as i64 + len_of(server, "trash")
         - kept_from_clients(SIZE) as i64
 }
 
-pub fn room(world: &World) -> i64 {
+pub fn free_space(world: &World) -> i64 {
     world
         .cluster
         .dataservers()
         .into_iter()
-        .map(room_on)
+        .map(writable_bytes_on)
         .min()
         .unwrap()
 }
 
-/// Has another program take all but `room` of what clients may use.
-pub fn leave(world: &World, room: i64) -> Result<()> {
+/// Fills the disks with foreign data until clients can write only `free` bytes.
+pub fn leave(world: &World, free: i64) -> Result<()> {
     for server in world.cluster.dataservers() {
         server.host.set_disk_size(SIZE);
         let other = File::create(server.host.disk().join("other"))?;
-        other.set_len((room_on(server) - room) as u64)?;
+        other.set_len((writable_bytes_on(server) - free) as u64)?;
         other.sync_all()?;
     }
     Ok(())
@@ -156,7 +156,7 @@ pub async fn check_classes(world: &World, live: u64) -> Result<()> {
     };
     let used: i64 = servers
         .iter()
-        .map(|server| (SIZE - kept_from_clients(SIZE)) as i64 - room_on(*server))
+        .map(|server| (SIZE - kept_from_clients(SIZE)) as i64 - writable_bytes_on(*server))
         .sum();
     let stored = in_files + undelete + snapshots + overwritten + garbage;
     let files: usize = servers

@@ -6,7 +6,7 @@ use super::{MINUTE, SECOND, check_contents, collecting, open, put, random_bytes}
 use crate::cluster::Shape;
 use crate::world::{World, block_on, eventually};
 use anyhow::{Context, Result, ensure};
-use disks::{MIB, room};
+use disks::{MIB, free_space};
 use quarry_client::{Client, Options, PurgeOptions};
 use quarry_common::error::{Code, Error};
 use quarry_common::wire::meta::{Op, Snapshot, SnapshotChange};
@@ -16,7 +16,8 @@ use tokio::time::sleep;
 
 const SIMULATION: &str = "scripts::full::a_full_cluster_gives_up_all_that_it_may_and_no_more";
 
-/// The room with which a write may be refused: the longest file, and the 1 MiB of garbage for which no writer waits.
+/// The free space with which a write may be refused: the longest file, and the 1 MiB of garbage for which no writer
+/// waits.
 const SLACK: i64 = 5 * MIB / 2;
 
 /// The contents of a name, and its deleted versions, oldest first.
@@ -96,10 +97,10 @@ impl Run<'_> {
         )
         .await?;
         sleep(40 * SECOND).await;
-        let room = room(self.world);
+        let free = free_space(self.world);
         ensure!(
-            room < SLACK,
-            "a write was refused, although {room} bytes could be freed"
+            free < SLACK,
+            "a write was refused, although {free} bytes could be freed"
         );
         Ok(())
     }
@@ -176,7 +177,7 @@ impl Run<'_> {
             file.write_at(offset, random_bytes(RECORD_LEN).into())
                 .await?;
             ensure!(
-                room(self.world) > -MIB,
+                free_space(self.world) > -MIB,
                 "short writes use the reserve for repair"
             );
             if !fits(file.sync().await.map_err(Into::into))? {
@@ -188,10 +189,10 @@ impl Run<'_> {
 
     async fn restore(&mut self, path: &str) -> Result<()> {
         Box::pin(disks::restore(self.world)).await?;
-        let room = room(self.world);
+        let free = free_space(self.world);
         ensure!(
-            self.write(path).await? || room < SLACK,
-            "a restored cluster refuses a write with {room} bytes free"
+            self.write(path).await? || free < SLACK,
+            "a restored cluster refuses a write with {free} bytes free"
         );
         self.admin.confirm_restore(false).await?;
         // The shards and the disks learn of it within this time.
@@ -203,7 +204,7 @@ impl Run<'_> {
         let world = self.world;
         let path = world.pick(&["/a/one", "/a/two", "/b/one"]).unwrap();
         let choice = world.number(0..40);
-        tracing::info!(step, choice, path, room = room(world));
+        tracing::info!(step, choice, path, free = free_space(world));
         match choice {
             0 => self.restore(path).await,
             1 => self.interrupt_upload(step).await,

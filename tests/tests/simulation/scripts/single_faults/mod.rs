@@ -189,7 +189,7 @@ fn work_continues_and_the_verdict_names_the_fault() {
 }
 
 #[test]
-fn a_client_that_reaches_only_followers_is_told_so() {
+fn a_client_that_reaches_only_followers_reports_it() {
     script(shape(3, 3), async |world| {
         let leader = world.cluster.admin().status().await?.leader;
         let (machine, file) = (Machine::new("client"), world.cluster.client_file("admin"));
