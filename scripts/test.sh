@@ -54,7 +54,7 @@ quarry_tool cargo-nextest 0.9.132
 export QUARRY_NAMESPACES=false QUARRY_KEPT_LOGS=$quarry_cache/test-logs
 if unshare --mount --net true 2>/dev/null; then
   QUARRY_NAMESPACES=true
-  quarry_install iproute2
+  quarry_install iproute2 jq
 elif [ "$tier" = cluster ]; then
   echo "test: --cluster needs root, for namespaces and loop devices" >&2
   exit 2

@@ -55,7 +55,8 @@ fn commands(line: &str) -> Vec<Vec<String>> {
     for words in &mut commands {
         words.retain(|word| !word.is_empty());
         let is_prefix = |word: &&String| {
-            word.contains('=') || ["if", "until", "while", "do", "then", "!"].contains(&word.as_str())
+            word.contains('=')
+                || ["if", "until", "while", "do", "then", "!"].contains(&word.as_str())
         };
         let prefix = words.iter().take_while(is_prefix).count();
         words.drain(..prefix);
@@ -68,7 +69,10 @@ fn the_manual_uses_only_commands_and_flags_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut parser = Arguments::command();
     let (mut checked, mut wrong) = (0, Vec::new());
-    for page in ["README.md", "docs"].map(|name| pages(root.join(name))).concat() {
+    for page in ["README.md", "docs"]
+        .map(|name| pages(root.join(name)))
+        .concat()
+    {
         for line in shell_lines(&fs::read_to_string(&page).unwrap()) {
             for words in commands(&line) {
                 if words.first().is_none_or(|program| program != "quarry") {

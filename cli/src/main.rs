@@ -6,6 +6,10 @@
 
 mod args;
 mod commands;
+#[cfg(test)]
+#[cfg(all(feature = "servers", feature = "mount"))]
+#[cfg(all(feature = "hdfs", feature = "nbd", feature = "s3"))]
+mod examples;
 mod files;
 mod help;
 mod os;

@@ -1,5 +1,7 @@
 //! The manual is true: its shell examples run, and its links lead somewhere.
 
+mod console;
+
 use anyhow::{Context, Result, ensure};
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::{ok, quarry};
@@ -37,7 +39,10 @@ pub fn run_examples_with(page: &str, tools: &[&Path], variables: &[(&str, &str)]
         .filter_map(|rest| Some(rest.split_once("```")?.0))
         .collect();
     ensure!(script.contains("quarry "), "{page} has no examples");
+    run_script(&script, tools, variables)
+}
 
+fn run_script(script: &str, tools: &[&Path], variables: &[(&str, &str)]) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
     let home = disk.path().join("home");
