@@ -11,7 +11,7 @@ needs_linux 6.18 writes_before_sync_survive_a_killed_mount
 needs_linux 6.18 large_directories_are_listed_and_evicted
 
 if [ "$(id -u)" != 0 ] || ! [ -e /dev/fuse ]; then
-  echo "mountpoint::tests::what_stands_in_the_way_is_told needs root and /dev/fuse"
+  echo "mountpoint::tests::mount_errors_name_the_obstacle needs root and /dev/fuse"
 fi
 if ! [ -c /dev/fuse ] || ! (: <>/dev/fuse) 2>/dev/null || { [ "$(id -u)" != 0 ] && ! command -v fusermount3 >/dev/null; }; then
   echo "a_mount_and_the_commands_see_the_same_files needs /dev/fuse, and root or fusermount3"

@@ -211,7 +211,7 @@ impl Client {
     /// The error of the operation; `UnknownOutcome` if the session was lost or the deadline passed before a reply
     /// arrived; `ReadOnly` if this client reads a snapshot.
     pub async fn mutate(&self, op: Op) -> Result<OpReply> {
-        self.context.mutate(op).await
+        self.context.submit(op).await
     }
 
     /// Sends a low-level administration request to the leader.

@@ -44,7 +44,7 @@ impl RequestContext {
             loop {
                 let result = match only.is_none() && is_groupable(&op) {
                     true => self.mutate_grouped(op.clone()).await,
-                    false => self.mutate_in(only, op.clone()).await,
+                    false => self.submit_in(only, op.clone()).await,
                 };
                 match result {
                     Err(error)

@@ -117,7 +117,7 @@ fn is_refusal(error: &Error) -> bool {
 }
 
 impl RequestContext {
-    /// Like [`RequestContext::mutate`], but may share a request with other mutations that are in progress.
+    /// Like [`RequestContext::submit`], but may share a request with other mutations that are in progress.
     ///
     /// The mutation is submitted by the call, not by polling the result. Mutations in progress have no order.
     pub(crate) fn mutate_grouped(&self, op: Op) -> impl Future<Output = Result<OpReply>> + use<> {
@@ -189,7 +189,7 @@ impl RequestContext {
         };
         let result = tokio::select! {
             biased;
-            result = self.mutate(op) => result,
+            result = self.submit(op) => result,
             () = abandoned => return,
         };
         drop(turn);
@@ -216,7 +216,7 @@ impl RequestContext {
             let result = tokio::select! {
                 biased;
                 () = reply.closed() => return,
-                result = context.mutate(op) => result,
+                result = context.submit(op) => result,
             };
             let _abandoned = reply.send(result);
         }));

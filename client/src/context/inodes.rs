@@ -38,7 +38,7 @@ impl RequestContext {
     /// Sets attributes of an inode.
     pub async fn set_attr_inode(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
         let sets_atime = set.atime.is_some();
-        let done = attr_of(self.mutate(Op::SetAttr { inode, set }).await?);
+        let done = attr_of(self.submit(Op::SetAttr { inode, set }).await?);
         if sets_atime {
             self.shared.access_times.forget(inode);
         }
@@ -73,7 +73,7 @@ impl RequestContext {
                     to,
                     to_offset: FileOffset(to_offset),
                 };
-                match self.with_view(None).mutate(Op::Clone(range)).await {
+                match self.with_view(None).submit(Op::Clone(range)).await {
                     Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
                     // The range has more extents than one mutation allows.
                     Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,

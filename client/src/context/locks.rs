@@ -53,7 +53,7 @@ impl RequestContext {
                 let inode = locked.inode();
                 let op = Op::Lock { inode, lock, waits };
                 let caller = self.credentials(&tokens);
-                let done = sessions.mutate_in(only, caller, op, deadline);
+                let done = sessions.send_once_in(only, caller, op, deadline);
                 match done.await {
                     Ok((session, OpReply::Attr(attr))) => {
                         locked.handle_locked(session, lock, attr.data_version);
@@ -101,7 +101,7 @@ impl RequestContext {
             };
             let deadline = self.meta_deadline();
             let sessions = self.shared.sessions_of(locked.inode());
-            let done = sessions.mutate_in(Some(session), None, op, deadline);
+            let done = sessions.send_once_in(Some(session), None, op, deadline);
             match done.await {
                 Ok(_) => {}
                 // The lock ended with the session.
@@ -202,7 +202,7 @@ impl RequestContext {
             };
             let sessions = self.shared.sessions_of(inode);
             sessions
-                .mutate_in(Some(session), caller, list, deadline)
+                .send_once_in(Some(session), caller, list, deadline)
                 .await?;
         }
         Ok(())
@@ -243,7 +243,7 @@ impl RequestContext {
             let sessions = self.shared.sessions_of(locked.inode());
             let within = held.or(only);
             let changing = locked.begin_change();
-            let done = sessions.mutate_in(within, caller, op.clone(), deadline);
+            let done = sessions.send_once_in(within, caller, op.clone(), deadline);
             let done = done.await;
             if let Ok((_, reply)) = &done {
                 locked.handle_written(reply);

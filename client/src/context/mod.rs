@@ -188,14 +188,14 @@ impl RequestContext {
     }
 
     /// Applies a mutation exactly once, in the shard of its main inode. That shard coordinates any others.
-    pub async fn mutate(&self, op: Op) -> Result<OpReply> {
-        self.mutate_in(None, op).await
+    pub async fn submit(&self, op: Op) -> Result<OpReply> {
+        self.submit_in(None, op).await
     }
 
     /// Applies a mutation exactly once, and only in session `only` if that is given. `SessionLost` means that the given
     /// session has ended and the mutation was not applied.
     #[inline(never)]
-    pub fn mutate_in(&self, only: Option<SessionId>, op: Op) -> BoxFuture<'_, Result<OpReply>> {
+    pub fn submit_in(&self, only: Option<SessionId>, op: Op) -> BoxFuture<'_, Result<OpReply>> {
         Box::pin(async move {
             self.check_writable()?;
             let shard = only.map_or_else(|| shard_of(&op), SessionId::shard);
@@ -211,7 +211,7 @@ impl RequestContext {
             if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
                 return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
             }
-            let done = sessions.mutate_in(only, caller, op, self.meta_deadline());
+            let done = sessions.send_once_in(only, caller, op, self.meta_deadline());
             Ok(done.await?.1)
         })
     }

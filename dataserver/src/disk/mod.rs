@@ -81,7 +81,7 @@ use writes::writer::Purpose;
 pub const OPEN_CHUNKS_MAX: usize = 256;
 
 /// Limit on bytes of small chunks queued for one disk: sixteen thousand chunks of 4 KiB.
-const SMALL_ROOM_LEN: usize = 64 << 20;
+const SMALL_PERMITS_LEN: usize = 64 << 20;
 
 /// How long shutdown waits for dropped writers to finish.
 const STOP_WAIT: Duration = Duration::from_secs(5);
@@ -165,7 +165,7 @@ struct DiskInner {
     unverified: damage::unverified::Unverified,
     small_writes: Mutex<Option<mpsc::Sender<Vec<SmallWrite>>>>,
     /// One permit for each queued byte of small chunks.
-    small_room: Semaphore,
+    small_permits: Semaphore,
     /// One permit for each large chunk that a client writes.
     large_writes: Arc<Semaphore>,
     segment_writer: Mutex<Option<JoinHandle<()>>>,

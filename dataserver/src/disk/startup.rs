@@ -15,7 +15,7 @@ use super::shared::Shared;
 use super::writes::bulk::BulkWrites;
 use super::writes::open_chunks::OpenChunks;
 use super::writes::segment::{self, SegmentWriter};
-use super::{Disk, DiskInner, DiskOptions, OPEN_CHUNKS_MAX, SMALL_ROOM_LEN};
+use super::{Disk, DiskInner, DiskOptions, OPEN_CHUNKS_MAX, SMALL_PERMITS_LEN};
 use quarry_common::ids::{ClusterId, OpenNumber};
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
@@ -121,7 +121,7 @@ impl Disk {
             report,
             unverified,
             small_writes: Mutex::new(Some(small_writes)),
-            small_room: Semaphore::new(SMALL_ROOM_LEN),
+            small_permits: Semaphore::new(SMALL_PERMITS_LEN),
             large_writes: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
             segment_writer: Mutex::new(Some(thread)),
             reserved: Arc::default(),

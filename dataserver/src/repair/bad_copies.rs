@@ -26,10 +26,10 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// How often bad copies are checked without a trigger.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// The shortest pause between two rounds without a trigger.
-const LOOK_EVERY_MIN: Duration = Duration::from_millis(250);
+const CHECK_EVERY_MIN: Duration = Duration::from_millis(250);
 
 /// How many missing chunks are checked with the metaservers in one batch.
 const MISSING_AT_ONCE: usize = 256;
@@ -110,14 +110,14 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         if has_more {
             continue;
         }
-        let until_next = node.backlog.next_due(id).map_or(LOOK_EVERY, |at| {
+        let until_next = node.backlog.next_due(id).map_or(CHECK_EVERY, |at| {
             at.saturating_duration_since(Instant::now())
         });
         // The senders live as long as the node.
         tokio::select! {
             _ = suspected.changed() => {}
             _ = added.changed() => {}
-            () = tokio::time::sleep(until_next.clamp(LOOK_EVERY_MIN, LOOK_EVERY)) => {}
+            () = tokio::time::sleep(until_next.clamp(CHECK_EVERY_MIN, CHECK_EVERY)) => {}
         }
     }
 }

@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How often placement groups are checked, in addition to each map change.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// The retry delay after an error, or while a chunk is still being written.
-const LOOK_SOON: Duration = Duration::from_secs(2);
+const CHECK_SOON: Duration = Duration::from_secs(2);
 
 /// The delay before rechecking an unchanged placement group in which chunks had to stay.
 const AGAIN_AFTER: Duration = Duration::from_secs(600);
@@ -98,7 +98,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
     let mut changes = node.membership.changes();
     let mut rest: BTreeMap<Group, (Row, Instant)> = BTreeMap::new();
-    let pace = quarry_common::worker::Pace::Every(LOOK_EVERY);
+    let pace = quarry_common::worker::Pace::Every(CHECK_EVERY);
     let worker = node.workers.register_for_disk("surplus replicas", id, pace);
     loop {
         let mut outcome = Ok(());
@@ -112,9 +112,9 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             same && *until > Instant::now()
         });
         let mut pause = if disk.is_held() {
-            LOOK_SOON
+            CHECK_SOON
         } else {
-            LOOK_EVERY
+            CHECK_EVERY
         };
         for group in groups.unwrap_or_else(|error| {
             tracing::warn!("cannot list the placement groups of disk {id}: {error}");
@@ -138,7 +138,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                         );
                     }
                     if open > 0 {
-                        pause = LOOK_SOON;
+                        pause = CHECK_SOON;
                     } else if kept > 0 {
                         let until = Instant::now() + AGAIN_AFTER;
                         rest.insert(group, (row.clone(), until));
@@ -148,7 +148,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                     tracing::debug!(
                         "disk {id} keeps its chunks of placement group {pool}.{pg}: {error}"
                     );
-                    pause = LOOK_SOON;
+                    pause = CHECK_SOON;
                     outcome = Err(error);
                 }
             }

@@ -24,7 +24,7 @@ const END_WAIT: Duration = Duration::from_secs(3);
 const CONFIRM_WAIT: Duration = Duration::from_secs(30);
 
 /// How often to check whether that write has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// Answers a [`quarry_common::wire::data::DataRequest::Confirm`] with the disk's MAC that these bytes are durable on
 /// it. The disk fetches them first if necessary.
@@ -123,7 +123,7 @@ async fn wait_for_end(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result
             if found.is_none_or(|info| info.state != ChunkState::Open) {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_EVERY).await;
         }
     };
     let late = |_| {

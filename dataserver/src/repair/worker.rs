@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How often waiting work is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 
 /// The timeout for a reply from the metaservers.
 const META_WAIT: Duration = Duration::from_secs(5);
 
 /// How many chunks are looked up on the local disk in one operation.
-const LOOKED_AT: usize = 256;
+const SCANNED_MAX: usize = 256;
 
 /// A completed action.
 enum Event {
@@ -99,7 +99,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                 }
                 Err(error) => tracing::error!("a repair task failed: {error}"),
             },
-            () = tokio::time::sleep(LOOK_EVERY), if core.backfilling() > 0 || !lost.is_empty() => {}
+            () = tokio::time::sleep(CHECK_EVERY), if core.backfilling() > 0 || !lost.is_empty() => {}
         }
         // Pass lost chunks to the repair loop, which keeps searching for them while they are referenced.
         lost.extend(core.take_lost());
@@ -238,7 +238,7 @@ async fn ask(
     let listed = page.iter().map(|committed| committed.chunk).collect();
     listing.compare(node, disk, listed, next).await?;
     let mut chunks = Vec::with_capacity(page.len());
-    for some in page.chunks(LOOKED_AT) {
+    for some in page.chunks(SCANNED_MAX) {
         let some = some.to_vec();
         let look = move |disk: &Disk| {
             let with_own = some.into_iter().map(|committed| {

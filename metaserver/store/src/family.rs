@@ -2,7 +2,7 @@
 
 macro_rules! families {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// One ordered map of the state. docs/internals/formats.md lists the keys and values.
+        /// One ordered map of the state. docs/internals/formats.md describes the keys and values.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
         #[repr(u8)]
         pub enum Family { $($(#[$doc])* $variant,)* }

@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn an_inode_is_known_until_it_was_forgotten_as_often_as_it_was_told() {
+    fn an_inode_is_kept_until_its_lookup_count_is_zero() {
         let inodes = InodeTable::new(InodeId::ROOT, Store::new().unwrap());
         let mut file = attr(9);
         file.mode = 0o640;

@@ -174,7 +174,7 @@ impl Shared {
         self.check_session(session)?;
         let (op, deadline) = (Op::Delegation(op), Instant::now() + NO_DEADLINE);
         let sessions = self.sessions(session.shard());
-        let done = sessions.mutate_in(Some(session), act_as, op, deadline);
+        let done = sessions.send_once_in(Some(session), act_as, op, deadline);
         Ok(done.await?.1)
     }
 

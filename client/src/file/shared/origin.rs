@@ -176,7 +176,7 @@ impl SharedFile {
                 expectations: expected.collect(),
                 ops: Vec::new(),
             };
-            match self.context.mutate(list).await {
+            match self.context.submit(list).await {
                 Ok(_) => {}
                 Err(error) if error.code == Code::Changed && some.len() == 1 => {
                     touched.extend_from_slice(some);

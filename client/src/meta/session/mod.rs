@@ -377,21 +377,21 @@ impl Sessions {
     /// # Errors
     /// The error of the operation; `UnknownOutcome` if the session was lost or the deadline passed before a reply
     /// arrived, and the mutation may have been applied.
-    pub async fn mutate<'a>(
+    pub async fn send_once<'a>(
         &self,
         credentials: impl Into<Credentials<'a>>,
         op: Op,
         deadline: Instant,
     ) -> Result<OpReply> {
-        let done = self.mutate_in(None, credentials, op, deadline).await;
+        let done = self.send_once_in(None, credentials, op, deadline).await;
         done.map(|(_, reply)| reply)
     }
 
-    /// Like [`Sessions::mutate`], but only in session `only` if that is given. Also returns the session used.
+    /// Like [`Sessions::send_once`], but only in session `only` if that is given. Also returns the session used.
     ///
     /// # Errors
-    /// `SessionLost` if that session has ended, in which case nothing was applied; otherwise as for `mutate`.
-    pub async fn mutate_in<'a>(
+    /// `SessionLost` if that session has ended, in which case nothing was applied; otherwise as for `send_once`.
+    pub async fn send_once_in<'a>(
         &self,
         only: Option<SessionId>,
         credentials: impl Into<Credentials<'a>>,
@@ -497,7 +497,7 @@ impl Sessions {
             pool,
             count: GRANT_COUNT,
         };
-        match self.mutate(None, op, deadline).await {
+        match self.send_once(None, op, deadline).await {
             Ok(OpReply::Range(grant)) => {
                 // A grant of a session that was lost meanwhile is of no use.
                 if self.state.core().session() == Some(before) {

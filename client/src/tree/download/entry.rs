@@ -84,7 +84,7 @@ impl Downloader<'_> {
                 Err(error) if attempt >= ATTEMPTS_MAX => return Err(error),
                 // The file was modified or replaced after it was listed.
                 Err(error) if error.code == Code::Stale => {
-                    attr = Box::pin(self.look_again(entry)).await?
+                    attr = Box::pin(self.stat_again(entry)).await?
                 }
                 // The local name appeared meanwhile. The next round finds out whether it may be replaced.
                 Err(error) if error.code == Code::Exists => {}
@@ -120,7 +120,7 @@ impl Downloader<'_> {
         }
     }
 
-    async fn look_again(&self, entry: &Entry) -> Result<Attr> {
+    async fn stat_again(&self, entry: &Entry) -> Result<Attr> {
         let Some(parent) = entry.parent else {
             return super::stat_file(self.client, &entry.remote).await;
         };

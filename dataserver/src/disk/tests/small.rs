@@ -71,7 +71,7 @@ async fn writes_beyond_the_queue_limit_are_refused_and_the_rest_succeed() {
     let disk = open(&dir);
     let data = bytes(0, SMALL_CHUNK_LEN_MAX);
     let mut writes = tokio::task::JoinSet::new();
-    let fitting = SMALL_ROOM_LEN / data.len();
+    let fitting = SMALL_PERMITS_LEN / data.len();
     let (mut chunks, mut refused) = (0..2 * fitting as u64, 0);
     // A write takes its space at its first poll. No task runs during this loop, so none returns its space.
     while refused < 100 {

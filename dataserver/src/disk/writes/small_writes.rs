@@ -96,7 +96,7 @@ impl Disk {
             )));
         }
         self.0.shared.note_io();
-        let space = self.0.small_room.try_acquire_many(len as u32);
+        let space = self.0.small_permits.try_acquire_many(len as u32);
         let space = space.map_err(|_| {
             let text = "too many small chunks are queued for this disk";
             Error::new(Code::Overloaded, text)

@@ -56,7 +56,7 @@ impl ShardService {
     ///
     /// # Errors
     /// Those of [`ShardService::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
-    pub(in crate::serve) async fn mutate(
+    pub(in crate::serve) async fn propose_after_recalls(
         self: &Arc<Self>,
         mut mutation: Mutation,
     ) -> Result<Reply> {

@@ -46,7 +46,7 @@ impl ShardService {
     /// Applies a mutation in the shards that it needs.
     ///
     /// # Errors
-    /// Those of [`ShardService::mutate`] and [`Leader::mutate`].
+    /// Those of [`ShardService::propose_after_recalls`] and [`Leader::coordinate`].
     pub(in crate::serve) async fn mutate_anywhere(
         self: &Arc<Self>,
         revision: Revision,
@@ -66,7 +66,7 @@ impl ShardService {
             }
             return Box::pin(self.mutate_in_shards(mutation)).await;
         }
-        match self.mutate(mutation).await? {
+        match self.propose_after_recalls(mutation).await? {
             // A shard was added meanwhile. No copy of the request was kept, so the client resends it.
             Reply::NeedsTransaction | Reply::Locked | Reply::Pending => Err(prepared::pending()),
             reply => Ok(reply),
@@ -89,10 +89,10 @@ impl ShardService {
             op: &mutation.op,
         };
         let propose = || self.mutate_copy(&mutation);
-        self.as_leader().mutate_with(&request, &propose).await
+        self.as_leader().coordinate_with(&request, &propose).await
     }
 
     fn mutate_copy(self: &Arc<Self>, mutation: &Mutation) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(self.mutate(mutation.clone()))
+        Box::pin(self.propose_after_recalls(mutation.clone()))
     }
 }

@@ -33,7 +33,8 @@ pub(super) async fn expire(service: &Arc<ShardService>, due: &mut Option<Instant
     let mut failed = None;
     for (dir, at) in expired {
         let change = SnapshotChange::Delete;
-        let deleted = own_session::mutate(service, Op::ChangeSnapshot { dir, at, change }).await;
+        let deleted =
+            own_session::apply_as_superuser(service, Op::ChangeSnapshot { dir, at, change }).await;
         failed = deleted.err().or(failed);
     }
     failed.map_or(Ok(()), Err)

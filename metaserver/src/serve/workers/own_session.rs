@@ -77,7 +77,7 @@ impl Ids {
 }
 
 /// Applies one mutation as a superuser who is none of the users.
-pub(super) async fn mutate(service: &Arc<ShardService>, op: Op) -> Result<()> {
+pub(super) async fn apply_as_superuser(service: &Arc<ShardService>, op: Op) -> Result<()> {
     let session = open_session(service).await?;
     let mutation = Mutation {
         seen: Version::default(),

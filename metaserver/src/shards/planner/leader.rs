@@ -154,13 +154,13 @@ impl Leader<'_> {
     /// # Errors
     /// The operation's own. `Overloaded` if nothing has happened and the client may resend it. `Unreachable`,
     /// `Disconnected` or `NotLeader` if it may have been applied.
-    pub async fn mutate(self, mutation: &Mutation<'_>) -> Result<Reply> {
+    pub async fn coordinate(self, mutation: &Mutation<'_>) -> Result<Reply> {
         let propose = || self.host.propose(mutation.seen, mutation.action());
-        self.mutate_with(mutation, &propose).await
+        self.coordinate_with(mutation, &propose).await
     }
 
-    /// Like [`Leader::mutate`], with the caller's way to propose the mutation as a command of this shard.
-    pub async fn mutate_with<'p>(
+    /// Like [`Leader::coordinate`], with the caller's way to propose the mutation as a command of this shard.
+    pub async fn coordinate_with<'p>(
         self,
         mutation: &Mutation<'_>,
         propose: &(dyn Fn() -> BoxFuture<'p, Result<Reply>> + Sync),

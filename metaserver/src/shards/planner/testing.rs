@@ -256,7 +256,7 @@ impl Cluster {
             caller: &caller,
             op: &op,
         };
-        match Box::pin(self.leader(shard).mutate(&mutation)).await? {
+        match Box::pin(self.leader(shard).coordinate(&mutation)).await? {
             Reply::Op(reply) => Ok(reply),
             other => panic!("{other:?} is no reply to an operation"),
         }

@@ -55,7 +55,7 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     }
     let pg = pg_of(chunk, in_pool.pg_count);
     let row = map_state::row(txn, pool, pg)?;
-    let of_now = if epoch == row.epoch {
+    let current = if epoch == row.epoch {
         Some(receipt)
     } else {
         let same = Durable {
@@ -65,7 +65,7 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
         let mut confirmed = actor.confirmed.iter();
         confirmed.find(|confirmed| confirmed.durable() == same)
     };
-    let Some(receipt) = of_now else {
+    let Some(receipt) = current else {
         let text = format!(
             "the receipt for chunk {chunk} is from epoch {epoch}, but placement group \
              {pool}.{pg} changed members at epoch {}, and they have not confirmed it: try again",

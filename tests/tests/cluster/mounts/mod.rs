@@ -33,7 +33,7 @@ use faults::outages::{
 use large::{changing_directories, large_directories};
 use mountpoints::{
     a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_a_subdirectory,
-    mount_and_umount_know_the_type, what_stands_in_the_way_is_told,
+    mount_and_umount_know_the_type, mount_errors_name_the_obstacle,
 };
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
@@ -360,7 +360,7 @@ scenarios! {
         .and_then(|()| mount_and_umount_know_the_type(&it.dev, it.scratch.path()))
         .and_then(|()| a_user_mounts_and_umounts(it.scratch.path()));
     a_busy_mount_can_be_unmounted: a_mount_in_use_is_umounted(&it.dev, it.scratch.path());
-    mount_errors_name_their_cause: what_stands_in_the_way_is_told(&it.dev, it.scratch.path());
+    mount_errors_name_their_cause: mount_errors_name_the_obstacle(&it.dev, it.scratch.path());
     calls_wait_out_an_outage_and_can_be_killed: {
         let third = it.at("third");
         an_outage_is_waited_for_and_can_be_killed(&mut it.dev, &it.one, &third)

@@ -228,7 +228,7 @@ pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
 }
 
 /// Each error names its own cause, rather than a timeout, and the remedy.
-pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
+pub fn mount_errors_name_the_obstacle(dev: &Dev, scratch: &Path) -> Result<()> {
     let path = |name: &str| {
         scratch
             .join(name)

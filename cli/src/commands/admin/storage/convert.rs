@@ -192,7 +192,7 @@ fn skipped_lines(skipped: Option<Skipped>) -> Vec<String> {
         (skipped.small_files, "in files below 4 MiB"),
         (
             skipped.shared_chunks,
-            "in short chunks that are shared: packing would duplicate them",
+            "in short chunks that are shared: combining would duplicate them",
         ),
         (
             skipped.isolated_chunks,

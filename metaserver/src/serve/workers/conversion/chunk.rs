@@ -27,7 +27,7 @@ const ENCODE_WITHIN: Duration = Duration::from_secs(120);
 /// The subject of a job.
 pub(super) enum Work {
     Convert(Candidate),
-    Pack(Pack),
+    Combine(Pack),
 }
 
 impl Work {
@@ -51,7 +51,7 @@ impl Work {
     pub fn reads(&self) -> Vec<(Chunk, u32)> {
         match self {
             Work::Convert(chunk) => vec![(chunk.location.stored, chunk.location.len)],
-            Work::Pack(pack) => reads_of(&pack.job.parts),
+            Work::Combine(pack) => reads_of(&pack.job.parts),
         }
     }
 
@@ -61,7 +61,7 @@ impl Work {
                 let (pool, chunk) = candidate.location.stored;
                 format!("chunk {chunk} of pool {pool}")
             }
-            Work::Pack(pack) => format!("packing short chunks of inode {}", pack.at.inode),
+            Work::Combine(pack) => format!("combining short chunks of inode {}", pack.at.inode),
         }
     }
 }
@@ -117,7 +117,7 @@ impl Job {
                     .prepare_conversion(session, &candidate, self.new)
                     .await?
             }
-            Work::Pack(pack) => {
+            Work::Combine(pack) => {
                 service
                     .prepare_merge(session, self.new, pack.at.inode, pack.job)
                     .await?

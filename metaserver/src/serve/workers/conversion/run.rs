@@ -231,7 +231,7 @@ impl Run {
         self.scan_at = Instant::now() + begun.elapsed() * SCAN_PAUSE;
         for pack in found.packs {
             self.combined_until = Some(pack.at);
-            self.enqueue(Work::Pack(pack));
+            self.enqueue(Work::Combine(pack));
         }
         for candidate in found.page.candidates {
             self.enqueue(Work::Convert(candidate));
@@ -266,7 +266,7 @@ impl Run {
     fn enqueue(&mut self, work: Work) {
         let (Position { inode, offset }, due) = match &work {
             Work::Convert(chunk) => (chunk.at, Some((chunk.source, chunk.location.len))),
-            Work::Pack(pack) => (pack.at, None),
+            Work::Combine(pack) => (pack.at, None),
         };
         if due.is_some_and(|(source, _)| !self.sources.insert(source)) {
             return;
@@ -380,7 +380,7 @@ impl Run {
     ) {
         self.sessions.entry(key).or_default().running += 1;
         let replaced = match &work {
-            Work::Pack(pack) => Some(replaced_by(pack.at.inode, pack.file_stored, &pack.job)),
+            Work::Combine(pack) => Some(replaced_by(pack.at.inode, pack.file_stored, &pack.job)),
             Work::Convert(_) => None,
         };
         let started = Started {

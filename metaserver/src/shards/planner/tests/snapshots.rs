@@ -362,7 +362,7 @@ impl<'a> Cluster<'a> {
                     caller: &root(),
                     op,
                 };
-                leader.mutate(&mutation).await
+                leader.coordinate(&mutation).await
             });
         }
         for (op, result) in ops.iter().zip(self.run(join_all(requests))) {

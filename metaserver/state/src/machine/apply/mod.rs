@@ -22,7 +22,7 @@ use crate::ops::purge;
 use crate::sessions::session::{self, Request};
 use crate::shards::{commit, prepared};
 use bytes::Bytes;
-use mutation::mutate;
+use mutation::apply_once;
 use quarry_common::ids::{Epoch, Version};
 use quarry_common::map::Topology;
 use quarry_common::sync::lock;
@@ -270,7 +270,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
             op,
         } => {
             let request = Request::new(session, number, answered_below, &op);
-            mutate(txn, request, &caller, &op, Ok(Vec::new()))
+            apply_once(txn, request, &caller, &op, Ok(Vec::new()))
         }
         Action::MutateConfirmed {
             session,
@@ -281,7 +281,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
             confirmed,
         } => {
             let request = Request::new(session, number, answered_below, &op);
-            mutate(txn, request, &caller, &op, confirmed)
+            apply_once(txn, request, &caller, &op, confirmed)
         }
         Action::Answer { request, answer } => match request.earlier_answer(txn, false)? {
             Some(earlier) => Ok((earlier, None)),

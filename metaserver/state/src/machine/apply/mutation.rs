@@ -23,7 +23,7 @@ enum Attempt {
 }
 
 /// Runs a mutation, or returns the answer that was recorded for the same request.
-pub(super) fn mutate(
+pub(super) fn apply_once(
     txn: &mut Txn<'_>,
     request: Request,
     caller: &Caller,
