@@ -92,11 +92,7 @@ impl Running {
         let (took, watchdog) = (self.began.elapsed(), disk.watchdog());
         let is_working = watchdog.syncs() > self.syncs
             && is_busy(millis(took), watchdog.completed() - self.completed);
-        let late = if is_working {
-            ProbeOutcome::Took(took)
-        } else {
-            ProbeOutcome::Stalled
-        };
+        let late = if is_working { ProbeOutcome::Took(took) } else { ProbeOutcome::Stalled };
         self.outcome.borrow().clone().unwrap_or(late)
     }
 }

@@ -45,11 +45,7 @@ impl Watcher {
         let watcher = self.0.get()?;
         let batch = run(py, async move {
             let mut watcher = watcher.lock().await;
-            if waits {
-                watcher.next_batch().await.map(Some)
-            } else {
-                watcher.poll().await
-            }
+            if waits { watcher.next_batch().await.map(Some) } else { watcher.poll().await }
         })?;
         let Some(batch) = batch else { return Ok(None) };
         let changes = batch.changes.into_iter().map(|one| row(py, one));

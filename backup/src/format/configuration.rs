@@ -102,11 +102,7 @@ impl Configuration {
         };
         // Releases before 0.5.0 need the exact bytes, so only a mixture of both forms is changed.
         let [composed, decomposed] = normal_forms(password);
-        let key = encryption.key(if password == decomposed {
-            password
-        } else {
-            &composed
-        })?;
+        let key = encryption.key(if password == decomposed { password } else { &composed })?;
         encryption.secret = to_hex(&keys::seal(&key, PURPOSE, secret)?);
         Ok(Configuration {
             encryption: Some(encryption),

@@ -43,11 +43,7 @@ impl Warnings {
     /// Records that the directory `name` does not get its saved permissions.
     pub(super) fn note_private(&self, name: &str) {
         let Mismatch { aspect, text, .. } = Mismatch::stays_private();
-        let topic = if lock(&self.0).len() < NAMED_MAX {
-            name
-        } else {
-            &text
-        };
+        let topic = if lock(&self.0).len() < NAMED_MAX { name } else { &text };
         self.count(name, (aspect, Some(topic.to_owned())), &text);
     }
 

@@ -253,11 +253,7 @@ impl Store for Cluster {
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()> {
-        let pieces = if bytes.is_empty() {
-            Vec::new()
-        } else {
-            vec![bytes]
-        };
+        let pieces = if bytes.is_empty() { Vec::new() } else { vec![bytes] };
         Box::pin(async move { self.publish(name, pieces, false).await.map_err(with_advice) })
     }
 

@@ -243,11 +243,7 @@ impl Store for Directory {
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()> {
         self.doing(name, "write", move |root, path| {
-            let pieces = if bytes.is_empty() {
-                Vec::new()
-            } else {
-                vec![bytes]
-            };
+            let pieces = if bytes.is_empty() { Vec::new() } else { vec![bytes] };
             store(root, path, &pieces, false)
         })
     }

@@ -123,11 +123,7 @@ impl Limits {
 
     /// The rows of a report, for a disk that stores `replicas` copies.
     pub fn list(&self, replicas: usize) -> Vec<Limit> {
-        let how = if self.direct {
-            "O_DIRECT 1 MiB"
-        } else {
-            "buffered: no O_DIRECT here"
-        };
+        let how = if self.direct { "O_DIRECT 1 MiB" } else { "buffered: no O_DIRECT here" };
         let bytes = |name: String, rate| Limit {
             name,
             rate,

@@ -85,11 +85,7 @@ impl Meta {
         if self.spread {
             round.open_sessions(callers.clients).await?;
         }
-        let count = if callers.count() == 1 {
-            self.count.div_ceil(10)
-        } else {
-            self.count
-        };
+        let count = if callers.count() == 1 { self.count.div_ceil(10) } else { self.count };
         let amount = (callers.count(), count);
         let work = Work::Operations(count);
         let name = |word: &str| format!("{word}, {}", callers.text());

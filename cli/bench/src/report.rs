@@ -228,11 +228,7 @@ impl Report {
             object
         };
         let limit = |limit: &Limit| {
-            let unit = if limit.is_bytes {
-                "bytes_per_second"
-            } else {
-                "operations_per_second"
-            };
+            let unit = if limit.is_bytes { "bytes_per_second" } else { "operations_per_second" };
             json!({ "name": limit.name, unit: limit.rate })
         };
         json!({

@@ -160,11 +160,7 @@ impl Excludes {
 /// Appends a rule. Refuses the negation of `.gitignore`, which would silently keep nothing.
 fn add(filter: &mut Filter, pattern: &[u8], includes: bool) -> Result<()> {
     if let Some(rest) = pattern.strip_prefix(b"!").map(escaped) {
-        let (sign, flag) = if includes {
-            ('-', "exclude")
-        } else {
-            ('+', "include")
-        };
+        let (sign, flag) = if includes { ('-', "exclude") } else { ('+', "include") };
         let text = format!(
             "invalid pattern '!{rest}': '!' makes no exception: put --{flag} '{rest}' or the line '{sign} {rest}' before \
              the other patterns, or write '\\!{rest}' for a name that starts with '!'"

@@ -420,11 +420,7 @@ impl Assembler {
             }
         }
         // Stripes that have overtaken a slower one hold no data.
-        let overtakers = if self.stripes.is_active() {
-            OVERTAKERS_MAX
-        } else {
-            0
-        };
+        let overtakers = if self.stripes.is_active() { OVERTAKERS_MAX } else { 0 };
         let durable = self
             .ended
             .iter()

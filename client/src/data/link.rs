@@ -309,22 +309,10 @@ impl DataLink {
         let min_members = map
             .pool(pool)
             .map_or(1, |pool| pool.redundancy.min_members());
-        let mut score = if row.present() < min_members {
-            1_000
-        } else {
-            0
-        };
+        let mut score = if row.present() < min_members { 1_000 } else { 0 };
         for disk in row.chain() {
-            score += if self.health.is_full(disk, now) {
-                100
-            } else {
-                0
-            };
-            score += if self.health.is_avoided(disk, now) {
-                10
-            } else {
-                0
-            };
+            score += if self.health.is_full(disk, now) { 100 } else { 0 };
+            score += if self.health.is_avoided(disk, now) { 10 } else { 0 };
         }
         if lock(&self.routes).is_blocked(|| servers_of(map, row.chain()), now) {
             score += 30;
@@ -337,11 +325,7 @@ impl DataLink {
             score += u32::from(!row.chain().any(is_here));
         }
         if small && score == 0 {
-            let choices = if self.transport.chooses_heads() {
-                row.present()
-            } else {
-                1
-            };
+            let choices = if self.transport.chooses_heads() { row.present() } else { 1 };
             let mut heads = row
                 .chain()
                 .take(choices)

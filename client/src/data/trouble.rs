@@ -107,11 +107,7 @@ impl DataLink {
         loop {
             sleep(CHECK_EVERY).await;
             let before = std::mem::replace(&mut last, progress());
-            checks = if last.is_some() && last == before {
-                checks + 1
-            } else {
-                0
-            };
+            checks = if last.is_some() && last == before { checks + 1 } else { 0 };
             if checks < STALLED_AFTER_CHECKS {
                 continue;
             }

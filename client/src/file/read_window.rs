@@ -112,11 +112,7 @@ impl ReadWindow {
         }
         self.tries_larger |= self.limit == WINDOW_LEN;
         self.before_trial = Some((self.limit, rate));
-        if self.tries_larger {
-            2 * self.limit
-        } else {
-            self.limit / 2
-        }
+        if self.tries_larger { 2 * self.limit } else { self.limit / 2 }
     }
 }
 

@@ -42,12 +42,7 @@ impl Sequence {
         }
         (self.span.end, self.requests) = (range.end, self.requests + 1);
         let span = self.span.end - self.span.start;
-        let earned = span
-            * if self.span.start == 0 {
-                FROM_START_FACTOR
-            } else {
-                1
-            };
+        let earned = span * if self.span.start == 0 { FROM_START_FACTOR } else { 1 };
         let is_dense = self.len >= span / 4 * 3;
         (self.requests >= REQUESTS_MIN && earned >= LEN_MIN && is_dense).then_some(earned)
     }

@@ -135,11 +135,7 @@ impl Jobs {
             None => SyncAction::Create,
         };
         let (attr, place, transfer) = (&source.attr, &pair.place, &self.transfer);
-        let len = if attr.kind == FileKind::File {
-            attr.size
-        } else {
-            0
-        };
+        let len = if attr.kind == FileKind::File { attr.size } else { 0 };
         if self.options.dry_run {
             return Ok(Outcome::Changed(action, len));
         }

@@ -150,11 +150,7 @@ impl PendingFiles {
                     file, meta, xattrs, ..
                 } = LocalFile::open(&local, false, None).await?;
                 let mode = NewMode::from((meta.mode() & 0o7777) as u16);
-                let mode = if is_spooled {
-                    mode.keeping_access()
-                } else {
-                    mode
-                };
+                let mode = if is_spooled { mode.keeping_access() } else { mode };
                 let mtime = Nanos::from_parts(meta.mtime(), meta.mtime_nsec() as u32);
                 (
                     Origin::Local(Box::new(file), local),

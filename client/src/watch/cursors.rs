@@ -154,11 +154,7 @@ impl Client {
         let dirs = self.settled(top).await?.into_iter().map(|one| one.dir);
         let mut found = BTreeMap::new();
         for (inode, below) in (Side { client, dir: top }).paths(dirs.collect()).await? {
-            let dir = if below.is_empty() {
-                path.to_vec()
-            } else {
-                join(path, &below)
-            };
+            let dir = if below.is_empty() { path.to_vec() } else { join(path, &below) };
             let positions = match self.all_positions(inode).await {
                 Err(error) if is_gone(&error) => continue,
                 positions => positions?,

@@ -55,11 +55,7 @@ impl<'a> Window<'a> {
     ) -> Window<'a> {
         let scheme = trailer.scheme();
         let slot = |index| Slot {
-            wanted: if scheme.is_data(index) {
-                wanted(index)
-            } else {
-                0..0
-            },
+            wanted: if scheme.is_data(index) { wanted(index) } else { 0..0 },
             is_suspect: is_suspect(index),
             ..Slot::default()
         };
@@ -102,11 +98,7 @@ impl<'a> Window<'a> {
         };
         let start = |index: FragmentIndex| {
             let slot = &mut self.slots[index.position()];
-            let stripes = if must_decode {
-                self.stripes.clone()
-            } else {
-                slot.wanted.clone()
-            };
+            let stripes = if must_decode { self.stripes.clone() } else { slot.wanted.clone() };
             slot.pending = Some(stripes.clone());
             (index, stripes)
         };

@@ -11,11 +11,7 @@ use crate::{Error, Result};
 /// `Bug` if it is false. The error has been logged.
 #[inline]
 pub fn check(holds: bool, invariant: &str) -> Result<()> {
-    if holds {
-        Ok(())
-    } else {
-        Err(broken(invariant))
-    }
+    if holds { Ok(()) } else { Err(broken(invariant)) }
 }
 
 #[cold]

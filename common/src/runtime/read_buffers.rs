@@ -34,11 +34,7 @@ impl ReadBuffers {
 
     /// Takes a buffer of `len` bytes with arbitrary contents. One longer than a frame is newly allocated.
     pub fn take(pool: &Arc<ReadBuffers>, len: usize) -> ReadBuffer {
-        let kept = if len > BUFFER_LEN {
-            None
-        } else {
-            pool.kept().pop()
-        };
+        let kept = if len > BUFFER_LEN { None } else { pool.kept().pop() };
         let bytes = kept.unwrap_or_else(|| vec![0; len.max(BUFFER_LEN) + ALIGNMENT]);
         let address = bytes.as_ptr().addr();
         let start = address.next_multiple_of(ALIGNMENT) - address;

@@ -87,11 +87,7 @@ impl Rule {
         let signed = [if includes { b"+ " } else { b"- " }, text].concat();
         let is_anchored = text.starts_with(b"/") || text.starts_with(b"./");
         let has_contents = text.ends_with(b"/***") && text.len() > 4;
-        let text = if has_contents {
-            &text[..text.len() - 3]
-        } else {
-            text
-        };
+        let text = if has_contents { &text[..text.len() - 3] } else { text };
         let names = text.split(|byte| *byte == b'/');
         let mut names: Vec<&[u8]> = names.filter(|name| !matches!(name, [] | [b'.'])).collect();
         if !is_anchored && names.len() > 1 && names[0] == b"**" {

@@ -130,11 +130,7 @@ fn facts(overview: &Overview) -> Vec<(String, Option<Fact>)> {
     facts.push(("Leader".to_owned(), elected));
     for (host, server) in overview.servers() {
         let subject = format!("Dataserver {} on {}", server.server, host.host);
-        let planned = if server.maintenance {
-            ", in maintenance"
-        } else {
-            ""
-        };
+        let planned = if server.maintenance { ", in maintenance" } else { "" };
         let text = format!("{subject} is {}{planned}.", server.state);
         let state = fact(server.state == "up", Level::Warning, text);
         facts.push((subject, (server.state != "unknown").then_some(state)));

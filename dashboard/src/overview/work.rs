@@ -125,11 +125,7 @@ fn repair(report: &Report, countdown: &mut Countdown, now: Instant) -> Work {
     let rebuild = &report.summary["rebuild"];
     // Backfill without a missing replica is a move.
     let is_needed = lacks_replicas(&report.status);
-    let left = if is_needed {
-        number(&rebuild["groups"])
-    } else {
-        0
-    };
+    let left = if is_needed { number(&rebuild["groups"]) } else { 0 };
     let (percent, observed) = countdown.observe(left, now);
     if left > 0 {
         // The rate is an average, so at the start it would predict weeks for a job of minutes.
@@ -255,11 +251,7 @@ fn balance(report: &Report, countdown: &mut Countdown, now: Instant) -> Work {
         _ => None,
     };
     // Time in which nothing can move must not count towards the pace.
-    let left = if obstacle.is_none() {
-        moving + waiting
-    } else {
-        0
-    };
+    let left = if obstacle.is_none() { moving + waiting } else { 0 };
     let (percent, seconds_left) = countdown.observe(left, now);
     match obstacle {
         Some(work) => work,

@@ -40,11 +40,7 @@ impl Lent {
         let (first, rest) = &**self
             .0
             .get_or_init(|| Box::new((disk.clone(), Lent::default())));
-        if first.is_same(disk) {
-            first
-        } else {
-            rest.keep(disk)
-        }
+        if first.is_same(disk) { first } else { rest.keep(disk) }
     }
 }
 

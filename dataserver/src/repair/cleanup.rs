@@ -111,11 +111,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             let same = cleanup_permit(&map, *group, id) == Some(&*row);
             same && *until > Instant::now()
         });
-        let mut pause = if disk.is_held() {
-            CHECK_SOON
-        } else {
-            CHECK_EVERY
-        };
+        let mut pause = if disk.is_held() { CHECK_SOON } else { CHECK_EVERY };
         for group in groups.unwrap_or_else(|error| {
             tracing::warn!("cannot list the placement groups of disk {id}: {error}");
             outcome = Err(error);

@@ -103,11 +103,7 @@ pub async fn fetch(
     for (attempt, (source, wanted)) in attempts.enumerate() {
         // After a failed attempt, wait for its aborted copy to release the chunk. On the first attempt, a busy chunk
         // belongs to another operation, which may take long.
-        let busy_timeout = if attempt == 0 {
-            Duration::ZERO
-        } else {
-            BUSY_WAIT
-        };
+        let busy_timeout = if attempt == 0 { Duration::ZERO } else { BUSY_WAIT };
         match copy(node, &map, disk, wanted, *source, (priority, busy_timeout)).await {
             Ok(()) => return Outcome::Stored,
             Err(Failure::Own(error)) => return Outcome::Later(error),

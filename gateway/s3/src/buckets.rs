@@ -96,11 +96,7 @@ pub(crate) async fn list_buckets(
 
 /// Whether a bucket is another user's, and its mode rules out any access.
 fn is_closed_to(user: &User, bucket: &Attr) -> bool {
-    let applicable = if bucket.has_acl || user.gids.contains(&bucket.gid) {
-        0o077
-    } else {
-        0o007
-    };
+    let applicable = if bucket.has_acl || user.gids.contains(&bucket.gid) { 0o077 } else { 0o007 };
     !user.admin && user.uid != bucket.uid && bucket.mode & applicable == 0
 }
 

@@ -163,11 +163,7 @@ impl DiskHistory {
         if after == DiskLiveness::Down {
             let lately = |at: Instant| now.saturating_duration_since(at) < FLAPS_FORGOTTEN_AFTER;
             let again = self.down_at.is_some_and(lately);
-            self.downs = if again {
-                self.downs.saturating_add(1)
-            } else {
-                1
-            };
+            self.downs = if again { self.downs.saturating_add(1) } else { 1 };
             self.down_at = Some(now);
         }
         (self.liveness, self.since) = (after, now);

@@ -41,11 +41,7 @@ pub(super) async fn check(setup: &Setup, endpoint: &Endpoint, state: &dyn KvRead
 /// Whether the cluster requires encryption. Without a reply the metaserver starts, and `quarry status` reports it.
 async fn ask_members(setup: &Setup, endpoint: &Endpoint) -> bool {
     let dial = Dial::new(endpoint.offering(Revision::LATEST));
-    let wait = if setup.seed.is_some() {
-        FOUNDING_WAIT
-    } else {
-        JOINING_WAIT
-    };
+    let wait = if setup.seed.is_some() { FOUNDING_WAIT } else { JOINING_WAIT };
     let mut asking = JoinSet::new();
     let is_other = |(id, _): &(ServerId, String)| *id != setup.server;
     for (id, address) in setup.first_replica().members.into_iter().filter(is_other) {

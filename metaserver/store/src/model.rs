@@ -323,11 +323,7 @@ fn flip_data_byte(copy: &std::path::Path) {
     };
     let path = paths.iter().find(is_data).unwrap();
     let mut bytes = std::fs::read(path).unwrap();
-    let at = if path.ends_with("dump") {
-        bytes.len() - 1
-    } else {
-        3
-    };
+    let at = if path.ends_with("dump") { bytes.len() - 1 } else { 3 };
     bytes[at] ^= 1;
     // A new file: table files of a copy are linked to those of the state.
     std::fs::remove_file(path).unwrap();

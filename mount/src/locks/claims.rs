@@ -39,11 +39,7 @@ impl SharedMemory {
         if name.ends_with(b"-shm") {
             return Some(SharedMemory::SqliteWalIndex);
         }
-        let data = if name == b"lock.mdb" {
-            b"data.mdb"
-        } else {
-            name.strip_suffix(b"-lock")?
-        };
+        let data = if name == b"lock.mdb" { b"data.mdb" } else { name.strip_suffix(b"-lock")? };
         Some(SharedMemory::LmdbLockTable(data.into()))
     }
 }

@@ -87,11 +87,7 @@ impl SpaceCache {
             Err(error) if error.code == Code::NotDirectory => {
                 let dir = client.stat_inode(inode).await?.parent;
                 // A deleted file is its own parent.
-                if dir == inode {
-                    Vec::new()
-                } else {
-                    client.visible_quotas(dir).await?
-                }
+                if dir == inode { Vec::new() } else { client.visible_quotas(dir).await? }
             }
             quotas => quotas?,
         };

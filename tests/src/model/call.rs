@@ -196,11 +196,7 @@ fn offset(random: &mut SmallRng, far: bool) -> u64 {
         _ => base + random.random_range(0..250_000),
     };
     // Also across the boundary.
-    if base == FAR && is_one_in(random, 3) {
-        FAR - 5_000
-    } else {
-        at
-    }
+    if base == FAR && is_one_in(random, 3) { FAR - 5_000 } else { at }
 }
 
 fn len(random: &mut SmallRng) -> u64 {

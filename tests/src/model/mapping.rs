@@ -31,11 +31,7 @@ impl Mapping {
         }
         let (from, skip) = (at / PAGE * PAGE, (at % PAGE) as usize);
         let whole = skip + in_file;
-        let flags = if shared {
-            libc::MAP_SHARED
-        } else {
-            libc::MAP_PRIVATE
-        };
+        let flags = if shared { libc::MAP_SHARED } else { libc::MAP_PRIVATE };
         let access = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: the kernel chooses an unused address range.
         let start = unsafe {

@@ -93,11 +93,7 @@ impl<'a> Arena<'a> {
                 rng_seed: RngSeed::Fixed(seed),
                 max_shrink_time: SHRINKING_MS,
                 // A race is rarely reproducible.
-                max_shrink_iters: if kind == Kind::Racing {
-                    0
-                } else {
-                    4 * LEN as u32
-                },
+                max_shrink_iters: if kind == Kind::Racing { 0 } else { 4 * LEN as u32 },
                 failure_persistence: None,
                 ..Config::default()
             });

@@ -323,11 +323,7 @@ impl Side {
             }
             Call::Sync(slot, data_alone) => {
                 let file = &open!(*slot).file;
-                Seen::of(if *data_alone {
-                    file.sync_data()
-                } else {
-                    file.sync_all()
-                })
+                Seen::of(if *data_alone { file.sync_data() } else { file.sync_all() })
             }
             Call::StatOpen(slot) => Seen::of(open!(*slot).file.metadata().map(|meta| shown(&meta))),
             Call::Stat(name) => {

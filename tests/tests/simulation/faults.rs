@@ -63,11 +63,7 @@ pub async fn inject(world: &Arc<World>, duration: Duration) -> JoinSet<()> {
     let (end, mut running) = (now() + duration, JoinSet::new());
     while now() < end {
         world
-            .pause(if world.chance(30) {
-                0..1_500
-            } else {
-                1_500..18_000
-            })
+            .pause(if world.chance(30) { 0..1_500 } else { 1_500..18_000 })
             .await;
         world.fault_ahead.notify_waiters();
         sleep((faults.sync_time + 2 * faults.links.delay) * world.number(0..100) as u32 / 10).await;
@@ -101,17 +97,9 @@ impl Faults {
                 .unwrap(),
         );
         let (metaservers, dataservers) = (world.cluster.metaservers(), world.cluster.dataservers());
-        let role = if world.chance(50) {
-            &metaservers
-        } else {
-            &dataservers
-        };
+        let role = if world.chance(50) { &metaservers } else { &dataservers };
         let server = world.pick(role).unwrap();
-        let host = if world.chance(40) {
-            server.host
-        } else {
-            world.pick(&hosts).unwrap()
-        };
+        let host = if world.chance(40) { server.host } else { world.pick(&hosts).unwrap() };
         let announce = |name, target: String| {
             tracing::info!("fault: {kind:?} of {target} for {duration:?}");
             world.count(name);

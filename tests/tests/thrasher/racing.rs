@@ -75,11 +75,7 @@ impl Racing<'_> {
         // On either side of the cache lease.
         let pause = Duration::from_millis(drill.random.random_range(200..1_600));
         drill.say(&format!("round: {round:?}"));
-        let victim = if let Round::FullQuota = round {
-            ""
-        } else {
-            mount
-        };
+        let victim = if let Round::FullQuota = round { "" } else { mount };
         self.racers.ask(&format!("tolerate {round:?} {victim}"))?;
         match round {
             Round::LateData => {

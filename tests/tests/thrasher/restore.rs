@@ -64,11 +64,7 @@ impl Thrasher<'_> {
         drill.cluster.start(first)?;
         let report = admin::json(drill, "metaserver restore-status --wait")?;
         ensure!(report["lost_file_count"] == 0, "files are lost: {report}");
-        holder.ask(if until.is_some() {
-            "check taken_back"
-        } else {
-            "check"
-        })?;
+        holder.ask(if until.is_some() { "check taken_back" } else { "check" })?;
         drill.say("all that was open has failed");
         for reply in self.workers.ask("restored")? {
             drill.say(&reply);

@@ -201,11 +201,7 @@ impl Thrasher<'_> {
     fn fill_drives(&mut self) -> Result<()> {
         let drives = faults::drives(self.drill)?;
         let random = &mut self.drill.random;
-        let count = if random.random_ratio(1, 3) {
-            1
-        } else {
-            drives.len()
-        };
+        let count = if random.random_ratio(1, 3) { 1 } else { drives.len() };
         let percent = [93, 97, 100][random.random_range(0..3)];
         let chosen = drives.choose_multiple(random, count);
         let full = chosen

@@ -64,11 +64,7 @@ impl Warming {
         }
         let CacheSpace { bytes, files } = self.free;
         let fitting = bytes.min(files.saturating_mul(FILE_LEN));
-        let len = if attr.stored <= fitting {
-            attr.size
-        } else {
-            fitting
-        };
+        let len = if attr.stored <= fitting { attr.size } else { fitting };
         self.left_out += attr.stored.saturating_sub(fitting);
         self.free = CacheSpace {
             bytes: bytes.saturating_sub(attr.stored.next_multiple_of(BLOCK) + BLOCK),

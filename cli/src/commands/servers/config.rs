@@ -193,11 +193,7 @@ mod tests {
             let (into, kept) = (at("ours").join(into), at("kept"));
             std::fs::rename(&into, &kept).unwrap();
             std::fs::copy(at(from), &into).unwrap();
-            let server = if said.contains("dataserver") {
-                "dataserver"
-            } else {
-                "metaserver"
-            };
+            let server = if said.contains("dataserver") { "dataserver" } else { "metaserver" };
             let text = format!("{:#}", good(server).unwrap_err());
             assert!(
                 text.contains(said) && text.contains("identity.pem"),

@@ -149,11 +149,7 @@ impl Report<'_> {
         };
         let (moving, waiting) = (sum(|pool| pool.moving), sum(|pool| pool.waiting));
         if moving + waiting == 0 {
-            let text = if status.planning {
-                "being planned"
-            } else {
-                "none"
-            };
+            let text = if status.planning { "being planned" } else { "none" };
             return format!("moves: {text}");
         }
         let delay = status
@@ -213,11 +209,7 @@ impl Report<'_> {
                 counted(pool.pg_count.into(), "placement group", "placement groups")
             );
             if let Some(disk) = pool.fullest() {
-                let verdict = if is_balanced(pool) {
-                    "balanced"
-                } else {
-                    "not balanced"
-                };
+                let verdict = if is_balanced(pool) { "balanced" } else { "not balanced" };
                 let (fill, host) = (share(disk.fill), escaped(disk.host.as_bytes()));
                 text += &format!(
                     "{verdict}: disk {} on {host} has the largest share, {fill} the mean\n",

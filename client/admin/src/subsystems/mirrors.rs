@@ -11,11 +11,7 @@ use serde_json::{Value, json};
 
 /// A mirror's role in this cluster.
 pub fn role(mirror: &Mirror) -> &'static str {
-    if mirror.target.is_some() {
-        "target"
-    } else {
-        "source"
-    }
+    if mirror.target.is_some() { "target" } else { "source" }
 }
 
 /// A mirror's state in one word.

@@ -206,11 +206,7 @@ impl Client {
         if own.is_none()
             && let Some(machine) = self.own_machine().await?
         {
-            let (uid, gid) = if machine.grant.root {
-                (Uid(0), Gid(0))
-            } else {
-                NOBODY
-            };
+            let (uid, gid) = if machine.grant.root { (Uid(0), Gid(0)) } else { NOBODY };
             let (name, gids, admin) = (machine.name, vec![gid], false);
             return Ok(User {
                 name,

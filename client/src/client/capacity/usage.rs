@@ -66,11 +66,7 @@ impl Client {
         )]);
         while let Some(mut next) = by_shard.last_entry() {
             let keep = next.get().len().saturating_sub(TASKS_MAX);
-            let tasks = if keep == 0 {
-                next.remove()
-            } else {
-                next.get_mut().split_off(keep)
-            };
+            let tasks = if keep == 0 { next.remove() } else { next.get_mut().split_off(keep) };
             let view = self.view();
             let ReadReply::Owners(part) = self.read(Read::Owners { view, tasks }).await? else {
                 return Err(unexpected("usage by owner"));

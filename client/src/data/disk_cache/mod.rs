@@ -181,11 +181,7 @@ pub fn check_disk_cache_size(size: u64) -> std::result::Result<(), String> {
     if size >= u64::from(UNIT_LEN) {
         return Ok(());
     }
-    let example = if (1..1_024).contains(&size) {
-        size
-    } else {
-        500
-    };
+    let example = if (1..1_024).contains(&size) { size } else { 500 };
     Err(format!(
         "a cache size of {size} bytes is too small: give at least 1M, with a unit as in {example}M or {example}G"
     ))

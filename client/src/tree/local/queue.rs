@@ -117,11 +117,7 @@ mod tests {
             tasks.spawn(async move { (number, queue.run(work).await) });
         }
         for (number, result) in tasks.join_all().await {
-            let expected = if number == 3 {
-                Err(Code::Bug)
-            } else {
-                Ok(number)
-            };
+            let expected = if number == 3 { Err(Code::Bug) } else { Ok(number) };
             assert_eq!(result.map_err(|error| error.code), expected);
         }
     }

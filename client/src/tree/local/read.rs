@@ -146,11 +146,7 @@ impl Cursor {
                 Err(error) => return Err(error.into()),
             };
             let block = BLOCK_LEN as u64;
-            let skip_to = if data >= size {
-                size
-            } else {
-                data / block * block
-            };
+            let skip_to = if data >= size { size } else { data / block * block };
             if self.sparse && data < size {
                 let hole = match rustix::fs::seek(&self.file, SeekFrom::Hole(data)) {
                     // It shrank just now: reading finds the end.

@@ -144,11 +144,7 @@ impl Settler {
     /// # Errors
     /// Cluster errors.
     pub async fn open(&self, client: &Client, change: &mut Change, is_new: bool) -> Result<()> {
-        let stage = if is_new {
-            Stage::Created
-        } else {
-            Stage::Updating
-        };
+        let stage = if is_new { Stage::Created } else { Stage::Updating };
         self.run(client, change, stage).await?;
         if reopen_directory(client, &change.copy).await? {
             change.apply(&[Step::Mode(change.copy.mode | OWNER_ALL)], None);

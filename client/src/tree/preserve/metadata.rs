@@ -129,11 +129,7 @@ impl Metadata {
     /// has the directory's own group and ACLs, and grants only what both grant.
     pub fn without_opening(&self, present: &Metadata) -> Option<Metadata> {
         // A later owner must not get the entries of a private directory, so only root keeps that.
-        let uid = if self.is_public() || present.uid == Uid(0) {
-            present.uid
-        } else {
-            self.uid
-        };
+        let uid = if self.is_public() || present.uid == Uid(0) { present.uid } else { self.uid };
         let excludes_owner = uid != self.uid && self.uid != Uid(0);
         if present.is_public() || !excludes_owner && exposure(present, self).is_none() {
             return None;

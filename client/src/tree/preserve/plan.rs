@@ -418,11 +418,7 @@ impl Planner<'_> {
         let has_acl = wanted.acl().is_some_and(|acl| now.has_entries_of(&acl));
         let mut warnings = Vec::new();
         for (name, value) in &wanted.xattrs {
-            let is_there = if name == ACCESS {
-                has_acl
-            } else {
-                now.xattr(name) == Some(value)
-            };
+            let is_there = if name == ACCESS { has_acl } else { now.xattr(name) == Some(value) };
             if !is_there && !self.options.preserves(name) {
                 warnings.push(Mismatch::left_out(name));
             }

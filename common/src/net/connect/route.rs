@@ -10,11 +10,7 @@ pub(in crate::net) fn is_local(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let source = || {
         let socket = UdpSocket::bind((
-            if ip.is_ipv4() {
-                ip
-            } else {
-                Ipv6Addr::UNSPECIFIED.into()
-            },
+            if ip.is_ipv4() { ip } else { Ipv6Addr::UNSPECIFIED.into() },
             0,
         ))?;
         // This sends nothing.

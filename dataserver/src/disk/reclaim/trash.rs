@@ -120,11 +120,7 @@ impl Trash {
 
     /// The bytes on the disk that writes may take from the trash.
     pub fn len(&self) -> u64 {
-        if self.hold.awaits_search() {
-            0
-        } else {
-            self.state().len
-        }
+        if self.hold.awaits_search() { 0 } else { self.state().len }
     }
 
     /// Drops the files that were taken out of the trash from its size.
@@ -189,11 +185,7 @@ fn disk_len(path: &Path) -> Result<u64> {
 }
 
 fn remove(path: &Path) -> Result<()> {
-    let removed = if path.is_dir() {
-        fs::remove_dir_all(path)
-    } else {
-        fs::remove_file(path)
-    };
+    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
     match removed {
         // An operator has already removed it.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

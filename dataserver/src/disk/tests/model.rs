@@ -44,11 +44,7 @@ fn check_all(disk: &Disk, model: &Model, seed: u64) {
         .map(|(chunk, data)| {
             (
                 *chunk,
-                if data.is_some() {
-                    ChunkState::Sealed
-                } else {
-                    ChunkState::SetAside
-                },
+                if data.is_some() { ChunkState::Sealed } else { ChunkState::SetAside },
             )
         })
         .collect();

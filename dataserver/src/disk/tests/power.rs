@@ -36,11 +36,7 @@ async fn a_power_cut_loses_nothing_that_was_acknowledged() {
             let chunk = round * 1000 + i;
             let data = bytes(chunk, 40_000 * (i as usize + 1));
             // In one round, the last write is the first small chunk since the disk was opened.
-            let kind = if round == 2 && i < 41 && i % 4 == 1 {
-                0
-            } else {
-                i % 4
-            };
+            let kind = if round == 2 && i < 41 && i % 4 == 1 { 0 } else { i % 4 };
             match kind {
                 0 => write(&disk, chunk, &data).await.unwrap(),
                 1 => write_small(&disk, chunk, &data.slice(..5000))

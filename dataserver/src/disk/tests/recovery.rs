@@ -545,11 +545,7 @@ async fn a_damaged_record_does_not_affect_others() {
             same(read(&disk, chunk).unwrap(), bytes(chunk, 500));
         }
         let error = disk.read(POOL, ChunkId(11), 0, 500).unwrap_err();
-        let expected = if what == "data" {
-            Code::ChecksumMismatch
-        } else {
-            Code::ChunkMissing
-        };
+        let expected = if what == "data" { Code::ChecksumMismatch } else { Code::ChunkMissing };
         assert_eq!(error.code, expected, "{what}: {error}");
     }
 }

@@ -373,11 +373,7 @@ impl ChunkFile {
     /// Pads the buffer's last sector with zeros, and writes the buffer if that fills it.
     fn end_data(&mut self, health: &Health) -> Result<()> {
         self.buffer.pad_to(SECTOR_LEN);
-        if self.buffer.is_full() {
-            self.write_out(health)
-        } else {
-            Ok(())
-        }
+        if self.buffer.is_full() { self.write_out(health) } else { Ok(()) }
     }
 
     fn write_out(&mut self, health: &Health) -> Result<()> {

@@ -51,11 +51,7 @@ impl Standing {
         let members = || row.members.iter().flatten();
         let Some(own) = members().find(|member| member.disk == disk) else {
             let is_holder = row.holders.iter().any(|holder| holder.disk == disk);
-            return if is_holder {
-                Standing::Moving
-            } else {
-                Standing::Outside
-            };
+            return if is_holder { Standing::Moving } else { Standing::Outside };
         };
         let older = members()
             .filter(|member| member.state == MemberState::Complete && member.since < own.since);

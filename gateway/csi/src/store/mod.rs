@@ -131,11 +131,7 @@ impl Store {
                 "invalid starting_token".to_owned(),
             ));
         }
-        let wanted = if wanted == 0 {
-            PAGE_MAX
-        } else {
-            wanted.min(PAGE_MAX)
-        };
+        let wanted = if wanted == 0 { PAGE_MAX } else { wanted.min(PAGE_MAX) };
         let (dir, mut found) = (
             self.client.stat(&self.path(&[folder])).await?.inode,
             Vec::new(),

@@ -108,11 +108,7 @@ impl Source {
                 Arc::new(permit),
             ));
         }
-        let len = self.next_len(if self.read_ahead.is_some() {
-            UNIT_LEN
-        } else {
-            FREE_LEN
-        });
+        let len = self.next_len(if self.read_ahead.is_some() { UNIT_LEN } else { FREE_LEN });
         let (data, _permit) = match &mut self.read_ahead {
             Some((pieces, permit)) => {
                 // Clients ask for the rest of a block even if they want a few bytes.

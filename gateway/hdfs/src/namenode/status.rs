@@ -54,11 +54,7 @@ pub(crate) fn file_status(call: &Call, attr: &Attr, layout: Layout) -> FileStatu
         modification_time: millis(attr.mtime),
         access_time: millis(attr.atime),
         file_id: Some(attr.inode.0),
-        flags: Some(if attr.has_acl {
-            FileFlag::HasAcl as u32
-        } else {
-            0
-        }),
+        flags: Some(if attr.has_acl { FileFlag::HasAcl as u32 } else { 0 }),
         ..FileStatus::default()
     };
     match attr.kind {

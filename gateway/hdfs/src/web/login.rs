@@ -89,11 +89,7 @@ pub(super) async fn log_in(
         let ticket = acceptor.accept(token).await?;
         let session = Session::new(gateway, Proof::Ticket, &ticket.user).await?;
         let value = new_cookie(gateway, &session);
-        let secure = if connection.tls.is_some() {
-            "; Secure"
-        } else {
-            ""
-        };
+        let secure = if connection.tls.is_some() { "; Secure" } else { "" };
         let values = [
             (
                 SET_COOKIE,

@@ -128,11 +128,7 @@ pub(super) async fn run(request: &Request, op: &str) -> Result<Response> {
             let GetContentSummaryResponse { summary } = request
                 .rpc("getContentSummary", GetContentSummaryRequest { path: src })
                 .await?;
-            let name = if op == "GETQUOTAUSAGE" {
-                "QuotaUsage"
-            } else {
-                "ContentSummary"
-            };
+            let name = if op == "GETQUOTAUSAGE" { "QuotaUsage" } else { "ContentSummary" };
             json!({ name: {
                 "length": summary.length,
                 "fileCount": summary.file_count,
@@ -191,11 +187,7 @@ pub(super) async fn run(request: &Request, op: &str) -> Result<Response> {
             let GetDelegationTokenResponse { token } = request
                 .rpc("getDelegationToken", GetDelegationTokenRequest { renewer })
                 .await?;
-            let kind = if request.has_tls {
-                "SWEBHDFS delegation"
-            } else {
-                "WEBHDFS delegation"
-            };
+            let kind = if request.has_tls { "SWEBHDFS delegation" } else { "WEBHDFS delegation" };
             let (kind, service) = (
                 params.get("kind").unwrap_or(kind).to_owned(),
                 params.get("service").unwrap_or("").to_owned(),

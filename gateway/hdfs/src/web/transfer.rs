@@ -102,16 +102,8 @@ pub(super) async fn checksum(request: &Request) -> Result<Value> {
     }
     // Java hashes its whole buffer, which starts with space for two blocks and doubles.
     (len..len.next_power_of_two().max(2)).for_each(|_| md5.update([0; 16]));
-    let (piece_len, kind) = if size == 0 {
-        (0, "CRC32")
-    } else {
-        (BYTES_PER_CRC, "CRC32C")
-    };
-    let pieces = if len > 1 {
-        block_size.div_ceil(BYTES_PER_CRC.into())
-    } else {
-        0
-    };
+    let (piece_len, kind) = if size == 0 { (0, "CRC32") } else { (BYTES_PER_CRC, "CRC32C") };
+    let pieces = if len > 1 { block_size.div_ceil(BYTES_PER_CRC.into()) } else { 0 };
     let bytes = [
         &piece_len.to_be_bytes()[..],
         &pieces.to_be_bytes(),
@@ -148,11 +140,7 @@ async fn lease(request: &Request, is_new: bool, client_name: String) -> Result<O
             .permission("permission")?
             .unwrap_or(FsPermission { perm: 0o644 }),
         unmasked: params.permission("unmaskedpermission")?,
-        create_flag: if overwrites {
-            CreateFlag::Overwrite
-        } else {
-            CreateFlag::Create
-        } as u32,
+        create_flag: if overwrites { CreateFlag::Overwrite } else { CreateFlag::Create } as u32,
         create_parent: params.or("createparent", true)?,
         replication: params.or("replication", 3)?,
         block_size: params.or("blocksize", BLOCK_SIZE)?,
@@ -197,12 +185,7 @@ pub(super) async fn upload(request: Request, is_new: bool, body: Body) -> Result
     received
         .and(released.map_err(Into::into))
         .map_err(|error| error.context(&request.path))?;
-    Ok(if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    }
-    .into_response())
+    Ok(if is_new { StatusCode::CREATED } else { StatusCode::OK }.into_response())
 }
 
 async fn receive(request: &Request, writer: &mut LeasedWriter, body: Body) -> Result<()> {

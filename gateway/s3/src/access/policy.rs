@@ -67,12 +67,7 @@ fn malformed(cause: impl std::fmt::Display) -> S3Error {
 
 /// Reads a value that is one item or a list of them.
 fn list<T: serde::de::DeserializeOwned>(value: Value) -> S3Result<Vec<T>> {
-    serde_json::from_value(if value.is_array() {
-        value
-    } else {
-        json!([value])
-    })
-    .map_err(malformed)
+    serde_json::from_value(if value.is_array() { value } else { json!([value]) }).map_err(malformed)
 }
 
 /// Whether `text` matches a pattern in which `*` stands for any text, and `?` for one character.

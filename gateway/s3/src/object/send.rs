@@ -37,11 +37,7 @@ impl Download {
     }
 
     fn set_read_ahead(&mut self, reservation: Option<Reservation>) {
-        let step = if reservation.is_some() {
-            u64::MAX
-        } else {
-            PIECE_LEN as u64
-        };
+        let step = if reservation.is_some() { u64::MAX } else { PIECE_LEN as u64 };
         self.reader
             .restart(std::mem::take(&mut self.pending).len() as u64, step);
         self.read_ahead = reservation;

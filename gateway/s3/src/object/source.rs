@@ -145,11 +145,7 @@ pub(super) async fn open_contents(
             .status_code()
             .is_some_and(|status| status.is_server_error()),
     };
-    if is_visible {
-        opened
-    } else {
-        Err(not_public())
-    }
+    if is_visible { opened } else { Err(not_public()) }
 }
 
 /// Finds the source of a copy, and checks the conditions on it.

@@ -169,11 +169,8 @@ impl CrossOrigin {
         };
         let is_for_all =
             !self.is_default && rule.allowed_origins.iter().any(|origin| origin == "*");
-        let (origin, credentials) = if is_for_all {
-            ("*", "")
-        } else {
-            (self.origin.as_str(), "true")
-        };
+        let (origin, credentials) =
+            if is_for_all { ("*", "") } else { (self.origin.as_str(), "true") };
         let age = rule
             .max_age_seconds
             .map(|age| age.to_string())

@@ -311,11 +311,7 @@ impl Raft {
                 confirmed
             }
         };
-        if is_member {
-            Ok(())
-        } else {
-            Err(not_a_member(peer))
-        }
+        if is_member { Ok(()) } else { Err(not_a_member(peer)) }
     }
 
     /// Asks the known members whether `peer` joined while this metaserver was down.

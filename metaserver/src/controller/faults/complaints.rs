@@ -92,11 +92,7 @@ impl Complaints {
                     ),
                 ),
                 Complaint::Dataserver(id) => (
-                    if machines.len() == 1 {
-                        FaultKind::ClientLink
-                    } else {
-                        FaultKind::BrokenLink
-                    },
+                    if machines.len() == 1 { FaultKind::ClientLink } else { FaultKind::BrokenLink },
                     format!(
                         "{clients} cannot reach dataserver {id}: run 'quarry doctor' on their machines"
                     ),

@@ -14,11 +14,7 @@ fn took(millis: u64) -> ProbeOutcome {
 }
 
 fn fails_if(is_faulty: bool) -> ProbeOutcome {
-    if is_faulty {
-        ProbeOutcome::Failed("no answer".into())
-    } else {
-        took(1)
-    }
+    if is_faulty { ProbeOutcome::Failed("no answer".into()) } else { took(1) }
 }
 
 struct Model {

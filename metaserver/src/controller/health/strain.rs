@@ -50,11 +50,7 @@ impl Health {
 
     /// The silence after which a dataserver is down.
     pub(super) fn down_after(&self, now: Instant) -> Duration {
-        let factor = if self.is_strained(now) {
-            TIMEOUT_FACTOR
-        } else {
-            1
-        };
+        let factor = if self.is_strained(now) { TIMEOUT_FACTOR } else { 1 };
         self.timeouts.down_after.saturating_mul(factor)
     }
 }

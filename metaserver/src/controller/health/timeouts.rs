@@ -67,11 +67,7 @@ impl Health {
             .checked_add(quiet_for)
             .map(|until| (topology.changed_at, until));
         for ((before, after), disks) in self.unlogged.drain(..) {
-            let (is, was) = if disks.len() == 1 {
-                ("is", "was")
-            } else {
-                ("are", "were")
-            };
+            let (is, was) = if disks.len() == 1 { ("is", "was") } else { ("are", "were") };
             tracing::info!("{} {is} {after}, {was} {before}", named(disks));
         }
         true

@@ -183,11 +183,7 @@ impl ShardService {
             Load::add(users.entry(uid).or_default(), load);
             Load::add(machines.entry(origin.machine).or_default(), load);
             if let Some(attr) = attr.filter(|attr| attr.links > 0) {
-                let dir = if attr.kind == FileKind::Directory {
-                    attr.inode
-                } else {
-                    attr.parent
-                };
+                let dir = if attr.kind == FileKind::Directory { attr.inode } else { attr.parent };
                 Load::add(dirs.entry(dir).or_default(), load);
             }
         }

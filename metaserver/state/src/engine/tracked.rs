@@ -84,11 +84,7 @@ impl<S: ?Sized> Tracked<S> {
 
     /// Notes the use of an inode that may be an adopted directory, or a file in one.
     pub(crate) fn note_inode(&self, inode: InodeId, record: &InodeRecord) {
-        let dir = if record.is_directory() {
-            inode
-        } else {
-            record.parent
-        };
+        let dir = if record.is_directory() { inode } else { record.parent };
         for root in self.tables.iter().filter_map(|table| table.adopter(dir)) {
             self.entered().insert(root);
         }

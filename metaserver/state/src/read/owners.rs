@@ -13,11 +13,7 @@ const VISITED_MAX: usize = if cfg!(test) { 4 } else { 4_096 };
 
 fn count(found: &mut Owners, record: &InodeRecord) {
     found.shares.entry(record.uid).or_default().add(Share {
-        bytes: if record.kind == FileKind::File {
-            record.size
-        } else {
-            0
-        },
+        bytes: if record.kind == FileKind::File { record.size } else { 0 },
         files: (!record.is_directory()).into(),
         directories: record.is_directory().into(),
     });

@@ -104,11 +104,7 @@ impl Author {
             }
             if family == Family::Inodes {
                 let is_directory = InodeRecord::from_bytes(&value).unwrap().is_directory();
-                let list = if is_directory {
-                    &mut self.directories
-                } else {
-                    &mut self.others
-                };
+                let list = if is_directory { &mut self.directories } else { &mut self.others };
                 list.push(keys::parse_inode(&key).unwrap());
             }
         }
@@ -193,11 +189,7 @@ impl Author {
     fn new_mode(&mut self) -> NewMode {
         NewMode {
             bits: self.mode(),
-            umask: if self.random.random_bool(0.2) {
-                0o27
-            } else {
-                0
-            },
+            umask: if self.random.random_bool(0.2) { 0o27 } else { 0 },
         }
     }
 

@@ -103,11 +103,7 @@ impl Numbers {
             len @ 1..=64 => (1 << (len - 1)) | bits.read(len - 1)?,
             _ => return None,
         };
-        let base = if tag & 1 == 1 {
-            predicted
-        } else {
-            self.previous
-        };
+        let base = if tag & 1 == 1 { predicted } else { self.previous };
         self.previous = base.wrapping_add((difference >> 1) ^ (difference & 1).wrapping_neg());
         Some(self.previous)
     }

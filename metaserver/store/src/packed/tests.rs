@@ -15,11 +15,7 @@ fn sample(family: Family, count: u64) -> Block {
         .concat();
         let mut value = Vec::new();
         for field in 0..36 {
-            let shift = if matches!(field, 1 | 12..=16) {
-                63
-            } else {
-                random(field) % 64
-            };
+            let shift = if matches!(field, 1 | 12..=16) { 63 } else { random(field) % 64 };
             value.extend(codec::encode(&(random(field + 100) >> shift)));
         }
         let cut = |bytes: &[u8]| random(99) as usize % bytes.len();

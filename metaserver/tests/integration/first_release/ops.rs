@@ -228,11 +228,7 @@ pub fn unchanged(inode: InodeId, since: Version) -> Op {
 
 /// Owner 1 locks shared, the others exclusively.
 pub fn lock(inode: InodeId, kind: LockKind, owner: u64, start: u64, end: u64) -> Op {
-    let mode = if owner == 1 {
-        LockMode::Shared
-    } else {
-        LockMode::Exclusive
-    };
+    let mode = if owner == 1 { LockMode::Shared } else { LockMode::Exclusive };
     let lock = Lock {
         kind,
         owner: LockOwner(owner),

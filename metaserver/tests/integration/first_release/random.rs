@@ -65,11 +65,7 @@ pub fn run(seed: u64) -> Vec<String> {
         let seen = Version(g.replica.time_us + g.below(200) - 100);
         let actions = (0..=g.below(10)).map(|_| g.action()).collect();
         for answer in g.replica.apply(seen, actions) {
-            *(if answer.is_ok() {
-                &mut applied
-            } else {
-                &mut refused
-            }) += 1;
+            *(if answer.is_ok() { &mut applied } else { &mut refused }) += 1;
         }
         if entry % 50 == 0 {
             let (session, lost) = (g.replica.session, g.below(2) == 0);

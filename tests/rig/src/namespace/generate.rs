@@ -143,11 +143,7 @@ impl Generator<'_> {
     ) -> Result<()> {
         let mut record = inode(FileKind::Directory, 0, parent, name, self.began);
         record.subdirectories = subdirectories;
-        record.entries = if subdirectories == 0 {
-            DIRECTORY_FILES
-        } else {
-            subdirectories
-        };
+        record.entries = if subdirectories == 0 { DIRECTORY_FILES } else { subdirectories };
         self.put(Family::Inodes, &keys::inode(id), &record)
     }
 

@@ -171,11 +171,7 @@ impl Files {
     }
 
     pub fn begin_sync(&mut self, node: &Node, whole_disk: bool) -> Sync {
-        let first = if whole_disk {
-            &self.disks[node.borrow().disk].top
-        } else {
-            node
-        };
+        let first = if whole_disk { &self.disks[node.borrow().disk].top } else { node };
         let (mut left, mut inodes) = (vec![Rc::clone(first)], Vec::new());
         while let Some(node) = left.pop() {
             let inode = node.borrow();

@@ -140,11 +140,7 @@ impl Kernel {
         }
         if !call.has_waited {
             // Even a busy thread ends its turn here.
-            let millis = if pending.is_empty() {
-                millis as c_int
-            } else {
-                0
-            };
+            let millis = if pending.is_empty() { millis as c_int } else { 0 };
             epoll.waiter.set(Some(self.threads.current));
             return self.wait(u64::try_from(millis).ok().map(|millis| millis * 1_000_000));
         }

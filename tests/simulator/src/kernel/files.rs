@@ -48,11 +48,7 @@ impl OpenFile {
             record.fill(0);
             record[..8].copy_from_slice(&node.borrow().number.to_ne_bytes());
             record[16..18].copy_from_slice(&(record_len as u16).to_ne_bytes());
-            record[18] = if node.borrow().is_directory() {
-                DT_DIR
-            } else {
-                DT_REG
-            };
+            record[18] = if node.borrow().is_directory() { DT_DIR } else { DT_REG };
             record[NAME_AT..][..name.len()].copy_from_slice(name);
             last.clone_from(name);
             len += record_len;

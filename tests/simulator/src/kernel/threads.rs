@@ -188,11 +188,7 @@ impl Kernel {
         let start = match flags as i32 & libc::FUTEX_CMD_MASK {
             FUTEX_WAKE | FUTEX_WAKE_BITSET => {
                 let count = self.threads.wake_futex(address, value as u32 as usize);
-                return if count == 0 {
-                    Ok(0)
-                } else {
-                    self.maybe_yield(count)
-                };
+                return if count == 0 { Ok(0) } else { self.maybe_yield(count) };
             }
             FUTEX_WAIT => 0,
             FUTEX_WAIT_BITSET if flags as i32 & FUTEX_CLOCK_REALTIME != 0 => {
@@ -202,11 +198,7 @@ impl Kernel {
             other => self.fail(&format!("futex operation {other} is not simulated")),
         };
         if call.has_waited {
-            return if self.thread().has_timed_out {
-                errno(ETIMEDOUT)
-            } else {
-                Ok(0)
-            };
+            return if self.thread().has_timed_out { errno(ETIMEDOUT) } else { Ok(0) };
         }
         if call.read::<u32>(address) != value as u32 {
             return errno(EAGAIN);

@@ -139,11 +139,7 @@ fn dataservers_are_cut_off() -> Result<()> {
         ..SETUP
     };
     run(setup, |drill| {
-        let lasting = if drill.is_long {
-            vec![3, 10, 75]
-        } else {
-            vec![8]
-        };
+        let lasting = if drill.is_long { vec![3, 10, 75] } else { vec![8] };
         for lasting in lasting.into_iter().map(Duration::from_secs) {
             let metaservers = drill.metaservers();
             let clients = vec![CLIENTS.to_owned()];

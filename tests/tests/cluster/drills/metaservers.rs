@@ -85,11 +85,7 @@ fn leaders_are_cut_off() -> Result<()> {
         ..SETUP
     };
     run(setup, |drill| {
-        let lasting = if drill.is_long {
-            vec![3, 10, 75]
-        } else {
-            vec![6]
-        };
+        let lasting = if drill.is_long { vec![3, 10, 75] } else { vec![6] };
         for lasting in lasting.into_iter().map(Duration::from_secs) {
             for shape in 0..4 {
                 // A short drill runs two shapes: the leader is cut off from its peers, and it receives no packets.
@@ -135,11 +131,7 @@ fn clients_are_cut_off_from_metaservers() -> Result<()> {
     };
     run(setup, |drill| {
         // Shorter than a session's lease: a longer one loses the session, and outcomes are unknown.
-        for lasting in if drill.is_long {
-            vec![3, 10, 40]
-        } else {
-            vec![4]
-        } {
+        for lasting in if drill.is_long { vec![3, 10, 40] } else { vec![4] } {
             let lasting = Duration::from_secs(lasting);
             let (leader, _) = drill.leader()?;
             let (leader, clients) = (vec![leader], vec![CLIENTS.to_owned()]);

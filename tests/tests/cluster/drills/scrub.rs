@@ -134,11 +134,7 @@ fn damage(
     targets.shuffle(random);
     let (mut done, mut hit, mut twice) = (0, BTreeSet::new(), 0);
     let mut count = |damage: &Damage, replica: &Replica| {
-        let place = if replica.is_record() {
-            "segment"
-        } else {
-            "chunk file"
-        };
+        let place = if replica.is_record() { "segment" } else { "chunk file" };
         *counts
             .entry(format!("{place}: {}", damage.kind()))
             .or_default() += 1;

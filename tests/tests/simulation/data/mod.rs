@@ -173,11 +173,7 @@ impl Workload {
             let host = running[0].machine.host;
             tracing::info!("the first client crashes");
             lock(&world.cluster.client_hosts).retain(|other| *other != host);
-            host.crash(if world.chance(50) {
-                Crash::Kill
-            } else {
-                Crash::PowerCut
-            });
+            host.crash(if world.chance(50) { Crash::Kill } else { Crash::PowerCut });
             world.count("data-client-crashes");
             crashes += 1;
             let successor = self.start_client(0, crashes).await;

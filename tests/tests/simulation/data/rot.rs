@@ -91,11 +91,7 @@ type Target = (&'static str, PathBuf, Range<u64>);
 fn in_segment(world: &World, server: Server) -> Option<Target> {
     let mut all = records(server);
     // Recovery cannot tell damage to the last record from a torn write.
-    let (path, record) = if world.chance(40) {
-        all.pop()
-    } else {
-        world.pick(&all)
-    }?;
+    let (path, record) = if world.chance(40) { all.pop() } else { world.pick(&all) }?;
     let range = match world.number(0..10) {
         0 => 0..40,
         1..3 => record.start..record.start + RECORD_HEAD,

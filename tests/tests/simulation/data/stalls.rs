@@ -64,11 +64,7 @@ pub async fn upload(
     for len in [
         SEGMENT,
         SEGMENT,
-        if files.world.chance(30) {
-            CHUNK_FILE
-        } else {
-            SEGMENT
-        },
+        if files.world.chance(30) { CHUNK_FILE } else { SEGMENT },
     ] {
         let bytes = files.bytes(len);
         contents.extend_from_slice(&bytes);

@@ -310,11 +310,7 @@ impl Worker {
     }
 
     async fn take_snapshot(&self, dir: InodeId) -> Option<()> {
-        let dir = if self.world.chance(30) {
-            InodeId::ROOT
-        } else {
-            dir
-        };
+        let dir = if self.world.chance(30) { InodeId::ROOT } else { dir };
         let number = lock(&self.recorder).number();
         let (name, start) = (number.to_string().into_bytes(), self.begin());
         let result = self.client.mutate(Op::TakeSnapshot { dir, name }).await;

@@ -213,22 +213,15 @@ impl Disks {
     /// Sums the usage of each machine, as the leader does.
     fn report(&mut self) {
         let (site, now) = (self.site, self.now());
-        let (disks, cores) = if site.is_one_machine {
-            (site.disks(), 2)
-        } else {
-            (site.disks_per_host, 16)
-        };
+        let (disks, cores) =
+            if site.is_one_machine { (site.disks(), 2) } else { (site.disks_per_host, 16) };
         for budgets in self.budgets.chunks_mut(disks) {
             let mut machine = SharedUsage::default();
             for budget in &mut *budgets {
                 machine.include(budget.usage(0, now));
             }
             for budget in budgets {
-                let device = if site.is_one_machine {
-                    machine
-                } else {
-                    budget.usage(0, now)
-                };
+                let device = if site.is_one_machine { machine } else { budget.usage(0, now) };
                 budget.set_shared(device, machine, cores);
             }
         }

@@ -21,11 +21,7 @@ async fn upload(client: &Client, dir: &str) -> Result<()> {
     client.mkdir_all(dir.as_bytes(), 0o755).await?;
     let mut uploads = JoinSet::new();
     for number in 0..FILES {
-        let len = if number == 0 {
-            300_000
-        } else {
-            rand::random_range(300..20_000)
-        };
+        let len = if number == 0 { 300_000 } else { rand::random_range(300..20_000) };
         let (client, path) = (client.clone(), format!("{dir}/f{number}"));
         uploads.spawn(async move { put(&client, &path, &random_bytes(len)).await });
     }

@@ -71,11 +71,7 @@ impl Worker {
                 return Ok(Reply::File(attr.mode));
             }
             Op::Rename { from, to, replace } => {
-                let mode = if replace {
-                    RenameMode::Replace
-                } else {
-                    RenameMode::NoReplace
-                };
+                let mode = if replace { RenameMode::Replace } else { RenameMode::NoReplace };
                 return client
                     .rename(&path(from), &path(to), mode)
                     .await

@@ -115,9 +115,5 @@ impl Member {
 /// The number at the start of a file, or 0 if it is empty.
 pub async fn read_number(file: &Arc<SharedFile>) -> Result<u64> {
     let bytes = file.read_at(0, 8).await?.concat();
-    Ok(if bytes.is_empty() {
-        0
-    } else {
-        u64::from_le_bytes(bytes.try_into().unwrap())
-    })
+    Ok(if bytes.is_empty() { 0 } else { u64::from_le_bytes(bytes.try_into().unwrap()) })
 }

@@ -38,13 +38,12 @@ pub async fn simulate(seed: u64) {
     let start = |at: usize| boot(nodes[at].clone(), next(at).clone(), fills_window && at == 0);
     let mut running: Vec<_> = (0..nodes.len()).map(start).collect();
     for _ in 0..FAULTS {
-        let [loss, duplication, reordering] = [0.3, 0.2, 0.3].map(|most| {
-            if random_bool(0.5) {
-                random_range(0.0..most)
-            } else {
-                0.0
-            }
-        });
+        let [loss, duplication, reordering] =
+            [0.3, 0.2, 0.3].map(
+                |most| {
+                    if random_bool(0.5) { random_range(0.0..most) } else { 0.0 }
+                },
+            );
         let delay = up_to(if fills_window { 2 } else { 50 });
         let links = Links {
             delay,
@@ -63,11 +62,7 @@ pub async fn simulate(seed: u64) {
         let duration = up_to(if random_bool(0.25) { 20_000 } else { 500 });
         match random_range(0..6) {
             0 => {
-                let crash = if random_bool(0.5) {
-                    Crash::Kill
-                } else {
-                    Crash::PowerCut
-                };
+                let crash = if random_bool(0.5) { Crash::Kill } else { Crash::PowerCut };
                 info!("{crash:?} of {host:?}");
                 host.crash(crash);
                 sleep(up_to(500)).await;
@@ -78,11 +73,7 @@ pub async fn simulate(seed: u64) {
                 host.pause(duration);
             }
             _ => {
-                let (from, to) = if random_bool(0.5) {
-                    (host, other)
-                } else {
-                    (other, host)
-                };
+                let (from, to) = if random_bool(0.5) { (host, other) } else { (other, host) };
                 info!("partition from {from:?} to {to:?} for {duration:?}");
                 from.cut(to, duration);
             }

@@ -210,11 +210,7 @@ pub async fn describe(
     let row = [
         machine.name.as_str(),
         if machine.is_enrolled { "yes" } else { "no" },
-        if grant.read_only {
-            "read-only"
-        } else {
-            "read-write"
-        },
+        if grant.read_only { "read-only" } else { "read-write" },
         if grant.root { "granted" } else { "squashed" },
         &dirs.join(", "),
     ];

@@ -67,11 +67,7 @@ impl Sessions {
 }
 
 async fn list(context: &Context, all: bool) -> Result<()> {
-    let limit = if all || context.json {
-        usize::MAX
-    } else {
-        FILES_SHOWN
-    };
+    let limit = if all || context.json { usize::MAX } else { FILES_SHOWN };
     let ask = async |client: &Client| {
         let clients = client.list_clients().await?;
         let shown = clients

@@ -108,11 +108,7 @@ impl Df {
         let (cluster, operands, report) = Box::pin(space).await?;
         let mut rows: Vec<(String, Space)> = Vec::new();
         for (path, quotas) in &operands {
-            let path = if quotas.is_empty() {
-                ""
-            } else {
-                path.trim_start_matches('/')
-            };
+            let path = if quotas.is_empty() { "" } else { path.trim_start_matches('/') };
             let row = (format!("quarry:///{path}"), cluster.within(quotas));
             if !rows.contains(&row) {
                 rows.push(row);

@@ -102,11 +102,7 @@ fn text(extents: &[Located], map: &ClusterMap) -> String {
                 let scheme = scheme_of(map, *pool);
                 let line = |(replica, index)| match scheme.zip(index) {
                     Some((scheme, index)) => {
-                        let kind = if scheme.is_data(index) {
-                            "data"
-                        } else {
-                            "parity"
-                        };
+                        let kind = if scheme.is_data(index) { "data" } else { "parity" };
                         let replica = replica_text(replica);
                         format!("fragment {index} of {scheme} ({kind}): {replica}")
                     }

@@ -213,11 +213,7 @@ impl Drawing<'_> {
         } else if tree.size {
             write!(out, "[{:>11}]  ", entry.attr.size)?;
         }
-        let name = if tree.full_paths || self.open.is_empty() {
-            &entry.path
-        } else {
-            &entry.name
-        };
+        let name = if tree.full_paths || self.open.is_empty() { &entry.path } else { &entry.name };
         out.write_all(&self.context.name(name))?;
         if let Some(target) = target {
             out.write_all(b" -> ")?;

@@ -58,11 +58,7 @@ impl Append {
         let appended = AtomicU64::new(0);
         // Unlike a file, a stream cannot be read again.
         let is_stream = regular.is_none();
-        let grace = if is_stream {
-            STOP_TIMEOUT
-        } else {
-            Duration::ZERO
-        };
+        let grace = if is_stream { STOP_TIMEOUT } else { Duration::ZERO };
         let done = context
             .with_client_and_grace(grace, async |client| {
                 if let Some(input) = &regular {

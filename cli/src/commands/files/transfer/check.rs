@@ -136,11 +136,7 @@ impl Output<'_> {
                 .trim_end_matches(" differs")
                 .trim_end_matches(" differ");
             fields["difference"] = key.replace(' ', "_").into();
-            let head = if self.listed == 0 {
-                "{\"differences\":["
-            } else {
-                ","
-            };
+            let head = if self.listed == 0 { "{\"differences\":[" } else { "," };
             format!("{head}\n{}", json_object(&[("path", path)], fields)).into_bytes()
         } else {
             [
@@ -172,11 +168,7 @@ impl Output<'_> {
                 "different": report.differences,
                 "failed": report.failed,
             });
-            let head = if self.listed == 0 {
-                "{\"differences\":[],"
-            } else {
-                "\n],"
-            };
+            let head = if self.listed == 0 { "{\"differences\":[]," } else { "\n]," };
             self.write(format!("{head}{}\n", &totals.to_string()[1..]).as_bytes());
         } else if self.context.terminal || !is_equal {
             let failed = match report.failed {

@@ -303,11 +303,7 @@ pub fn report_event(command: &str, event: TransferEvent<'_>) {
 fn summary(report: &SyncReport, dry_run: bool) -> String {
     let mut text = format!(
         "{} {} ({})",
-        if dry_run {
-            "dry run: would copy"
-        } else {
-            "copied"
-        },
+        if dry_run { "dry run: would copy" } else { "copied" },
         counted(report.files, "file", "files"),
         human(report.bytes)
     );
@@ -359,26 +355,14 @@ impl Output<'_> {
             SyncAction::Link => "link",
             SyncAction::Delete => "delete",
         };
-        let path: &[u8] = if change.path.is_empty() {
-            b"."
-        } else {
-            change.path
-        };
+        let path: &[u8] = if change.path.is_empty() { b"." } else { change.path };
         let line = if self.context.json {
             let fields =
                 json!({ "action": action, "kind": kind_word(change.kind), "bytes": change.bytes });
-            let head = if self.listed == 0 {
-                "{\"changes\":["
-            } else {
-                ","
-            };
+            let head = if self.listed == 0 { "{\"changes\":[" } else { "," };
             format!("{head}\n{}", json_object(&[("path", path)], fields)).into_bytes()
         } else {
-            let end = if change.kind == FileKind::Directory {
-                "/\n"
-            } else {
-                "\n"
-            };
+            let end = if change.kind == FileKind::Directory { "/\n" } else { "\n" };
             [
                 format!("{action:<8}").as_bytes(),
                 &self.context.name(path),

@@ -104,11 +104,7 @@ impl Find {
                 UsageError::new("the pattern has no name: use '*' to find everything").into(),
             );
         }
-        Ok(if self.ignore_case {
-            filter.ignoring_case()
-        } else {
-            filter
-        })
+        Ok(if self.ignore_case { filter.ignoring_case() } else { filter })
     }
 }
 

@@ -19,11 +19,7 @@ async fn snapshots(client: &Client, mirror: &Mirror) -> Option<(String, u64)> {
         .ok()?
         .into_iter();
     // The source's later snapshots are still being copied.
-    let newest = if mirror.target.is_some() {
-        all.next_back()
-    } else {
-        all.next()
-    };
+    let newest = if mirror.target.is_some() { all.next_back() } else { all.next() };
     match client.read(Read::SnapshotUsage { dir }).await.ok()? {
         ReadReply::SnapshotUsage(usage) => Some((escaped(&newest?.name), usage.together)),
         _ => None,

@@ -87,11 +87,7 @@ impl Deploy {
         }
         note!(
             "waiting for the servers to {} cluster",
-            if added.is_empty() {
-                "form a"
-            } else {
-                "join the"
-            }
+            if added.is_empty() { "form a" } else { "join the" }
         );
         run_client(Box::pin(interruptible(wait_until_ready(
             &client_file,

@@ -46,11 +46,7 @@ async fn a_crash_during_replacement_leaves_the_old_or_the_new_replica() {
         fs::copy(chunk_path(file, 1), chunk_path(&between, 1)).unwrap();
         remove_index(&between);
         let again = open(&between);
-        let len = if file.path() == dir.path() {
-            300_000
-        } else {
-            100_000
-        };
+        let len = if file.path() == dir.path() { 300_000 } else { 100_000 };
         same(read(&again, 1).unwrap(), &data[..len]);
     }
     // The new file with the old entry. No crash leaves this, because the entry is durably removed before the

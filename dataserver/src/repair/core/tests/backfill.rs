@@ -183,11 +183,7 @@ fn groups_with_the_fewest_live_replicas_go_first_and_one_listing_serves_many() {
     pool.exceptions
         .extend((0..512).map(|pg| (pg, target.clone())));
     let row = |pg: u32| {
-        if pg.is_multiple_of(8) {
-            weak.clone()
-        } else {
-            safe.clone()
-        }
+        if pg.is_multiple_of(8) { weak.clone() } else { safe.clone() }
     };
     map.rows.insert(POOL, (0..512).map(row).collect());
     let mut core = Core::new(DiskId(3));

@@ -53,11 +53,7 @@ fn wrong_clocks(servers: &[ServerInfo]) -> Vec<String> {
     let median = sorted[sorted.len() / 2];
     let warning = |(server, offset): (&ServerInfo, i64)| {
         let off = Duration::from_millis(offset.abs_diff(median));
-        let direction = if offset > median {
-            "ahead of"
-        } else {
-            "behind"
-        };
+        let direction = if offset > median { "ahead of" } else { "behind" };
         (off > OFFSET_WARNED).then(|| {
             format!(
                 "the clock of {} {} ({}) is {} {direction} the other servers' clocks: set it with NTP",

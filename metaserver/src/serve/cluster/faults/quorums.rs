@@ -69,11 +69,8 @@ impl ClusterService {
             if lost.is_empty() || left.iter().any(|one| 2 * votes_for(one) > voters.len()) {
                 return None;
             }
-            let group = if shard == 0 {
-                "the metaservers".to_owned()
-            } else {
-                format!("shard {shard}")
-            };
+            let group =
+                if shard == 0 { "the metaservers".to_owned() } else { format!("shard {shard}") };
             let mut text = format!(
                 "{group} would have no quorum without {} on the same machine",
                 listed("metaserver", &lost)

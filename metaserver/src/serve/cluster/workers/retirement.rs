@@ -188,11 +188,7 @@ impl ClusterService {
                     .text
                     .push_str("; if it is lost for good, --force removes it regardless");
             }
-            let verb = if goal == Goal::Empty {
-                "drain"
-            } else {
-                "remove"
-            };
+            let verb = if goal == Goal::Empty { "drain" } else { "remove" };
             error.context(format_args!("cannot {verb} {device}"))
         })?;
         Ok(Step::Drain {

@@ -44,11 +44,7 @@ pub(super) async fn run(service: &ShardService, program: &Path, job: Job) -> Res
             "--while-heard",
             "scheduled",
         ])
-        .arg(if job.snapshot.is_some() {
-            "create"
-        } else {
-            "try"
-        })
+        .arg(if job.snapshot.is_some() { "create" } else { "try" })
         .args([OsStr::from_bytes(&job.path), job.target.as_ref()])
         .env(
             JOB_VARIABLE,

@@ -75,11 +75,7 @@ impl Converter {
         let is_paused = policies.pace_percent == 0 || self.service.is_held()?;
         let pass = policies::pass(&*self.service.kv)?;
         let is_current = pass.policies_at == policies.changed_at;
-        let pace = if is_current && !is_paused {
-            policies.pace_percent
-        } else {
-            0
-        };
+        let pace = if is_current && !is_paused { policies.pace_percent } else { 0 };
         let orders = Orders { pace, has_clients };
         if let Some(run) = &mut self.run {
             run.set_orders(orders);

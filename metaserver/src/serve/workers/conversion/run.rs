@@ -186,11 +186,7 @@ impl Run {
                 // Combined chunks may be waiting.
                 continue;
             }
-            let wake_at = if self.wants_scan() {
-                self.scan_at.min(deadline)
-            } else {
-                deadline
-            };
+            let wake_at = if self.wants_scan() { self.scan_at.min(deadline) } else { deadline };
             tokio::select! {
                 Some(ended) = self.running.join_next() => self.handle_end(ended),
                 () = tokio::time::sleep_until(wake_at.into()) => {}

@@ -375,11 +375,7 @@ fn run(seed: u64, level: u32, has_quota: bool) -> (usize, usize) {
     }
     let (mut rng, mut crossing, mut exceeding) = (StdRng::seed_from_u64(seed), 0, 0);
     for at in 0..150 {
-        let caller = if rng.random_range(0..4) == 0 {
-            user(7, &[7])
-        } else {
-            root()
-        };
+        let caller = if rng.random_range(0..4) == 0 { user(7, &[7]) } else { root() };
         let op_seed = rng.random();
         let op = generate(op_seed, &cluster.views());
         if level >= 3 && may_prune(&op, &cluster.views()) {

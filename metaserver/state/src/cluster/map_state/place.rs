@@ -114,11 +114,7 @@ pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) 
             .find(|member| member.disk == disk)
             .copied()
     };
-    let state = if in_use {
-        MemberState::Filling
-    } else {
-        MemberState::Complete
-    };
+    let state = if in_use { MemberState::Filling } else { MemberState::Complete };
     let new = |disk: DiskId| {
         staying(disk).unwrap_or(Member {
             disk,

@@ -121,11 +121,7 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
         }
     }
     if address.is_empty() || host.is_empty() {
-        let what = if host.is_empty() {
-            "host label"
-        } else {
-            "address"
-        };
+        let what = if host.is_empty() { "host label" } else { "address" };
         return Err(refuse(format!(
             "dataserver {server} has no {what}: set it in its configuration"
         )));

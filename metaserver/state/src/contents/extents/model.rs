@@ -117,11 +117,7 @@ impl Player {
 
     /// Some extents that do not overlap and, unless `anywhere`, cross no window.
     fn extents(&mut self, anywhere: bool) -> (Vec<NewExtent>, Vec<Receipt>) {
-        let mut at = if anywhere {
-            0
-        } else {
-            BASES[self.below(2) as usize]
-        };
+        let mut at = if anywhere { 0 } else { BASES[self.below(2) as usize] };
         let (mut extents, mut receipts) = (Vec::new(), Vec::new());
         for _ in 0..self.below(5) {
             at += self.below(20);

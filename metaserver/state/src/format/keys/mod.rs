@@ -88,11 +88,7 @@ impl<'a> Parser<'a> {
     }
 
     fn end<T>(self, value: T) -> Result<T> {
-        if self.rest.is_empty() {
-            Ok(value)
-        } else {
-            Err(self.wrong())
-        }
+        if self.rest.is_empty() { Ok(value) } else { Err(self.wrong()) }
     }
 }
 

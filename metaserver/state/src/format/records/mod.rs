@@ -117,11 +117,7 @@ impl Flags {
 
     /// Sets or clears the bits of `flag`.
     pub fn set(&mut self, flag: Flags, on: bool) {
-        self.0 = if on {
-            self.0 | flag.0
-        } else {
-            self.0 & !flag.0
-        };
+        self.0 = if on { self.0 | flag.0 } else { self.0 & !flag.0 };
     }
 }
 

@@ -137,11 +137,7 @@ pub enum Lookup {
 pub fn look_up(state: &dyn KvRead, start: InodeId, path: &[u8]) -> Result<Lookup> {
     let inode = |id| load::<InodeRecord>(state, Family::Inodes, &keys::inode(id));
     if let Some(link) = inode(start)?.filter(|record| record.kind == FileKind::Symlink) {
-        let from = if link.target.starts_with(b"/") {
-            InodeId::ROOT
-        } else {
-            link.parent
-        };
+        let from = if link.target.starts_with(b"/") { InodeId::ROOT } else { link.parent };
         return Ok(Lookup::At(from, byte_path::join(&link.target, path)));
     }
     let mut names = path

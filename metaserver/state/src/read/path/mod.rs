@@ -70,11 +70,7 @@ impl<'a> Walk<'a> {
     pub(super) fn new(base: InodeId, path: &'a [u8]) -> Walk<'a> {
         Walk {
             whole: path,
-            start: if is_absolute(path) {
-                InodeId::ROOT
-            } else {
-                base
-            },
+            start: if is_absolute(path) { InodeId::ROOT } else { base },
             entry: None,
             rest: Cow::Borrowed(path),
             links_left: SYMLINKS_MAX,

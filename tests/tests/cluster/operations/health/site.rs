@@ -92,11 +92,7 @@ impl Site {
 
     /// Where a server's file system is mounted.
     pub fn disk(&self, server: &str) -> PathBuf {
-        let name = if server.starts_with("meta") {
-            "state"
-        } else {
-            "disk-1"
-        };
+        let name = if server.starts_with("meta") { "state" } else { "disk-1" };
         self.cluster.folder(server).join(name)
     }
 

@@ -101,11 +101,7 @@ impl Report {
         let (expires, left) = (self.authority.expires_at, self.authority.describe(self.now));
         table.row(vec!["authority".into(), local(expires), "-".into(), left]);
         for server in self.cluster.iter().flat_map(|cluster| &cluster.servers) {
-            let note = if server.responds {
-                ""
-            } else {
-                " (not responding)"
-            };
+            let note = if server.responds { "" } else { " (not responding)" };
             let holder = format!("{} {}", server.role, server.id);
             table.row(self.row(holder, server.certificate, note));
         }

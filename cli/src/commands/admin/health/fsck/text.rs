@@ -100,11 +100,7 @@ pub fn summary(options: &FsckOptions, report: &FsckReport) -> String {
     }
     lines.push(format!(
         "checked {}{}{} ({}): {}",
-        if options.skip_counts {
-            ""
-        } else {
-            "the counts and "
-        },
+        if options.skip_counts { "" } else { "the counts and " },
         if options.deep { "every byte of " } else { "" },
         counted(report.chunks, "chunk", "chunks"),
         human(report.bytes),
@@ -132,11 +128,7 @@ fn result(report: &FsckReport) -> String {
         let disks = counted(report.unchecked.len() as u64, "disk", "disks");
         parts.push(format!("{disks} not checked"));
     }
-    let verdict = if report.is_clean() {
-        "clean"
-    } else {
-        "not clean"
-    };
+    let verdict = if report.is_clean() { "clean" } else { "not clean" };
     match parts.is_empty() {
         true => verdict.to_owned(),
         false => format!("{verdict} ({})", parts.join(", ")),

@@ -69,11 +69,7 @@ impl Config {
         published.retain(|(gateway, _)| gateways.contains(&gateway.address));
         let [mut core, mut hdfs] = site_files(name, &gateways);
         for (key, value) in self.security.properties(&published)? {
-            let file = if key.starts_with("dfs.") {
-                &mut hdfs
-            } else {
-                &mut core
-            };
+            let file = if key.starts_with("dfs.") { &mut hdfs } else { &mut core };
             file.properties.push((key.to_owned(), value));
         }
         for (number, address) in (1..).zip(&gateways) {

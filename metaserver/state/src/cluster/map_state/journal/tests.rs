@@ -167,11 +167,7 @@ fn any_sequence_of_differences_gives_the_map_of_the_leader() {
                     assert!(other.map() == map, "seed {seed}");
                 }
                 _ => {
-                    let asked = if rng.random_ratio(1, 4) {
-                        &other
-                    } else {
-                        &first
-                    };
+                    let asked = if rng.random_ratio(1, 4) { &other } else { &first };
                     let map = asked.map();
                     chunks.insert((POOL, ChunkId(rng.random_range(0..64))));
                     let query = MapQuery::new(outline.epoch, partial.scope("", &chunks));

@@ -75,11 +75,7 @@ fn spawn(command: &mut Command) -> Result<Pid, u8> {
         Err(error) => {
             let program = escaped(command.get_program().as_bytes());
             note!("quarry: lock: cannot run {program}: {error}");
-            Err(if error.kind() == io::ErrorKind::NotFound {
-                127
-            } else {
-                126
-            })
+            Err(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
         }
     }
 }

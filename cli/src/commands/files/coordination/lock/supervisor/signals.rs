@@ -36,12 +36,7 @@ pub struct Received {
 
 impl Received {
     pub(super) fn to_byte(self) -> u8 {
-        self.number
-            | if self.is_from_keyboard {
-                KEYBOARD_BIT
-            } else {
-                0
-            }
+        self.number | if self.is_from_keyboard { KEYBOARD_BIT } else { 0 }
     }
 
     pub(super) fn from_byte(byte: u8) -> Received {
